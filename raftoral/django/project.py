@@ -93,7 +93,7 @@ def outbox_aliases() -> Sequence[str]:
 
 
 def _attachments() -> list[Attachment]:
-    """Return the work that the setting asks nodes to do for each database."""
+    """Return the work that the setting gives to nodes for each database."""
     outboxes, purge_after = outbox_aliases(), _setting().get("purge_after")
     if not outboxes and purge_after is None:
         return []

@@ -1,4 +1,4 @@
-"""The *lineage* of a run: what tells it apart from other runs that had or will have its id.
+"""The *lineage* of a run: what distinguishes it from other runs that had or will have its id.
 
 The keys of transactional steps contain it, so it must be the same when a restored cluster starts a run again. A run
 that a caller started has its start time as its lineage. A child, a scheduled run and a run from an application's

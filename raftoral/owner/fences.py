@@ -16,7 +16,7 @@ from raftoral.replay.failures import (
     to_stored_failure,
 )
 from raftoral.replay.history import ActivityEnded
-from raftoral.replay.transactional import ASKABLE, BARRED
+from raftoral.replay.transactional import BARRED, RESOLVABLE
 
 if TYPE_CHECKING:
     from raftoral.replay.history import Failure
@@ -38,15 +38,15 @@ def final_event(
             failure = ["NotCommitted", f"the transaction of `{step}` did not commit", {}]
         elif not wait.rules.explains_failures:
             failure = to_stored_failure(as_error(failure), explained=False)
-    elif held is None or not is_unanswered(error):
+    elif held is None or not lacks_response(error):
         return held
     else:
         failure = as_unknown(wait, held.value)
     return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt, wait.cleanup)
 
 
-def is_unanswered(error: BaseException) -> bool:
-    """Return whether a probe failed because the table did not respond, rather than because there is none to ask."""
+def lacks_response(error: BaseException) -> bool:
+    """Return whether a probe failed because the table did not respond, rather than because it cannot have bars."""
     failure = to_stored_failure(error)
     return failure[0] != "BadResult" and outcome_unknown(failure)
 
@@ -55,5 +55,5 @@ def as_unknown(wait: ComputeWait, failure: Any) -> Failure:
     """Return a failure with an unknown outcome, which a saga resolves even if it may not repeat the step."""
     unknown: Any = keep_outcome_unknown(failure, always=True)
     if wait.effect.options.once or failure[0] == "BadResult":
-        unknown[2][ASKABLE] = True
+        unknown[2][RESOLVABLE] = True
     return list(unknown)

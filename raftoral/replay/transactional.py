@@ -1,4 +1,4 @@
-"""What the engine and `raftoral.transactions` tell each other about a transactional step.
+"""The interface between the engine and `raftoral.transactions` for a transactional step.
 
 The step has one row in the application's database. A *bar* is a row that records the step's failure, and so keeps any
 attempt from committing. A *probe* is a call of the activity that consults the row, and executes none of the
@@ -21,7 +21,7 @@ MARK: Final = "__raftoral_transactional__"
 SETTLE: Final = "settle"
 """A probe before a failure is recorded: return the committed result, or write a bar."""
 
-ASK: Final = "ask"
+RESOLVE: Final = "resolve"
 """A saga's probe of a step that was recorded with an unknown outcome: return the committed result, or write a bar."""
 
 BAR: Final = "bar"
@@ -36,7 +36,7 @@ BARRED: Final = "raftoral.Barred"
 NOT_COMMITTED: Final = "not_committed"
 """The ``outcome`` of a failure whose name, such as ``Timeout``, would otherwise leave its outcome unknown."""
 
-ASKABLE: Final = "transactional"
+RESOLVABLE: Final = "transactional"
 """The key in a failure's details which says that a saga can resolve its outcome without repeating the step."""
 
 
@@ -91,7 +91,7 @@ class StepInfo(NamedTuple):
 
 
 class Barred(BaseException):
-    """The row says that the step has ended with ``failure``. No ``except Exception`` may mistake this for an error."""
+    """The row shows that the step has ended with ``failure``. No ``except Exception`` may mistake this for an error."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__("the step has ended")

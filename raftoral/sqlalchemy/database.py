@@ -113,7 +113,7 @@ class Database:
         return self.engine.url, self._tables["results"].fullname, dict(translation)
 
     def location(self) -> object:
-        """Ask the server where connections end up."""
+        """Query the server, database and schema that connections reach."""
         with self._connect() as connection:
             query = _LOCATION.get(self.vendor)
             return (

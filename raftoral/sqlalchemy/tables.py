@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftoral.sqlalchemy.database import Database
 
 ALTER_WAIT_S: Final = 5
-"""How long a migration waits for the transactions that use the table. All later ones wait behind it."""
+"""How long a migration waits for the transactions that use the table. All later ones wait for it."""
 
 _BYTES: Final = sa.LargeBinary().with_variant(mysql.LONGBLOB, "mysql", "mariadb")
 

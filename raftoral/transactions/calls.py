@@ -1,4 +1,4 @@
-"""Decorates transactional functions, and computes the digest that tells their calls apart."""
+"""Decorates transactional functions, and computes the digest that distinguishes their calls."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The access to an application's database that Django and SQLAlchemy each provide.
 
-Statements are written once, as text. ``{results}`` and ``{outbox}`` stand for the tables, ``{key}`` for the column of
-that name, which MySQL reserves, and ``:name`` for a parameter. A parameter that is named like a column, apart from
+Statements are written once, as text. ``{results}`` and ``{outbox}`` are replaced by the tables, and ``{key}`` by the
+column of that name, which MySQL reserves. ``:name`` is a parameter. One that is named like a column, apart from
 trailing digits, has that column's type.
 """
 

@@ -11,6 +11,7 @@ import random
 import time
 from contextlib import suppress
 from contextvars import Context
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftoral.errors import (
@@ -224,8 +225,7 @@ class _Relay:
                 outbox.delivered_elsewhere, self._cluster, min(times), after
             )
         ):
-            run_ids = [row[1] for row in rows]
-            groups = await node.with_receipts(lambda receipts, ids=run_ids: receipts.groups_of(ids))  # type: ignore[misc]
+            groups = await node.with_receipts(methodcaller("groups_of", [row[1] for row in rows]))
             lost = [
                 id
                 for (id, _, cluster, at), group in zip(rows, groups, strict=True)

@@ -25,7 +25,15 @@ from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED
 from raftoral.replay.packing import result_bytes, result_of
 from raftoral.replay.remembered import Memory
-from raftoral.replay.transactional import ASK, ASKABLE, BAR, EVICT, NOT_COMMITTED, SETTLE, Barred
+from raftoral.replay.transactional import (
+    BAR,
+    EVICT,
+    NOT_COMMITTED,
+    RESOLVABLE,
+    RESOLVE,
+    SETTLE,
+    Barred,
+)
 from raftoral.transactions import abandoned, locks
 from raftoral.transactions.calls import LEVELS, digest_of
 from raftoral.transactions.database import Duplicate, error_code, log
@@ -111,7 +119,7 @@ def _check_joins(call: Call, outer: str | None) -> None:
     if call.isolation and LEVELS.index(call.isolation) > LEVELS.index(outer or LEVELS[0]):
         raise UsageError(
             f"{call.name} needs the isolation level {call.isolation}, and cannot join a transaction that "
-            "has not asked for it; give the calling function that `isolation` too"
+            "has not requested it; give the calling function that `isolation` too"
         )
 
 
@@ -172,17 +180,17 @@ class _Step:
                 return self._probe()
             except _OldTable:
                 # A saga then repeats the step, as it did before there were bars.
-                if info.probe != ASK or info.once:
+                if info.probe != RESOLVE or info.once:
                     refusal = UsageError(
-                        f"the table cannot be asked yet; {self._database.migration}"
+                        f"the table cannot be queried yet; {self._database.migration}"
                     )
-                    _set_outcome(refusal, UNKNOWN if info.probe == ASK else FAILED)
+                    _set_outcome(refusal, UNKNOWN if info.probe == RESOLVE else FAILED)
                     raise refusal from None
             except Exception as error:
-                if info.probe == ASK or not isinstance(error, UsageError):
+                if info.probe == RESOLVE or not isinstance(error, UsageError):
                     _set_outcome(error, UNKNOWN)
                 raise
-        elif info.probe not in ("", ASK):
+        elif info.probe not in ("", RESOLVE):
             raise UsageError(f"{self._call.name} is not the activity that was to be probed")
         if info.unsure and not info.simulated:
             # Before waiting for a turn: all may be taken by attempts that wait for the abandoned one.
@@ -337,7 +345,9 @@ class _Step:
                 self._check_same_call(stored)
             if stored.failure is not None and self._is_lifted(stored):
                 self._set_failure(None, None)
-            elif stored.failure is not None and (stored.result is None or self._info.probe != ASK):
+            elif stored.failure is not None and (
+                stored.result is None or self._info.probe != RESOLVE
+            ):
                 self._raise_failure(stored)
             assert stored.result is not None
             data = self._database.wait(self._results.open(stored.result))
@@ -356,7 +366,7 @@ class _Step:
         if stored.result is None:
             raise Barred(as_not_committed(failure))
         unknown: Any = keep_outcome_unknown(failure, always=True)
-        unknown[2][ASKABLE] = True
+        unknown[2][RESOLVABLE] = True
         raise Barred(unknown)
 
     def _set_failure(self, failure: bytes | None, generation: int | None) -> None:

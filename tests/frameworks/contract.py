@@ -127,7 +127,7 @@ def failure(node, item, **options):
 
 
 def test_a_repeated_attempt_returns_the_stored_result(backend, node):
-    """The activity is not called again. Without another attempt, the table is asked before the step fails."""
+    """The activity is not called again. Without another attempt, the table is queried before the step fails."""
     assert node.run(order, "a", 2, id="lost-a") == "a 1"
     assert (started["lost-a"], calls["a"], rows(backend, "a")) == (2, 1, 1)
     assert node.run(order, "b", id="lost-b") == "b 1"

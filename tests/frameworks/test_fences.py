@@ -226,7 +226,7 @@ def test_without_its_database_a_step_ends_and_is_barred_later(open_bank):
 
 @pytest.mark.parametrize("limit", ["none", "once"])
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_saga_keeps_asking_until_the_database_responds(open_bank, limit, committed):
+def test_a_saga_keeps_querying_until_the_database_responds(open_bank, limit, committed):
     """It compensates exactly what has committed, also for a step that it may not repeat."""
     with open_bank("sqlite", poolclass=sa.NullPool) as (bank, node):
         with unreachable(bank, after_commit=committed):
@@ -256,7 +256,7 @@ def test_a_compensation_that_is_rolled_back_does_not_count_as_done(open_bank):
         assert (bank.calls, bank.finish()) == ([-30, 30, 30], [-30, 30])
 
 
-def test_the_test_world_asks_the_table_too(request):
+def test_the_test_world_queries_the_table_too(request):
     """A step whose response is lost after the commit succeeds, as on a node."""
     bank = Bank(new_url(request, "sqlite"), poolclass=sa.NullPool)
 

@@ -19,7 +19,7 @@ from raftoral.replay.effects.base import Effect, Flow
 from raftoral.replay.effects.compute import ONCE, Compute, compensation_for, needs_result
 from raftoral.replay.effects.scopes import current_scopes
 from raftoral.replay.failures import failure_of
-from raftoral.replay.transactional import ASKABLE
+from raftoral.replay.transactional import RESOLVABLE
 from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:
@@ -102,8 +102,8 @@ class InDoubt:
         may_repeat = not options.once or options.policy.repeats(
             self.failure.name, 1, self.failure.classes
         )
-        is_askable = self.failure.details.get(ASKABLE) is True
-        if not is_askable and (not may_repeat or self.failure.name == "BadResult"):
+        is_resolvable = self.failure.details.get(RESOLVABLE) is True
+        if not is_resolvable and (not may_repeat or self.failure.name == "BadResult"):
             reason = (
                 "it may be attempted once only"
                 if not may_repeat

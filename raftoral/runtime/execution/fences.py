@@ -99,7 +99,7 @@ class Fences:
 
     # -------------------------------------------------------------- starting probes
     def start_due(self, cached: CachedRun, done: OnDone) -> None:
-        """Start the probes that a run's owner asks for. ``done`` receives the outcomes that steps wait for."""
+        """Start the probes that a run's owner requests. ``done`` receives the outcomes that steps wait for."""
         for wait, held in cached.core.take_probes():
             if held is None:
                 self._enqueue(self._prepare(cached, wait, EVICT))
@@ -140,7 +140,7 @@ class Fences:
     ) -> None:
         """Pass on the outcome of a probe that a step waits for. If the table did not respond, bar the step later."""
         ((_, outcome),) = ended
-        if outcome is not None and _is_unanswered(outcome):
+        if outcome is not None and _lacks_response(outcome):
             log.warning(
                 "run %s, step %s has an unknown outcome, since its table did not respond: %s",
                 probe.context.run_id,
@@ -172,7 +172,7 @@ class Fences:
         for attempt, outcome in ended:
             queue = self._queues[attempt.token]
             probe = queue.popleft()
-            if outcome is None or _is_unanswered(outcome):
+            if outcome is None or _lacks_response(outcome):
                 queue.append(probe)
                 self.attempts.loop.call_later(REPEAT_S, self._start_next, attempt.token)
             else:
@@ -239,5 +239,5 @@ class Fences:
         return any(each.path == path and not each.ok for each in ends)
 
 
-def _is_unanswered(outcome: Outcome) -> bool:
-    return not outcome.ok and fences.is_unanswered(as_error(outcome.value))
+def _lacks_response(outcome: Outcome) -> bool:
+    return not outcome.ok and fences.lacks_response(as_error(outcome.value))

@@ -18,7 +18,7 @@ from raftoral.machines import lineage
 from raftoral.replay.failures import as_error, failure_of, to_stored_failure
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import pack_result
-from raftoral.replay.transactional import ASK, StepInfo
+from raftoral.replay.transactional import RESOLVE, StepInfo
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,7 +45,7 @@ def step_info(wait: ComputeWait, probe: str, failure: Value, transactional: bool
     """Return the facts about a step that do not depend on its run. A saga's repetition of it is a probe too."""
     options = wait.effect.options
     if transactional and not probe and options.in_doubt is not None:
-        probe, failure = ASK, to_stored_failure(options.in_doubt)
+        probe, failure = RESOLVE, to_stored_failure(options.in_doubt)
     return StepInfo(
         "",
         activity=wait.effect.call.activity,
@@ -206,7 +206,7 @@ class RemoteResults:
         return False
 
     def confirm(self) -> Future[bytes]:
-        """Ask the node whether this is the only attempt that may commit."""
+        """Have the node confirm that this is the only attempt that may commit."""
         return self._request(b"", None)
 
     def is_awaited(self) -> bool:
