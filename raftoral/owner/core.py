@@ -158,6 +158,7 @@ class RunOwner:
         "_proposed_park",
         "_refusal",
         "_refusals",
+        "_reported",
         "_resumed",
         "_takers",
         "_taking",
@@ -227,6 +228,8 @@ class RunOwner:
         self._in_flight = InFlight()
         self._marked: dict[str, None] = {}
         """The paths whose waits need processing."""
+        self._reported: dict[str, bool] = {}
+        """For each callback, whether it was last reported as abandoned while the run was paused or parked."""
         self._takers: dict[str, None] = {}
         """The paths that can take a message from a mailbox once no answer is in flight."""
         self._taking = ""
@@ -431,6 +434,7 @@ class RunOwner:
     def mark_all(self) -> None:
         """Mark every wait of the run for processing."""
         self._losses.times = None
+        self._reported.clear()
         if self.replay is not None:
             self._mark(self.replay.waits)
 
@@ -611,9 +615,23 @@ class RunOwner:
             for path in drop:
                 del self._permits[path]
                 self._marked[path] = None
-            return Ready(settle, self._in_flight.round, drop=drop) if settle or drop else NOTHING
+            aside = self._callback_marks(replay)
+            if not (settle or drop or aside):
+                return NOTHING
+            return Ready(settle, self._in_flight.round, drop=drop, aside=aside)
         ready = self._advance(replay)
         return self._hand_over_unrunnable(replay, ready) if self._unrunnable else ready
+
+    def _callback_marks(self, replay: Replay) -> list[MarkCallback]:
+        """Return the reports of abandoned callbacks. Work in flight can end a race while the run is stopped."""
+        marks = []
+        for path in self._marked | replay.changed:
+            wait = replay.waits.get(path)
+            if isinstance(wait, CallbackWait) and self._reported.get(path) != wait.abandoned:
+                self._reported[path] = wait.abandoned
+                if wait.abandoned != self.is_marked_abandoned(path):
+                    marks.append(MarkCallback(self.run.id, self.run.epoch, path, wait.abandoned))
+        return marks
 
     def _hand_over_unrunnable(self, replay: Replay, ready: Ready) -> Ready:
         """Hand the run over, once it is idle, if it has a step that this process cannot run."""

@@ -33,6 +33,12 @@ async def hand_out(token: str) -> None:
     TOKENS.append(token)
 
 
+@activity("slow")
+async def slow() -> None:
+    """Take three seconds."""
+    await asyncio.sleep(3)
+
+
 def opening(shared):
     """Open a callback and hand out its token."""
     reply = yield from Callback("reply", str).timeout("5s")
@@ -67,6 +73,8 @@ def review(shape: str, awaits_later: bool = False) -> Flow[str]:
         match shape:
             case "loser":
                 yield from Race("race", ask=asking(shared), late=Sleep("1s"))
+            case "loser to an activity":
+                yield from Race("race", ask=asking(shared), late=Compute("slow", slow))
             case "inside a loser":
                 yield from Race("race", ask=nested(shared), late=Sleep("1s"))
             case "failed branch":
@@ -84,7 +92,7 @@ def review(shape: str, awaits_later: bool = False) -> Flow[str]:
     return (yield from shared[0].wait()) if awaits_later else "skipped"
 
 
-REGISTRY = Registry(workflows=[review], activities=[hand_out], lint=False)
+REGISTRY = Registry(workflows=[review], activities=[hand_out, slow], lint=False)
 
 
 async def started(node, *arguments):
@@ -124,6 +132,20 @@ def test_a_callback_that_no_result_can_hold_is_refused_and_not_shown(shape):
             await check_refused(node, token, "has ended.*completed")
 
     run_virtually(main())
+
+
+@run
+async def test_a_callback_that_loses_a_race_during_a_pause_is_refused():
+    """The attempt in flight still ends the race, so a result would be acknowledged and never read."""
+    async with virtual_node(REGISTRY) as node:
+        token = await started(node, "loser to an activity")
+        await node.pause("r")
+        await node.beat_callback(token)
+        await asyncio.sleep(2)
+        await check_refused(node, token, "no longer awaited")
+        await node.resume("r")
+        await node.signal("r", "go")
+        assert (await node.reaches("r", "completed")).result == "skipped"
 
 
 @pytest.mark.parametrize("shape", ["winner", "opened outside"])
