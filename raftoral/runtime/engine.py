@@ -488,11 +488,11 @@ class Engine:
         self.transport.set_peers(self._seeds.correct_addresses(peers))
 
     # -------------------------------------------------------------- events
-    def application_changed(self, amended_workflow: str = "") -> None:
+    def application_changed(self, amended: tuple[str, int] | None = None) -> None:
         """Reload the application's workflows and activities, and have the groups reassign their parked runs.
 
-        Attempts in flight continue, except those of ``amended_workflow``. In development mode any code may
-        have changed, so the node starts a new incarnation instead.
+        Attempts in flight continue, except those of the ``amended`` workflow and version. In development mode any
+        code may have changed, so the node starts a new incarnation instead.
         """
         assert self._manager is not None, "the application changes after the start"
         if self.config.dev:
@@ -502,7 +502,7 @@ class Engine:
                 executor.load()
             return
         for executor in self.executors.values():
-            executor.reload(amended_workflow)
+            executor.reload(amended)
         self._manager.republish()
 
     def _on_applied(self, group: GroupId, _index: Index, events: Sequence[Any]) -> None:
@@ -544,7 +544,9 @@ class Engine:
         )
         if not keeps_old_code or any(each.owners()[NO_NODE] for each in self.executors.values()):
             # Runs without an owner are assigned one only when a node announces itself again.
-            self.application_changed("" if keeps_old_code else definition.name)
+            self.application_changed(
+                None if keeps_old_code else (definition.name, definition.version)
+            )
         for executor in self.executors.values():
             executor.on_amended()
 

@@ -207,20 +207,19 @@ class Executor:
         self._agenda.add_backlog(self.evicted)
         self._work()
 
-    def reload(self, amended_workflow: str = "") -> None:
+    def reload(self, amended: tuple[str, int] | None = None) -> None:
         """Reload the runs after a snapshot was installed or the application changed.
 
-        Attempts continue if their run's epoch is unchanged, except those of ``amended_workflow``.
+        Attempts continue if their run's epoch is unchanged, except those of the ``amended`` workflow and version.
         """
         kept: list[tuple[CachedRun, Run, list[bytes]]] = []
         for cached in [*self.cached.values()]:
             previous = cached.core.run
             if previous.owner != self._node or (cached.core.idle() and not cached.lost_attempt):
                 continue
-            if (
-                previous.name == amended_workflow
-                or (missed := _missed_events(self._port.reader, cached)) is None
-            ):
+            if (previous.name, previous.version) == amended or (
+                missed := _missed_events(self._port.reader, cached)
+            ) is None:
                 self._lost_attempts[cached.id] = previous.epoch
             else:
                 kept.append((self.cached.pop(cached.id), *missed))
