@@ -87,6 +87,17 @@ async def _attention(player, views):
         yield "agreement/attention differs from list", f"{causes} {[*map(_state, views)]}"
 
 
+def _ended_steps(history):
+    """Return the paths of the steps that have ended. A retry reopens the compensations that have failed."""
+    ends = {}
+    for event in history.events:
+        if isinstance(event, STEP_ENDS):
+            ends[event.path] = "undo/" in event.path and not getattr(event, "ok", True)
+        elif isinstance(event, h.CompensationsRetried):
+            ends = {path: False for path, reopens in ends.items() if not reopens}
+    return {*ends}
+
+
 async def _shown(player, views):
     tagged = filtered = []
     if any(view.version == 2 for view in views):
@@ -104,7 +115,7 @@ async def _shown(player, views):
         if view.version == 2 and has_tag and not (view.id in tagged and view.id in filtered):
             yield "agreement/a search misses a run", view.id
         closed = tuple(f"{each.path}[" for each in history.of(h.BranchesClosed))
-        over = {each.path for each in history.of(STEP_ENDS)}
+        over = _ended_steps(history)
         for wait in view.standing if view.status == "running" else ():
             if wait.path.startswith(closed) or wait.path in over:
                 yield (
@@ -196,7 +207,10 @@ async def check_queries(player, run):
     if cells.outcome == "ok" and cells.value != recorded:
         player.report("agreement/a query differs from the history", f"{run} {cells.value}")
     generations, _ = arguments(history.events[0].input)
-    if isinstance(tag.value, QueryFailed) and generations[0][2].get("cell"):
+    # A run executes no code before its queue admits it, and the error says so.
+    queued = any(isinstance(each, h.Paused) for each in history.events[1:2]) and not recorded
+    explained = queued and "has not started its first step" in str(tag.value)
+    if isinstance(tag.value, QueryFailed) and generations[0][2].get("cell") and not explained:
         player.report("agreement/a query fails before the first line", tag.value)
 
 
@@ -216,15 +230,18 @@ async def check_version(player, request, before):
 
 
 async def check_canary(player):
-    """A canary beyond its failure limit is rolled back."""
+    """A canary beyond its failure limit is rolled back, if an older version can take its runs."""
     node = player.node
     if not player.record.accepted(None, "canary"):
         return
+    has_older = any(
+        each.version == 1 and each.state == "active" for each in await node.definitions()
+    )
     for _ in range(ROLLBACK_S // 5):
         request = await player.ask("compare_versions", "", node.compare_versions(FLOW, 2))
         if request.outcome != "ok":
             return
-        if request.value.verdict != "beyond" or request.value.rolled_back:
+        if request.value.verdict != "beyond" or request.value.rolled_back or not has_older:
             break
         await asyncio.sleep(5)
     else:
