@@ -151,7 +151,7 @@ def test_a_change_beyond_a_divergence_says_how_to_continue():
             typed(session, change)
     typed(session, "reload")
     assert (session.run.root.name, session.trace.problem) == ("fork1", [])
-    assert "RunEnded" in typed(session, "goto end", "cancel")
+    assert "RunEnded" in typed(session, "goto end")
 
     session = opened("checkout.rwf", "replay other.rwf")
     with pytest.raises(UsageError, match=r"only earlier events can be changed \(`goto 2` goes to"):
