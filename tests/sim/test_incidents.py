@@ -17,3 +17,10 @@ def test_health_is_true(fault):
         report = Incident(1, Options(), [fault]).run()
     assert report.violation is None, report.violation
     assert report.count[fault]
+
+
+@pytest.mark.long
+def test_a_node_whose_readiness_comes_and_goes_explains_its_failures():
+    """With long delays and a wrong clock, it keeps losing and finding its leaders."""
+    with quiet():
+        assert Incident(18, Options()).run().violation is None

@@ -33,6 +33,10 @@ class FailingRequests:
         first = streak.first if streak is not None and now - streak.last < GAP_S else now
         self.streaks[group, kind] = Streak(first, now, message)
 
+    def forget_until(self, time: float) -> None:
+        """Remove the streaks that have had no failure after ``time``."""
+        self.streaks = {key: each for key, each in self.streaks.items() if each.last > time}
+
     def describe(self, now: float) -> str:
         """Describe the first streak that has lasted long enough; empty if there is none."""
         for (group, kind), streak in sorted(self.streaks.items()):

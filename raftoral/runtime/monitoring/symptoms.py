@@ -69,7 +69,7 @@ class SymptomExchange:
         self._sent: dict[NodeId, Symptoms] = {}
         self._links: dict[NodeId, tuple[bool, float]] = {}
         """For each peer, whether it is connected and since when."""
-        self._ready_at = self._clock()
+        self._ready_at, self._unready_at = self._clock(), -math.inf
         self._totals: list[tuple[float, float, int]] = [(self._clock(), 0.0, 0)]
         """Recent samples: the time, the total seconds of slow syncs, and the total refusals."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -90,7 +90,7 @@ class SymptomExchange:
         services, connected = self._engine.services, self._engine.transport.connected()
         return replace(
             self._own,
-            failing=services.routing.failing.describe(self._clock()),
+            failing="" if self._own.waiting else services.routing.failing.describe(self._clock()),
             unreachable=[node for node in self._own.unreachable if node not in connected],
             ahead=[[group, by // 60_000] for group, by in services.times.ahead().items()],
         )
@@ -100,9 +100,12 @@ class SymptomExchange:
         engine, now = self._engine, self._clock()
         waiting = engine.waiting if engine.is_running else ""
         if waiting:
-            engine.services.routing.failing.streaks.clear()  # Their cause is known.
+            self._unready_at = now
         else:
             self._ready_at = now
+        if now - self._unready_at >= LASTING_S:
+            # An outage explains the earlier failures, but only once it is over: readiness may come and go.
+            engine.services.routing.failing.forget_until(self._unready_at + REPORT_EVERY_S)
         self._update_links(now)
         slow_s, refusals = self._recent_totals(now)
         links = self._links.items()
