@@ -133,6 +133,8 @@ class Comparison:
                 return "another retry"
             if self._depends_on_version(pairs, both):
                 return "another version"
+            if self._meets_a_deploy(both):
+                return "a child whose version is deployed earlier or later"
             choice = self._first_difference(runs, both)
             if not any(revivals):  # A retry may reach a child earlier or later.
                 self._children(both)
@@ -145,6 +147,17 @@ class Comparison:
         moved = any(record.accepted(None, "migrate", "amend") for record, _ in pairs)
         differ = both[0].events[0].version != both[1].events[0].version
         return (moved or differ) and any("version" in options for _, options in self._options)
+
+    def _meets_a_deploy(self, both):
+        """Return whether a start was refused in only one place, in a story that changes what may be started."""
+        refused = [
+            any(each.status == "failed" and each.value[0] == "StartRefused" for each in ends)
+            for ends in (history.of(h.RunEnded) for history in both)
+        ]
+        changes = any(
+            each.accepted(None, "deploy", "canary", "set_version") for each in self._records
+        )
+        return refused[0] != refused[1] and changes
 
     def _children(self, both):
         one, other = (

@@ -54,7 +54,10 @@ def attempts_keep_their_policy(record):
         if revivals or record.outages or record.inherited(first.run, "cancel", "terminate"):
             continue
         for call in calls[:-1]:
-            if call.returned and call.behavior != "big" and not abandoned:
+            timed_out = (
+                limited and call.behavior == "hang"
+            )  # A firm one returns when it is cut off.
+            if call.returned and call.behavior != "big" and not (abandoned or timed_out):
                 yield "limits/a step that returned is repeated", first.key
             if call.behavior == "no" and ("never" in options or "only" in options):
                 yield "limits/an excluded error is retried", first.key

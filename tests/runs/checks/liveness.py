@@ -15,6 +15,8 @@ def parked_for(record, view):
         return "bug"
     if "history has" in view.reason and record.accepted(None, "amend"):
         return "amended code"
+    if "still has the old code" in view.reason and record.accepted(None, "amend"):
+        return "old code"
     return None
 
 
