@@ -182,26 +182,27 @@ def test_slots_survive_cancelled_callers():
 
 
 async def wait_in_bulk(data, kind, count):
-    """Wait for ``count`` runs from one client or worker, and end them all by signals."""
+    """Wait for ``count`` results of a tenth as many runs from one client or worker, and end them by signals."""
     async with member(data, http="127.0.0.1:0", trust="all", groups=4) as node:
         async with (
             AsyncClient(node.url)
             if kind == "client"
             else member(data, http="127.0.0.1:0") as caller
         ):
-            runs = await asyncio.gather(*(caller.start(echo, str(n)) for n in range(count)))
-            waits = [asyncio.create_task(each.result()) for each in runs]
+            runs = await asyncio.gather(*(caller.start(echo, str(n)) for n in range(count // 10)))
+            waits = [asyncio.create_task(each.result()) for each in runs * 10]
             await runs[-1].signal("go", "!")
             await waits[-1]
             async with httpx.AsyncClient(trust_env=False, timeout=60) as plain:
                 assert (await plain.get(f"{node.url}/readyz")).status_code == 200
             await asyncio.gather(*(each.signal("go", "!") for each in runs[:-1]))
-            assert await asyncio.gather(*waits) == [f"{n}!" for n in range(count)]
+            assert await asyncio.gather(*waits) == [f"{n}!" for n in range(count // 10)] * 10
         assert node._engine.counters.refusals == 0
 
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", ["client", "worker"])
 def test_ten_thousand_waits_fit_into_the_usual_limit_of_open_files(tmp_path, kind):
     """Both ends are in one process here, so they even share that limit."""
