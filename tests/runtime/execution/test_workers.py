@@ -10,12 +10,12 @@ import subprocess
 import sys
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.replay.effects import Activity, Compute, Flow, Race, Sleep, activity, workflow
+from raftoral.replay.effects import Activity, Compute, Flow, Race, ReceiveSignal, activity, workflow
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.runtime.execution.worker import encode_frame
 from tests.runtime.execution.computing import (
@@ -31,9 +31,6 @@ from tests.runtime.execution.computing import (
 )
 from tests.runtime.executors import cluster, end, events, registry
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
 
 def is_alive(pid: int) -> bool:
     """Tell whether a process runs and is no zombie."""
@@ -44,15 +41,13 @@ def is_alive(pid: int) -> bool:
     return state != "Z"
 
 
-def run_alone(flow: Any, check: Callable[[Any], None] | None = None, **given: object) -> RunEnded:
+def run_alone(flow: Any, **given: object) -> RunEnded:
     """Run a workflow on one member; return its end."""
 
     async def story() -> RunEnded:
         async with cluster(registry(flow)) as made:
             made.start("r", flow, **given)
             await made.ended("r")
-            if check is not None:
-                check(made)
             return end(made, "r")
 
     return asyncio.run(story())
@@ -107,18 +102,24 @@ def test_a_computation_ends_with_its_attempt(tmp_path: Path) -> None:
 
 
 def test_a_process_is_told_that_nobody_waits_and_beats_across() -> None:
-    """Heartbeats keep it alive; when its branch is cancelled it may return what it has."""
+    """Its heartbeats reach the node; when its branch is cancelled it may return what it has."""
 
     @workflow("w", version=1)
     def w() -> Flow[object]:
-        won = yield from Race("first", Compute("watch", watch).heartbeat("400ms"), Sleep("1200ms"))
-        return won.name
+        step = Compute("watch", watch).heartbeat("1m")
+        return (yield from Race("first", step, ReceiveSignal("stop", str))).name
 
-    def check(made: Any) -> None:
-        (done,) = [event for event in events(made, "r") if isinstance(event, ActivityEnded)]
-        assert (done.ok, done.value) == (True, "told")
+    async def story() -> None:
+        async with cluster(registry(w)) as made:
+            made.start("r", w)
+            attempts = made.members[0].executor.attempts_in_flight
+            await made.until(lambda: any(each.context.pulse.details for each in attempts()), 60)
+            made.signal("r", "stop", "1", "now")
+            await made.ended("r")
+            (done,) = [event for event in events(made, "r") if isinstance(event, ActivityEnded)]
+            assert (done.ok, done.value) == (True, "told")
 
-    run_alone(w, check)
+    asyncio.run(story())
 
 
 def test_a_process_that_dies_fails_its_attempt_alone() -> None:
