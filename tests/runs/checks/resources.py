@@ -14,8 +14,8 @@ from tests.runs.record import arguments
 LEFT_BOOKED = "resources/a booking is left"
 CLOSE_MS = 500
 """How long the end of a parent may take to reach its child."""
-PERMIT_S = 15
-"""How long the permit of a lost attempt may stay."""
+PERMIT_S = 18
+"""How long the permit of a lost attempt may stay: the documented 16 seconds, counted by a leader that may be new."""
 
 
 def _is_settled(record):
