@@ -22,7 +22,7 @@ from raftoral.errors import CodecFailed, InvalidInput
 from raftoral.groups.config import HostConfig
 from raftoral.replay.history import decode
 from raftoral.runtime import engine
-from raftoral.runtime.execution import executor, vault
+from raftoral.runtime.execution import driver, executor, vault
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
 from raftoral.testing.histories import find_divergence, load
@@ -46,7 +46,7 @@ KINDS = (
 @pytest.fixture
 def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a new key file."""
-    monkeypatch.setattr(executor, "HEARTBEATS_EVERY_S", 0.1)
+    monkeypatch.setattr(driver, "HEARTBEATS_EVERY_S", 0.1)
     monkeypatch.setattr(vault, "RETRY_DELAY_S", 0.05)
     app.SEEN.clear()
     assert main(["keys", "create", str(tmp_path / "keys")]) == 0

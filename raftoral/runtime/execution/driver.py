@@ -52,7 +52,7 @@ from raftoral.runtime.execution.results import NodeResults
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Sequence
+    from collections.abc import Callable, Container, Iterable, Sequence
 
     from raftoral.machines.base import Result
     from raftoral.machines.runs import Run
@@ -72,6 +72,9 @@ log = logging.getLogger("raftoral.executor")
 
 BATCH_MAX: Final = 256
 """The maximum number of settlements in one log entry."""
+
+HEARTBEATS_EVERY_S: Final = 2.0
+"""The interval at which the heartbeats of running attempts are proposed to the group."""
 
 STALLED_RETRY_MS: Final = 10_000
 """The delay before a stalled run repeats a proposal that failed."""
@@ -167,6 +170,7 @@ class Driver:
         """The runs that have requested a permit lately, oldest first. `Eviction` removes them."""
         self._to_adopt: dict[RunId, Run] = {}
         """Ownerless runs that this node should try again to adopt."""
+        self._heartbeats_at = 0.0
         self._closed = False
 
     def close(self) -> None:
@@ -378,7 +382,18 @@ class Driver:
             if attempt is not None and not attempt.effect.options.once:
                 attempt.end_if_blocked(parts)
 
-    def report_heartbeats(self, cached: CachedRun) -> bool:
+    def report_heartbeats(self, cache: Iterable[CachedRun]) -> list[RunId]:
+        """Queue the progress of running attempts if that is due, so that the next owner does not have to start over.
+
+        Returns the runs that have new heartbeats to settle.
+        """
+        now = self._attempts.loop.time()
+        if now < self._heartbeats_at:
+            return []
+        self._heartbeats_at = now + HEARTBEATS_EVERY_S
+        return [each.id for each in cache if each.attempts and self._queue_heartbeats(each)]
+
+    def _queue_heartbeats(self, cached: CachedRun) -> bool:
         """Queue the new heartbeats of a run's attempts for settlement. Return whether there were any."""
         has_new = False
         for path, attempt in cached.attempts.items():

@@ -105,9 +105,6 @@ SLOW_RETRY_MS: Final = 10_000
 SLOW_RETRY_MS_MAX: Final = 600_000
 """The initial and maximum delay before retrying a step that computed for too long."""
 
-HEARTBEATS_EVERY_S: Final = 2.0
-"""The interval at which the heartbeats of running attempts are proposed to the group."""
-
 
 def _may_unblock(event: bytes) -> bool:
     """Return whether an event may let a parked run get past the step that no node could run."""
@@ -143,7 +140,6 @@ class Executor:
         self._alarms = Alarms(self._loop, port.now, self._fire_alarms, self.is_live)
         self._env = _NodeEnvironment(port, loader, watchdog, random_below)
         self._scheduled = False
-        self._heartbeats_at = 0.0
         self._missing_definition: set[RunId] = set()
         self._lost_attempts: dict[RunId, Epoch] = {}
         """Runs whose attempts were abandoned when they were rebuilt, each with its epoch at that time."""
@@ -665,7 +661,8 @@ class Executor:
             self._check_published()
         if self._young:
             self._follow_old_runs()
-        self._report_heartbeats()
+        for run_id in self._driver.report_heartbeats(self.cached.values()):
+            self._agenda.add(run_id)
         self._fire_alarms()
         self._driver.retry_adoptions(self._node)
         self._eviction.propose_marks()
@@ -690,15 +687,6 @@ class Executor:
             run_id = next(iter(self._young))
             del self._young[run_id]
             self._agenda.add_backlog((run_id,))
-
-    def _report_heartbeats(self) -> None:
-        """Propose the progress of running attempts, so that the next owner does not have to start over."""
-        if self._loop.time() < self._heartbeats_at:
-            return
-        self._heartbeats_at = self._loop.time() + HEARTBEATS_EVERY_S
-        for run_id, cached in self.cached.items():
-            if cached.attempts and self._driver.report_heartbeats(cached):
-                self._agenda.add(run_id)
 
     def catalog_changed(self) -> None:
         """Retry the runs whose definitions were missing."""
