@@ -177,6 +177,14 @@ killer = Registry(interceptors=[Killer()])
 """
 """When the file `kill` appears, the node dies after the next SQL commit, before that step's commit."""
 
+BOOTED = """
+def post_worker_init(worker):
+    import mysite.urls
+    with open("booted", "a") as file:
+        file.write("worker\\n")
+"""
+"""A hook of gunicorn, which counts the workers that have imported the project."""
+
 PARCEL = """
 class Parcel(models.Model):
     order = models.ForeignKey(Order, on_delete=models.CASCADE)
@@ -217,6 +225,7 @@ class Shop:
         for block in FILES:
             site.add(block.title, block.text)
         site.add("shop/workflows.py", KILLER + extra)
+        site.add("gunicorn.conf.py", BOOTED)
         site.run("python manage.py makemigrations shop && python manage.py migrate")
         site.serve(SERVE[0][0])
         self.node = Client(f"unix:{site.socket}", patience=60)
@@ -277,6 +286,8 @@ def test_500_orders_are_paid_once_whatever_happens(site, postgres):
         postgres.start()
 
     def migrate_schema():
+        # A worker that boots during the edits would import half of them. By now: 3 + 1 + 3 + 1 workers.
+        until(lambda: (site.folder / "booted").read_text().count("worker") == 8)
         site.add("shop/models.py", PARCEL)
         site.add("shop/workflows.py", VERSION_2)
         site.edit("shop/views.py", "import checkout", "import checkout_2 as checkout")
