@@ -188,14 +188,15 @@ def revive_detached(context: CommandContext, run: Run, events: Iterable[Event]) 
 
 
 def was_closed(reader: Reader, run: Run) -> bool:
-    """Return whether a run was cancelled or terminated by its close policy."""
+    """Return whether a run was cancelled or terminated by its close policy, and by nobody else."""
+    reasons = []
     for event in map(history.decode, runs.history(reader, run.id)):
         match event:
             case history.CancelRequested(reason) | history.RunEnded("terminated", [_, reason, *_]):
-                return reason == outbox.CLOSED
+                reasons.append(reason)
             case _:
                 pass
-    return False
+    return bool(reasons) and all(reason == outbox.CLOSED for reason in reasons)
 
 
 def request_again(context: CommandContext, run_id: RunId) -> None:

@@ -158,7 +158,7 @@ def _unchanged(_right):
     return wrong
 
 
-def _tell_no_parent(_right):
+def _report_nothing(_right):
     return lambda _context, run, _event: run
 
 
@@ -230,7 +230,7 @@ def _return_no_result(right):
 MUTANTS = (
     *(Planted("liveness/a run parks without a cause in the story", hang()) for hang in regressions.REGRESSIONS),
     _bug("liveness/a run stays ", "report no child's end",
-         children, "report_end", _tell_no_parent, '"call",'),
+         children, "report_end", _report_nothing, '"call",'),
     _handling("liveness/update gets no response", "let an update outwait its run",
               runs.Update, _outwait_the_run, "update"),
     _bug("liveness/the schedule starts nothing", "take every schedule for busy",
