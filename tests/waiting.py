@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import time
+from pathlib import Path
 
 TIMEOUT_S = 60
 INTERVAL_MIN_S, INTERVAL_MAX_S = 0.001, 0.05
@@ -34,3 +35,12 @@ async def until_async(condition, timeout=TIMEOUT_S):
                 break
             await asyncio.sleep(interval)
     return result
+
+
+def is_alive(pid: int) -> bool:
+    """Tell whether a process runs and is no zombie."""
+    try:
+        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except FileNotFoundError:
+        return False
+    return state != "Z"

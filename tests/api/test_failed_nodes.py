@@ -11,7 +11,7 @@ from raftoral.api import workers
 from raftoral.runtime import node as member_module
 from raftoral.storage.folder import Claim
 from raftoral.storage.rocks import RocksDisk
-from tests.api.test_workers import echo, member
+from tests.api.members import echo, member
 from tests.cli.processes import free_address
 from tests.waiting import until_async
 

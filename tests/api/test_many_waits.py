@@ -13,7 +13,7 @@ from raftoral import AsyncClient, Client, Flow, Node, Registry, Update, errors, 
 from raftoral.api import server
 from raftoral.client import traffic
 from raftoral.runtime.visibility.waited_runs import WaitedRuns
-from tests.api.test_workers import echo, member
+from tests.api.members import echo, member
 from tests.waiting import until_async
 
 

@@ -7,31 +7,18 @@ import os
 import stat
 from shutil import rmtree
 from tempfile import mkdtemp
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral import AsyncClient, Flow, Node, ReceiveSignal, Registry, errors, workflow
+from raftoral import AsyncClient, errors
 from raftoral.cli import main
 from raftoral.transport import unix
 from raftoral.transport.tcp import TcpTransport
+from tests.api.members import echo, member
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-LISTEN = "127.0.0.1:0"
-
-
-@workflow("echo", version=1)
-def echo(text: str) -> Flow[str]:
-    """Wait for a signal, and return the text with it."""
-    return text + (yield from ReceiveSignal("go", str))
-
-
-def member(data: Path, **settings: Any) -> Node:
-    """Return the node of one worker process. Here they are in one process, which makes no difference."""
-    options = {"listen": LISTEN, "groups": 1, **settings}
-    return Node(Registry(workflows=[echo]), data=data, **options)
 
 
 def test_workers_share_a_node_and_one_takes_over(tmp_path: Path) -> None:

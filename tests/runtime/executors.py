@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from functools import wraps
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
+from unittest.mock import patch
 
 from raftoral.codec import pack
 from raftoral.errors import (
@@ -39,6 +40,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.history import ActivityEnded, Event, RunEnded, RunStarted, decode
+from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import CACHED_RUNS_MAX, Executor
 from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT, Watchdog
@@ -452,3 +454,17 @@ def check_history(made: Cluster, run_id: str) -> None:
     assert [isinstance(e, RunEnded) for e in history] == [False] * (len(history) - 1) + [True]
     done = Counter(e.path for e in history if isinstance(e, ActivityEnded))
     assert all(count == 1 for count in done.values()), done
+
+
+@contextmanager
+def replays():
+    """Collect the ids of the runs whose replay is built meanwhile."""
+    ids = []
+    begin = Replay.__init__
+
+    def count(self, run_id, *args, **more):
+        ids.append(run_id)
+        begin(self, run_id, *args, **more)
+
+    with patch.object(Replay, "__init__", count):
+        yield ids

@@ -42,7 +42,6 @@ from raftoral.replay.history import (
     RunEnded,
     TimerFired,
 )
-from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.executor import YOUNG_S
 from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT
 from tests.runtime.executors import (
@@ -52,6 +51,7 @@ from tests.runtime.executors import (
     end,
     events,
     registry,
+    replays,
     run,
 )
 
@@ -1129,18 +1129,6 @@ async def test_no_run_is_replayed_twice_because_its_start_is_not_known_yet() -> 
 
 
 # ------------------------------------------------------------------ small things
-@contextmanager
-def replays() -> Iterator[list[str]]:
-    """Collect the ids of the runs whose replay is built meanwhile."""
-    ids: list[str] = []
-    begin = Replay.__init__
-
-    def count(self: Replay, run_id: RunId, *args: Any, **more: Any) -> None:
-        ids.append(run_id)
-        begin(self, run_id, *args, **more)
-
-    with patch.object(Replay, "__init__", count):
-        yield ids
 
 
 @contextmanager

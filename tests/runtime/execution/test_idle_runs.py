@@ -6,8 +6,7 @@ import pytest
 
 from raftoral import Compute, Flow, ReceiveSignal, Sleep, activity, workflow
 from tests import virtual
-from tests.runtime.execution.test_executor import replays
-from tests.runtime.executors import Port, cluster, registry
+from tests.runtime.executors import Port, cluster, registry, replays
 
 IDLE = 30
 

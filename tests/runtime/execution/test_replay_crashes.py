@@ -16,7 +16,7 @@ from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution import replay_crashes
 from raftoral.runtime.execution.replay_crashes import FILE, ReplayCrashes
 from raftoral.security.keys import create_ring
-from tests.api.test_workers import echo, member
+from tests.api.members import echo, member
 from tests.waiting import until_async
 
 BIG = Run("big one/0/ü", "w", 1, "m", b"", 0, "running", 1, 1, 1, 1, 1)

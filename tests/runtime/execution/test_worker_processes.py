@@ -20,8 +20,7 @@ from raftoral.replay.effects import Activity, Compute
 from raftoral.runtime.execution import workers
 from raftoral.runtime.execution.attempts import CANCELLED, Attempts
 from tests.runtime.execution import spawning
-from tests.runtime.execution.test_workers import is_alive
-from tests.waiting import until, until_async
+from tests.waiting import is_alive, until, until_async
 
 GATED = """
 import os, time

@@ -9,8 +9,7 @@ import socket
 import subprocess
 import sys
 from decimal import Decimal
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -30,15 +29,10 @@ from tests.runtime.execution.computing import (
     where,
 )
 from tests.runtime.executors import cluster, end, events, registry
+from tests.waiting import is_alive
 
-
-def is_alive(pid: int) -> bool:
-    """Tell whether a process runs and is no zombie."""
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except FileNotFoundError:
-        return False
-    return state != "Z"
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 def run_alone(flow: Any, **given: object) -> RunEnded:
