@@ -401,15 +401,19 @@ class SharedNode(node.Node):
         """See `raftoral.runtime.node.Node.stop`. In a process that only calls the node, this returns immediately."""
         if self._process != os.getpid():
             return  # A forked child has nothing to stop.
-        await self._stop_supervising()  # First, because it may start a successor.
-        successor, self._successor = self._successor, None
-        if successor is not None:
-            successor.cancel()
-            await asyncio.gather(successor, return_exceptions=True)
         await super().stop()
         holder, self._holder, self._forwards, self.url = self._holder, None, False, ""
         if holder is not None:
             await holder.close()
+
+    async def _stop_supervising(self) -> None:
+        try:
+            await super()._stop_supervising()  # First, because it may start a successor.
+        finally:
+            successor, self._successor = self._successor, None
+            if successor is not None:
+                successor.cancel()
+                await asyncio.gather(successor, return_exceptions=True)
 
     async def _stop_serving(self) -> None:
         local, self._local = self._local, None

@@ -206,7 +206,14 @@ def test_a_start_carries_its_policy_and_a_fork_its_place() -> None:
     with_client(node, use)
     assert node.policies == ["retry_failed"]
     assert node.requests[0], "so that a start whose answer was lost can be repeated"
-    assert node.calls == [("retry", ("r",), {"generation": 0, "new_keys": False})]
+    options = {
+        "generation": 0,
+        "new_keys": False,
+        "version": None,
+        "other_undo": False,
+        "dry_run": False,
+    }
+    assert node.calls == [("retry", ("r",), options)]
 
 
 def test_lists_are_filtered_by_what_the_client_says() -> None:
