@@ -27,6 +27,7 @@ from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
 from raftoral.testing.histories import find_divergence, load
 from tests.bench.processes import free_port
+from tests.runtime.non_members import without_seats
 from tests.security import secrets_app as app
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
         for n, each in enumerate(at)
     )
     async with AsyncExitStack() as stack:
+        stack.enter_context(without_seats())
         await asyncio.gather(*map(stack.enter_async_context, members))
         await stack.enter_async_context(node)
         run = await node.start(app.everything, SECRET, id="all")
