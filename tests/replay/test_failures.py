@@ -14,6 +14,7 @@ import pytest
 from raftoral import Compute, WorkflowFailed, activity, workflow
 from raftoral.codec import pack_value
 from raftoral.replay.failures import as_error, attempt_failure, run_failure, to_stored_failure
+from raftoral.replay.retry_delay import RETRY_AFTER
 from raftoral.replay.rules import EARLIER
 from raftoral.testing import crash_at_every_event
 
@@ -97,7 +98,11 @@ def test_each_declared_field_that_can_be_stored_is_kept() -> None:
     error = Throttled("slow down")
     vars(error).update(code=429, retry_after=1.5, response=object(), body=bytes(300_000), pin="1")
     failure = as_error(attempt_failure(error))
-    assert failure.details == {"code": 429, "retry_after": 1.5}
+    assert failure.details == {
+        "code": 429,
+        "retry_after": 1.5,
+        RETRY_AFTER: 1500,
+    }  # The owner removes the last.
     assert failure.message.startswith("slow down (field `response` is left out")
     assert "field `body` is left out" in failure.message
 
