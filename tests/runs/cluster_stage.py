@@ -329,6 +329,7 @@ class ClusterPlayer(Player):
         super().__init__(story, stage)
         self._one_outage = asyncio.Lock()
         self._killer = None
+        self.record.in_order = False
 
     def report(self, law, detail):
         """Record a violation. What a process logs as the simulator unwinds it is none."""

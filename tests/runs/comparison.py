@@ -83,9 +83,12 @@ def _steps(record, history):
 
 
 def _without_attempts(step):
-    """Return a step without its number of attempts. An outage may add some, which the code does not see."""
-    is_call = step.kind in ("activity", "compensation")
-    return step._replace(outcome=step.outcome[:1]) if is_call else step
+    """Return a successful step without its number of attempts. An outage may add some, which the code does not see.
+
+    A step that fails after such an attempt has an unknown outcome, and so another future.
+    """
+    succeeded = step.kind in ("activity", "compensation") and step.outcome[0] is True
+    return step._replace(outcome=(True,)) if succeeded else step
 
 
 def _reordered(one, other):

@@ -91,6 +91,8 @@ class Record:
     """The states of ``r0`` that `watch` yielded."""
     schedule: ScheduleView | None = None
     """The schedule, just before it was dropped."""
+    in_order: bool = True
+    """Whether calls that overlap reach the log in the order of their starts, as they do through a single node."""
     calm_at: int = NEVER
     ended_at: int = NEVER
     views: dict[str, RunView] = field(default_factory=dict)

@@ -174,7 +174,11 @@ def messages_are_not_lost(record):
             if request.outcome != "ok":
                 continue
             do, payload = request.do, request.payload
-            later = [each.payload for each in sent[n + 1 :] if each.name == request.name]
+            later = [
+                each.payload
+                for each in sent[n + 1 :]
+                if each.name == request.name and (record.in_order or each.started >= request.ended)
+            ]
             if do == "update" and request.value != f"re {payload}":
                 yield "accounting/an update gets the response of another", f"{run} {payload}"
             elif payload in received:
