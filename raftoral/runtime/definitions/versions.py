@@ -96,6 +96,8 @@ class Versions:
                 if now() > deadline:
                     raise
                 await asyncio.sleep(RETRY_DELAY_S)
+            else:
+                return  # The run may already have left that version again, by `on_newest`.
 
     async def _on_any_member(
         self, group: GroupId, migrate_here: Callable[[], Awaitable[Value]], body: list[Value]
