@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from raftoral.replay import history as h
 from tests.runs.record import NEVER, is_within
 
 CLEANUP = ("unbook", "close")
 
 
+def _was_lost(record, call):
+    """Return whether a call finds out an outcome after an outage. No new owner knows that the step never started."""
+    histories = record.histories.get(call.run, ()) if record.outages and call.attempt > 1 else ()
+    ends = [event.path for history in histories for event in history.of(h.ActivityEnded)]
+    return f"undo/{call.path}#outcome" in ends
+
+
 def _is_cleanup(record, call):
     """Return whether a call cleans up, or finds out whether an earlier attempt has booked."""
     if call.service == "book":
-        return sum(other.key == call.key for other in record.services.calls) > 1
+        return sum(other.key == call.key for other in record.services.calls) > 1 or (
+            _was_lost(record, call)
+        )
     return call.service in CLEANUP
 
 
