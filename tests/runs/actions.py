@@ -210,8 +210,9 @@ async def canary(player, action):
         await deploy(player, action)
         call = node.set_version(FLOW, 2, "active", by="ann", note="a canary", **share)
     elif action.get("call") == "deploy_all":
-        newest = await node.definition(FLOW)
-        share |= {"checked_against": [newest.meaning_hash], "by": "ann", "note": "a canary"}
+        newest = await player.ask("definition", "", node.definition(FLOW))
+        checked = [newest.value.meaning_hash] if newest.outcome == "ok" else []
+        share |= {"checked_against": checked, "by": "ann", "note": "a canary"}
         call = node.deploy_all([player.definition(V2)], **share)
     else:
         call = node.deploy(V2, **share)
