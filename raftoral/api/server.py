@@ -87,9 +87,8 @@ def open_listener(host: str, port: int, *, insecure: bool = False) -> socket.soc
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(address)
-        sock.listen(
-            LISTEN_BACKLOG
-        )  # If two sockets have bound the same port, Linux reports it here.
+        # If two sockets have bound the same port, Linux reports it here.
+        sock.listen(LISTEN_BACKLOG)
     except OSError as error:
         sock.close()
         raise _bind_error(host, port, error) from None
@@ -156,9 +155,8 @@ async def serve(
         sock.listen(LISTEN_BACKLOG)  # asyncio has reduced the backlog to its accept batch size.
         yield url
     finally:
-        _remove_socket_file(
-            url
-        )  # Do this first: once we stop listening, another process may reuse the path.
+        # Do this first: once we stop listening, another process may reuse the path.
+        _remove_socket_file(url)
         app.state.stopping.set()
         server.request_stop()
         for handshake in limiter.handshakes:

@@ -195,9 +195,8 @@ def _status_line(view: RunView, notation: Notation) -> str:
 
 def _attempt_line(view: AttemptView, notation: Notation) -> str:
     """Describe a step's current attempt in one line."""
-    place = (
-        f" ({view.path})" if "/" in view.path else ""
-    )  # Parallel branches may call the same activity.
+    # Parallel branches may call the same activity.
+    place = f" ({view.path})" if "/" in view.path else ""
     words = [f"{view.activity}{place}: attempt {view.attempt}"]
     if view.error:
         words.append(view.error)
@@ -547,9 +546,8 @@ def _follow(node: str, run_id: str, as_json: bool) -> None:
                 if step["generation"] != generation:
                     generation = step["generation"]
                     print(f"-- generation {generation}")
-                if (
-                    notation is None or step["position"] == 0
-                ):  # A generation can change the version.
+                # A generation can change the version.
+                if notation is None or step["position"] == 0:
                     view = http.show(run_id)
                     notation = notation_for(http, view.name, view.version)
                 print(

@@ -286,9 +286,8 @@ class Index:
             case ast.ShapePattern(_, name_, fields):
                 self._refer(name_.text.split(".")[0], _head(name_), *_TYPES)
                 for field_pattern in fields or ():
-                    if (
-                        field_pattern.pattern.span == field_pattern.name.span
-                    ):  # `Done(output)`: both a field and a binding
+                    # `Done(output)`: both a field and a binding
+                    if field_pattern.pattern.span == field_pattern.name.span:
                         self._declare("value", field_pattern.name, field_pattern, here)
                     else:
                         self._walk(field_pattern.pattern, scope)

@@ -873,9 +873,8 @@ def _deploy(
     if refusal:
         return ["refused", "definition_refused", refusal], ()
     if standing.state == catalog.ACTIVE:
-        catalog.enact(
-            txn, definition.name, definition.version, now
-        )  # It may have been deployed earlier as a draft, without code.
+        # It may have been deployed earlier as a draft, without code.
+        catalog.enact(txn, definition.name, definition.version, now)
     return ["ok", added, index], (Deployed(definition),) if added else ()
 
 

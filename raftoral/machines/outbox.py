@@ -85,9 +85,8 @@ def encode(message: Message) -> bytes:
     match message:
         case Begin(run_id, parent, name, version, run_input, then, policy, restored):
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
-            return pack_record(
-                [*fields, restored] if restored else fields
-            )  # Release 0.3 lacks the last.
+            # Release 0.3 lacks the last.
+            return pack_record([*fields, restored] if restored else fields)
         case Say(to, command, about):
             return pack_record(["say", to, command, about])
 

@@ -495,9 +495,8 @@ def live_ids(reader: Reader) -> Iterator[RunId]:
 
 def live_owners(reader: Reader) -> Iterator[tuple[RunId, NodeId, Millis]]:
     """Yield the ids of the runs that have not ended, each with its owner and its `Run.idle_until`."""
-    number: Any = (
-        int.from_bytes
-    )  # A starting node reads them all, so avoid the calls of the id types.
+    # A starting node reads them all, so avoid the calls of the id types.
+    number: Any = int.from_bytes
     entry: Any
     for key, value in reader.scan(keyspace.OWNERS):
         entry = key[7:].decode(), number(key[2:6]), number(value)

@@ -274,9 +274,8 @@ def _track(
     if run_id != schedule.current:
         scheduled_runs.add(context, schedule.id, RunId(run_id), start_message)
     elif not start_message:
-        scheduled_runs.request_report(
-            context, schedule.id, RunId(run_id)
-        )  # Another run may have reused its id.
+        # Another run may have reused its id.
+        scheduled_runs.request_report(context, schedule.id, RunId(run_id))
 
 
 # ------------------------------------------------------------------ commands from the leader and from runs

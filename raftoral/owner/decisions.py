@@ -324,9 +324,8 @@ def attempt_event(
     if failure[0] == "BadResult":
         # If it has a source line, it was raised inside the activity, so the activity did not return.
         done = wait.rules.marks_done and not getattr(outcome, "where", "")
-        done = done and outcome_unknown(
-            failure
-        )  # A transactional activity rolls such a result back.
+        # A transactional activity rolls such a result back.
+        done = done and outcome_unknown(failure)
         if done and is_compensation(wait):
             return ActivityEnded(wait.path, wait.call, True, None, wait.attempt, wait.cleanup)
         failure = _mark_outcome(failure, done=done)

@@ -49,17 +49,15 @@ def idle_until(run: Run, waits: Iterable[Wait]) -> Millis:
     if run.status == runs.PAUSED:
         return Millis(DUE_MAX)
     until = min(map(_next_time, waits), default=0)
-    return Millis(
-        until and min(max(0, until + run.clock_offset), DUE_MAX)
-    )  # In log time, as for all runs.
+    # In log time, as for all runs.
+    return Millis(until and min(max(0, until + run.clock_offset), DUE_MAX))
 
 
 def _next_time(wait: Wait) -> int:
     match wait:
         case ComputeWait(not_before=not_before, due=due):
-            return min(
-                not_before or 0, due or DUE_MAX
-            )  # A new owner must request the permit again.
+            # A new owner must request the permit again.
+            return min(not_before or 0, due or DUE_MAX)
         case CallbackWait(beat=beat) if beat:
             return 0
         case TimerWait(due=due) | SignalWait(due=due) | CallbackWait(due=due):

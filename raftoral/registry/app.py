@@ -133,9 +133,8 @@ class Registry:
 
         self._project = self._project or Project()
         checked = check_workflow(workflow, self._project)
-        python_definition(
-            workflow, checked
-        )  # Caches the code's digests before the files can change.
+        # Caches the code's digests before the files can change.
+        python_definition(workflow, checked)
         for report in checked.reports:
             if traps := [each for each in report.diagnostics if each.code in TRAPS]:
                 log.warning("%s", render_all(traps, report.source).rstrip())

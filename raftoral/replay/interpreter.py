@@ -414,9 +414,8 @@ class Replay(Scheduler):
         path = event.path
         wait = self.waits.get(path)
         if wait is None and path in self._abandoned:
-            self._pending.advance_past(
-                data
-            )  # The step was in flight when its branch was cancelled.
+            # The step was in flight when its branch was cancelled.
+            self._pending.advance_past(data)
             return
         branch = self._branch_of.get(path)
         if wait is None or branch is None or branch.outbox:
@@ -493,9 +492,8 @@ class Replay(Scheduler):
                     }
             case Remembered(), ComputeWait():
                 wait.parts[event.part] = Position(self.position - 1)
-                if not is_inside(
-                    event.part, wait.redo
-                ):  # Otherwise a part could be repeated forever.
+                # Otherwise a part could be repeated forever.
+                if not is_inside(event.part, wait.redo):
                     wait.failures_at_part = event.failures
                     if wait.reached is None:
                         wait.forgiven = event.failures

@@ -182,9 +182,8 @@ class Memory:
 
     def is_waiting_for(self, blocked: Collection[str]) -> bool:
         """Return whether the attempt is only waiting: each part in progress is or encloses one in ``blocked``."""
-        in_progress = tuple(
-            self._in_progress
-        )  # Copy in one step, because other threads change the set.
+        # Copy in one step, because other threads change the set.
+        in_progress = tuple(self._in_progress)
         return bool(in_progress) and all(
             any(is_inside(part, [outer]) for part in blocked) for outer in in_progress
         )

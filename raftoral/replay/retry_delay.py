@@ -21,9 +21,8 @@ def requested_delay(error: BaseException) -> int:
     ``retry_after`` is a number of seconds, also as text, or a `timedelta`, or a span such as ``"5m"``. Libraries use
     the name for other things too, so any other value is no request. Never raises.
     """
-    with suppress(
-        Exception
-    ):  # The attribute is missing, its property raises, or it is no duration.
+    # The attribute is missing, its property raises, or it is no duration.
+    with suppress(Exception):
         delay = error.retry_after  # type: ignore[attr-defined]
         if isinstance(delay, str):
             delay = parse_span(delay) if delay[-1].isalpha() else float(delay)

@@ -153,9 +153,10 @@ class KeyRing:
 
 @cache
 def _aes_gcm() -> type[AESGCM]:
+    # Imported late: it is slow to load.
     from cryptography.hazmat.primitives.ciphers.aead import (
         AESGCM,
-    )  # Imported late: it is slow to load.
+    )
 
     return AESGCM
 

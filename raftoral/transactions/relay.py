@@ -325,9 +325,8 @@ class _Relay:
         request = lineage.as_request(
             row.lineage or row.request, restored=entry.delivered_at is not None
         )
-        with suppress(
-            ResultExpired
-        ):  # The same start has been made, and its run has ended long ago.
+        # The same start has been made, and its run has ended long ago.
+        with suppress(ResultExpired):
             await node.start_run(
                 row.name, value, id=entry.run_id, version=row.version, request=request
             )

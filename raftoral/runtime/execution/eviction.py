@@ -144,9 +144,8 @@ class Eviction:
         if held:
             self._agenda.add(run_id)
         else:
-            self.release_permits(
-                run_id
-            )  # It requests them again, and their age keeps their places.
+            # It requests them again, and their age keeps their places.
+            self.release_permits(run_id)
             self._agenda.add_backlog((run_id,))  # All permits of a session are lost at once.
         self._work_soon()
 
