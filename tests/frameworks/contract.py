@@ -267,7 +267,8 @@ def test_a_purge_looks_each_run_up_once(backend, node, monkeypatch):
     node.run(several, 4, id="several")
     shown, show = [], node.show
     monkeypatch.setattr(node, "show", lambda run_id: shown.append(run_id) or show(run_id))
-    assert (backend.purge(node, "0s"), shown) == (4, ["several"])
+    deleted = backend.purge(node, "0s")
+    assert (deleted, shown) == (4, ["several"]), (deleted, shown)
 
 
 def test_the_table_of_the_last_release_works_as_before(backend, node, monkeypatch):

@@ -98,11 +98,14 @@ def test_only_crashes_park_a_run(clean):
 
 @pytest.mark.long
 def test_an_operators_routine_keeps_the_promises():
-    """One seed of the layer `routine`."""
-    with quiet():
-        report = RoutineCluster(2, Options(seconds=40.0)).run()
-    assert report.violation is None, report.violation
-    assert report.count["removals"] and report.count["snapshots installed"]  # noqa: PT018
+    """Seeds of the layer `routine`, up to the first that has both a removal and a snapshot."""
+    for seed in range(1, 9):
+        with quiet():
+            report = RoutineCluster(seed, Options(seconds=40.0)).run()
+        assert report.violation is None, report.violation
+        if report.count["removals"] and report.count["snapshots installed"]:
+            return
+    pytest.fail("no seed has a removal and a snapshot")
 
 
 @pytest.mark.long

@@ -62,7 +62,7 @@ class BackgroundTasks:
         key = (group, name)
         if key in self._running:
             return
-        task = asyncio.get_running_loop().create_task(_log_failure(name, work()))
+        task = asyncio.get_running_loop().create_task(_log_failure(name, work))
         self._running[key] = task
         task.add_done_callback(lambda _: self._end(key))
 
@@ -76,10 +76,10 @@ class BackgroundTasks:
             task.cancel()
 
 
-async def _log_failure(name: str, work: Coroutine[object, object, object]) -> None:
-    """Await ``work``, and only log its failure: a later tick repeats it."""
+async def _log_failure(name: str, work: Callable[[], Coroutine[object, object, object]]) -> None:
+    """Call and await ``work``, and only log its failure: a later tick repeats it."""
     try:
-        await work
+        await work()
     except Unavailable as error:
         log.debug("%s: %s", name, error)
     except RaftoralError as error:
