@@ -160,6 +160,8 @@ def test_an_attempt_does_not_commit_after_its_step_has_failed(backend, node):
     assert node.wait(run.id).error.name == "Timeout"
     release.set()
     until(lambda: ended["late"] == started["late"])
+    # On SQLite the thread blocked the bar, which is written later. It must not land in another test.
+    until(lambda: bars(backend, "late") == 1)
     assert rows(backend, "late") == 0
 
 
@@ -267,8 +269,7 @@ def test_a_purge_looks_each_run_up_once(backend, node, monkeypatch):
     node.run(several, 4, id="several")
     shown, show = [], node.show
     monkeypatch.setattr(node, "show", lambda run_id: shown.append(run_id) or show(run_id))
-    deleted = backend.purge(node, "0s")
-    assert (deleted, shown) == (4, ["several"]), (deleted, shown)
+    assert (backend.purge(node, "0s"), shown) == (4, ["several"])
 
 
 def test_the_table_of_the_last_release_works_as_before(backend, node, monkeypatch):
