@@ -14,7 +14,7 @@ from contextlib import suppress
 import pytest
 import sqlalchemy as sa
 
-from raftoral import Client, Unavailable
+from raftoral import Client, Unavailable, UnknownRun
 from raftoral.sqlalchemy import Transactions
 from raftoral.transport import unix
 from tests.bench.processes import free_port
@@ -79,10 +79,13 @@ class Drill:
         )
         self.until(lambda: all(len(each.members) == 3 for each in self.call("status").groups))
 
+    def _client(self):
+        self.until(lambda: unix.is_served(unix.socket_of(self._data)))
+        return Client(f"unix:{unix.socket_of(self._data)}", patience=60)
+
     def call(self, method, *args, **options):
         """Call the first node."""
-        self.until(lambda: unix.is_served(unix.socket_of(self._data)))
-        with Client(f"unix:{unix.socket_of(self._data)}", patience=60) as client:
+        with self._client() as client:
             result = getattr(client, method)(*args, **options)
             return b"".join(result) if method == "backup" else result
 
@@ -127,9 +130,20 @@ class Drill:
     def settle(self):
         """Wait until every row is delivered, and every run has ended."""
         pending = "select 1 from raftoral_outbox where state = 'pending' limit 1"
-        self.until(
-            lambda: not self.query(pending) and not self.call("list", status="running", limit=1)
-        )
+        self.until(lambda: not self.query(pending))
+        self.until(self._catch_up)
+        self.until(lambda: not self.call("list", status="running", limit=1))
+
+    def _catch_up(self):
+        """Make the first node's lists current, which they may not be after its restart.
+
+        `show` is a linearizable read of one group, and a hundred ids cover all three groups.
+        """
+        with self._client() as client:
+            for number in range(100):
+                with suppress(UnknownRun):
+                    client.show(f"absent-{number}")
+        return True
 
     def stop(self):
         """Kill the nodes."""
