@@ -20,8 +20,8 @@ def test_each_of_fifty_nodes_owns_and_completes_runs():
         spread_s = cluster.events.now
         cluster.complete([f"run-{number}" for number in range(12 * NODES)], "plain", 1)
         completed = cluster.completed()
-        step = cluster.bytes_per_step("plain")
-        sent = cluster.bytes_per_step("progress") - step
+        step, with_checkpoint = cluster.bytes_per_step("plain", "progress")
+    sent = with_checkpoint - step
     shares = planner.expected_shares(cluster.topology, cluster.nodes)
     least, most = (NODES * pick(shares.values()) for pick in (min, max))
     print(

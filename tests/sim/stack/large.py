@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 from raftoral import Checkpoint, Compute, Flow, Registry, activity, scope, workflow
 from raftoral.groups.config import HostConfig
@@ -16,6 +17,9 @@ from raftoral.transport.frame import encode
 from tests.sim.cluster import Options
 from tests.sim.faults import CALM
 from tests.sim.stack.cluster import StackCluster
+
+PERIOD_S = 10.0
+"""The period of the idle traffic. It comes in bursts, so only whole periods can be compared."""
 
 
 @activity("nothing")
@@ -105,25 +109,33 @@ class LargeCluster(StackCluster):
         found = (run for state in states for run in listing.newest_first(state))
         return Counter(run.owner for run in found if run.status == runs.COMPLETED)
 
-    def bytes_per_step(self, flow: str, rounds: int = 3, steps: int = 25) -> float:
-        """Return what a step adds to the idle traffic. Each group has one run at a time, so no entry is shared."""
-        sent = 0
+    def bytes_per_step(self, *flows: str, rounds: int = 8, steps: int = 25) -> list[float]:
+        """Return what a step of each workflow adds to the idle traffic.
 
-        def add(_sender, _to, frame) -> None:
-            nonlocal sent
-            sent += len(encode(frame))
+        Each group has one run at a time, so no entry is shared.
+        """
+        self.events.run(self.events.now + PERIOD_S)  # The traffic that follows earlier runs ends.
+        idle = self._bytes_in_period(lambda: None)
+        busy = [self._bytes_in_period(partial(self._load, flow, rounds, steps)) for flow in flows]
+        return [(each - idle) / (rounds * GROUPS * steps) for each in busy]
 
-        self.network.on_arrival = add
-        started = self.events.now
+    def _load(self, flow: str, rounds: int, steps: int) -> None:
         for _ in range(rounds):
             by_group = {}
             while len(by_group) < GROUPS:
                 run_id = self.unique()
                 by_group[management.group_of_slot(self.topology, slot_of(run_id))] = run_id
             self.complete([*by_group.values()], flow, steps)
-        busy = sent
-        self.events.run(2 * self.events.now - started)
-        return (2 * busy - sent) / (rounds * GROUPS * steps)
+
+    def _bytes_in_period(self, work) -> int:
+        """Return the bytes that all nodes send in one period that starts with ``work``."""
+        sizes: list[int] = []
+        self.network.on_arrival = lambda _sender, _to, frame: sizes.append(len(encode(frame)))
+        end = self.events.now + PERIOD_S
+        work()
+        assert self.events.now <= end, "the work took longer than a period"
+        self.events.run(end)
+        return sum(sizes)
 
     def close(self) -> None:
         """End all processes."""
