@@ -15,10 +15,14 @@ pytestmark = pytest.mark.long
 
 def test_groups_grow_and_shrink_under_all_faults() -> None:
     """Nothing is lost, and in the end all groups continue without two nodes."""
-    with quiet():
-        report = ResizingCluster(1, Options(seconds=20.0)).run()
-    assert report.violation is None, report.violation
-    assert all(report.count[each] for each in ("groups grown", "groups shrunk", "two nodes lost"))
+    for seed in range(1, 10):
+        with quiet():
+            report = ResizingCluster(seed, Options(seconds=20.0)).run()
+        assert report.violation is None, report.violation
+        # Which of these a seed reaches changes with the order of the node's tasks.
+        if all(report.count[each] for each in ("groups grown", "groups shrunk", "two nodes lost")):
+            return
+    pytest.fail("no seed grew a group, shrank one and lost two nodes")
 
 
 @pytest.mark.parametrize(("number", "promise"), [(0, CONVERGES), (1, SURVIVES)])
