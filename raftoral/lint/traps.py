@@ -54,7 +54,7 @@ def _check_timed_wait(node: ast.Call, names: Names, visitor: Visitor) -> None:
     if not has_default and all(map(_allows_none, kinds)):
         visitor.report(
             "RPY27",
-            "a signal without a payload cannot be told from the timeout",
+            "a signal without a payload is indistinguishable from the timeout",
             node,
             "this returns None for both",
             help=(

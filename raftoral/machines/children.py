@@ -188,7 +188,7 @@ def revive_detached(context: CommandContext, run: Run, events: Iterable[Event]) 
 
 
 def was_closed(reader: Reader, run: Run) -> bool:
-    """Return whether a run was cancelled or terminated by its close policy, and by nobody else."""
+    """Return whether a run was cancelled or terminated only by its close policy."""
     reasons = []
     for event in map(history.decode, runs.history(reader, run.id)):
         match event:

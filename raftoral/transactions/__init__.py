@@ -6,7 +6,7 @@
 | `locks`, `rows` | the SQL for a step's row, in each dialect |
 | `calls` | decorating functions, and telling calls apart |
 | `steps` | an attempt or a probe of a step |
-| `abandoned` | ending this process's transactions that nobody waits for |
+| `abandoned` | ending this process's transactions of abandoned attempts |
 | `outbox`, `relay` | starts and signals as rows, and their delivery |
 | `purging` | deleting the rows that are no longer needed |
 

@@ -330,7 +330,7 @@ class _TestBlockWriter:
         )
 
     def find_obstacle(self) -> str:
-        """Explain why no test passes: the target file has other code, or two children cannot be told apart."""
+        """Explain why no test passes: the target file has other code, or two children are indistinguishable."""
         if difference := self._file_difference():
             return difference
         for event in self._tree.external_events(spread=False):

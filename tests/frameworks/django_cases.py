@@ -179,7 +179,7 @@ def test_a_burst_with_persistent_connections_keeps_few_and_not_for_long(monkeypa
 
 
 def test_a_step_is_refused_without_autocommit(monkeypatch):
-    """An atomic block would be a savepoint, which nobody commits."""
+    """An atomic block would be a savepoint, which is never committed."""
     backend = Backend(is_async=False)
     monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
     with serving(backend.write) as node:

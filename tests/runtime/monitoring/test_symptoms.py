@@ -36,7 +36,7 @@ def codes_at(node, symptoms, connected=(1, 2, 3)):
 
 
 def test_a_cut_link_is_named_at_both_ends_and_at_the_third_node():
-    """Nobody is told to restart a node that is running."""
+    """No advice says to restart a node that is running."""
     cut = {
         1: Symptoms(unreachable=[2], steady=[3]),
         2: Symptoms(unreachable=[1], steady=[3]),

@@ -1,4 +1,4 @@
-"""A run that waits for a permit or a retry is evicted like one that sleeps, and nobody can tell."""
+"""A run that waits for a permit or a retry is evicted like one that sleeps, with no visible effect."""
 
 import asyncio
 from contextlib import asynccontextmanager

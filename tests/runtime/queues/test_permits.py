@@ -1,4 +1,4 @@
-"""A rate limits the starts of code, and a paused node keeps the permits that nobody else can have."""
+"""A rate limits the starts of code, and a paused node keeps the permits that no other node can grant."""
 
 import asyncio
 
