@@ -538,11 +538,12 @@ class SharedNode(node.Node):
         return [schemas_of(definition, self.registry) for definition in newest.values()]
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
-        if self._forward_to is None:
+        holder = self._forward_to  # This process may take over during the calls.
+        if holder is None:
             return await super()._deploy_python(workflow)
         for view in await self.definitions():
             if (view.name, view.version) == (workflow.name, workflow.version):
-                if reason := await self._forward_to.conflict(workflow):
+                if reason := await holder.conflict(workflow):
                     raise DefinitionRefused(reason)
                 return view
         raise UsageError(
