@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
-import os
 import queue
 import signal
 import socket
@@ -38,6 +37,7 @@ from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.process_group import exit_with_group, has_other_members
 from raftoral.runtime.execution.results import RemoteResults
 from raftoral.runtime.execution.workers import LENGTH, MAIN, encode_frame
+from raftoral.system import after_fork
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -303,7 +303,7 @@ def main() -> None:
     """Serve the connection whose file descriptor is given on the command line."""
     # The node decides when a worker stops. Unlike `SIG_IGN`, a handler is not inherited by other programs.
     earlier = signal.signal(signal.SIGINT, lambda *_: None)
-    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGINT, earlier))
+    after_fork(lambda: signal.signal(signal.SIGINT, earlier))
     connection = socket.socket(fileno=int(sys.argv[1]))
     connection.set_inheritable(False)
     Worker(connection).serve()
