@@ -27,12 +27,14 @@ from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
-    from raftoral.replay.history import CallbackEnded, CallbackOpened
+    from raftoral.replay.history import CallbackEnded, CallbackOpened, Event
     from raftoral.values import Value
 
 SECRET_BYTES: Final = 16
@@ -162,6 +164,31 @@ def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
     record = find(txn, run.id, event.path)
     if record is not None:
         _put(txn, run.id, event.path, replace(record, outcome=_digest(event.ok, event.value)))
+
+
+def still_abandoned(reader: Reader, run: Run, kept: Sequence[Event]) -> list[str]:
+    """Return the abandoned callbacks whose branches are closed in the events that a retry keeps."""
+    closed = tuple(
+        event.path + separator
+        for event in kept
+        if isinstance(event, history.BranchesClosed)
+        for separator in "[/"
+    )
+    opened = (event.path for event in kept if isinstance(event, history.CallbackOpened))
+    return [
+        path
+        for path in opened
+        if (record := find(reader, run.id, path))
+        and record.outcome == ABANDONED
+        and path.startswith(closed)
+    ]
+
+
+def restore_marks(txn: Transaction, run: Run, paths: Iterable[str]) -> None:
+    """Mark rebuilt callbacks as abandoned, so that their holders are refused before the run has an owner again."""
+    for path in paths:
+        if (record := find(txn, run.id, path)) and not record.outcome:
+            _put(txn, run.id, path, replace(record, outcome=ABANDONED))
 
 
 # ------------------------------------------------------------------ commands from the owner

@@ -287,10 +287,16 @@ def _retry_ended(
     check_capacity(context.txn)
     old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
     times = runs.event_times(context.txn, run.id)
-    cut = truncation.find_cut(
-        old_events, thorough=thorough, on_other_code=code is not None, keeps_cancel=keeps_cancel
-    )
     rules = runs.rules_of(context.txn, run)
+    # A parent's retry lifts its own close, also from a child that failed while it was being cancelled.
+    is_by_parent = retried_at is not None and rules.retries_undo_end
+    cut = truncation.find_cut(
+        old_events,
+        thorough=thorough,
+        on_other_code=code is not None,
+        keeps_cancel=keeps_cancel,
+        reopens=is_by_parent and run.cancel_asked and children.was_closed(context.txn, run),
+    )
     if thorough and rules.retries_keep_outcomes:
         cut = outcomes.record(context.txn, run, old_events, times, cut)
     mail.refuse_updates(context.txn, run.id, of_any_format=keeps_refusals)
@@ -310,6 +316,9 @@ def _retry_ended(
         deferred.record_retry(context, run, retried_at)
     if renewed:
         reuse.renew_keys(context, run, events, old_events if was_interrupted else None, new_key)
+    abandoned = (
+        callbacks.still_abandoned(context.txn, run, events) if rules.retries_keep_outcomes else []
+    )
     clear_derived_state(context, run)
     outbox.drop(context.txn, run.untold)
     next_run = run._replace(
@@ -340,6 +349,7 @@ def _retry_ended(
                 context.time_of(run), events, kept_times, truncation.next_capacity(old_events)
             )
     rebuild(context, next_run, events)
+    callbacks.restore_marks(context.txn, run, abandoned)
     if cut.retries_compensations:
         events.append(history.CompensationsRetried())
         kept_times.append(context.time_of(run))

@@ -644,17 +644,28 @@ class RunOwner:
         if bug or self.run.status != runs.RUNNING or self.withheld is not None:
             # Settle the work in flight, start nothing new, and release unused permits.
             may_settle = self.withheld is None or replay.yielded == self._in_flight.yielded
+            actions = _Actions([], [], [], [], [], [])
+            if self.withheld is None:
+                self._end_overdue_attempts(actions)
+            stop, drop = actions.stop, actions.drop
             settle = self._build_settlement(replay) if may_settle else None
-            drop = [path for path in self._permits if path not in self._attempts]
-            for path in drop:
+            for path in [path for path in self._permits if path not in self._attempts]:
                 del self._permits[path]
                 self._marked[path] = None
+                drop.append(path)
             aside = self._callback_marks(replay)
-            if not (settle or drop or aside):
+            if not (settle or stop or drop or aside):
                 return NOTHING
-            return Ready(settle, self._in_flight.round, drop=drop, aside=aside)
+            return Ready(settle, self._in_flight.round, stop=stop, drop=drop, aside=aside)
         ready = self._advance(replay)
         return self._hand_over_unrunnable(replay, ready) if self._unrunnable else ready
+
+    def _end_overdue_attempts(self, actions: _Actions) -> None:
+        """Enforce the deadlines of the steps that a paused or parked run has in flight."""
+        for path, wait in [*self._attempts.items()]:
+            is_overdue = wait.due is not None and wait.due <= self.now()
+            if is_overdue and path not in self._answers and path not in self._held_back:
+                self._apply_decision(wait, decisions.decide(wait, self), actions)
 
     def _callback_marks(self, replay: Replay) -> list[MarkCallback]:
         """Return the reports of abandoned callbacks. Work in flight can end a race while the run is stopped."""

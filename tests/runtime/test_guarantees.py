@@ -47,6 +47,12 @@ def single(seconds: int = 0, failures: int = 0, attempts: int = 1):
     return (yield from Compute("s", call, "step", seconds, failures).timeout("20s").retry(attempts))
 
 
+@workflow("limited", version=1)
+def limited():
+    """Take one step that outlasts its deadline."""
+    return (yield from Compute("s", call, "step", 600).deadline("10s"))
+
+
 @workflow("kept", version=1, retention="90s")
 def kept():
     """Have a retention of its own."""
@@ -93,7 +99,7 @@ def play(story):
     """Run ``story`` with a new node."""
 
     async def main():
-        application = Registry(workflows=[single, kept, tidy], activities=[call])
+        application = Registry(workflows=[single, limited, kept, tidy], activities=[call])
         async with virtual_node(application) as node:
             await story(node)
 
@@ -286,3 +292,19 @@ def test_one_failure_stops_two_nodes_but_not_three(size, status):
     lost.crash()
     nodes.events.run(nodes.events.now + 20)
     assert nodes.find("r").status == status
+
+
+def test_a_deadline_passes_while_the_run_is_paused():
+    """The step is in flight, so the pause does not hold it."""
+
+    async def story(node):
+        run = await node.start(limited, id="r")
+        await asyncio.sleep(1)
+        await node.pause("r")
+        await asyncio.sleep(15)
+        view = await node.show("r")
+        assert view.status == "failed"
+        with pytest.raises(WorkflowFailed, match="DeadlineExceeded"):
+            await run.result()
+
+    play(story)

@@ -116,12 +116,14 @@ def find_cut(
     thorough: bool = False,
     on_other_code: bool = False,
     keeps_cancel: bool = False,
+    reopens: bool = False,
 ) -> Cut:
     """Return the cut for retrying a run that ended without completing.
 
     - If a step's failure ended the run, the cut drops that failure, everything after it, and the step's earlier
       attempts.
     - If the run was cancelled, it drops everything from the cancellation request on, unless it ``keeps_cancel``.
+      With ``reopens``, that also holds if the run failed after the request.
     - If a full history ended the run, it drops everything from `HistoryFull` on; see `next_capacity`.
     - If steps were compensated as a result, it drops everything from the first of those steps on.
     - Results that arrived from outside for steps that remain open are kept.
@@ -147,7 +149,7 @@ def find_cut(
             )
     if thorough:
         return _cut_before_causes(
-            events, last, on_other_code=on_other_code, keeps_cancel=keeps_cancel
+            events, last, on_other_code=on_other_code, keeps_cancel=keeps_cancel, reopens=reopens
         )
     repeated, cut_at = _failed_step(events, last)
     if cut_at == end and last.status == "failed":
@@ -207,7 +209,12 @@ def _history_full_position(events: Sequence[Event]) -> int | None:
 
 
 def _cut_before_causes(
-    events: Sequence[Event], last: RunEnded, *, on_other_code: bool, keeps_cancel: bool
+    events: Sequence[Event],
+    last: RunEnded,
+    *,
+    on_other_code: bool,
+    keeps_cancel: bool,
+    reopens: bool,
 ) -> Cut:
     """Return the cut before all the causes of the run's end."""
     end = len(events) - 1
@@ -224,11 +231,16 @@ def _cut_before_causes(
                 _comparable_bytes(value) == failure or _matches_encrypted(value, last.value)
             ),
         )
+        requests = (at for at, event in enumerate(events) if isinstance(event, CancelRequested))
+        closed_at = next(requests, None) if reopens else None
         cut_at = (
             min(blame.causes)
             if blame.causes
-            else _start_of_compensations(events, or_end=on_other_code)
+            else _start_of_compensations(events, or_end=on_other_code or closed_at is not None)
         )
+        if closed_at is not None and closed_at < cut_at:
+            cut_at = closed_at
+            blame = causes.blame_stop(events, undone, cut_at)
     else:
         cut_at = end if keeps_cancel else _failed_step(events, last)[1]
         blame = causes.blame_stop(events, undone, cut_at)

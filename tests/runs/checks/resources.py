@@ -72,7 +72,7 @@ def _may_leave_bookings(record, run):
     given_up = record.accepted(run, "skip") or "CompensationFailed" in str(histories)
     # A group that tolerates failures reports a failed compensation to the code, as an outcome.
     tolerated = any(
-        not each.ok and re.fullmatch(r".*undo/.*(tolerate|enough)\d+\[.*", each.path)
+        not each.ok and re.fullmatch(r".*undo/.*(tolerate|enough)\d+[\[/].*", each.path)
         for each in record.events(run, h.ActivityEnded)
     )
     return given_up or tolerated or _is_terminated(record, run)
