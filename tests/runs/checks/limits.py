@@ -165,6 +165,16 @@ def _starts(record, run):
     return [n for n, before in enumerate(histories[:-1], 1) if not before.continued]
 
 
+def _calls_before(record, request):
+    """Return how many calls preceded a request. A retry follows the run's end, which may come while it is in flight."""
+    if request.do != "retry" or not request.before or request.before.ended:
+        return request.calls_before
+    generation = request.before.generation
+    ended = record.histories.get(request.run, [])[generation : generation + 1]
+    ended_at = max((at for history in ended for at in history.times), default=0)
+    return max(request.calls_before, sum(call.started < ended_at for call in record.services.calls))
+
+
 def _calls_by_permit(record, run):
     """Return the calls of a run, split wherever it may have ended and started again.
 
@@ -178,7 +188,7 @@ def _calls_by_permit(record, run):
     if record.accepted(run, "retry"):
         retried |= {n for n, each in enumerate(histories) if not each.events}
     starts = [n for n in _starts(record, run) if n not in retried]
-    retries = [each.calls_before for each in record.accepted(run, "retry", "start_again")]
+    retries = [_calls_before(record, each) for each in record.accepted(run, "retry", "start_again")]
     for call in record.services.calls:
         if call.run == run:
             groups[bisect(starts, call.generation), bisect(retries, call.index)].append(call)
@@ -190,7 +200,7 @@ def _needs_no_permit(record, first):
     starts = _starts(record, first.run)
     for request in reversed(record.accepted(first.run, "cancel", "retry", "start_again")):
         before = request.before
-        if request.calls_before > first.index:
+        if _calls_before(record, request) > first.index:
             continue
         if request.do != "cancel":
             if before and before.ended:
