@@ -5,7 +5,7 @@ module exports the package's whole interface.
 
 - `exact` stores the values of Python workflows with tags for their classes (`tagged_encode`, `tagged_decode`).
 - `plain` stores untagged data, for `.rwf` workflows and older runs (`plain_encode`, `plain_decode`).
-- `json` converts to and from JSON, and `hints` looks up declared types.
+- `json` converts to and from JSON, `schemas` builds JSON schemas, and `hints` looks up declared types.
 """
 
 from raftoral.convert.annotations import signature_of
@@ -21,12 +21,13 @@ from raftoral.convert.hints import (
     takes_float,
     type_text,
 )
-from raftoral.convert.json import coerce_strings, from_json, json_schema, schema_of, to_json
+from raftoral.convert.json import coerce_strings, from_json, to_json
 from raftoral.convert.messages import clarify_error
 from raftoral.convert.places import Unreadable
 from raftoral.convert.plain import PLAIN_VALUES
 from raftoral.convert.plain_decode import copy_value, find_mismatch, from_plain
 from raftoral.convert.plain_encode import check_declared, register_type, to_plain
+from raftoral.convert.schemas import json_schema, schema_of
 from raftoral.convert.tagged_encode import escape_surrogates, holds_objects, holds_remote_objects
 
 __all__ = [

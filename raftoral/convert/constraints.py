@@ -7,6 +7,7 @@ Pydantic is imported only for metadata that the application has created with it.
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 import re
@@ -165,6 +166,18 @@ def validate_with_pydantic(value: Any, kind: Any, **options: Any) -> Any:
         raise ValueMismatch(str(mismatch), mismatch.place) from None
     except (Exception, SystemExit) as error:  # The application's validators may raise anything.
         raise ValueMismatch(f"{type(error).__name__}: {error}") from None
+
+
+@functools.cache
+def result_schema_generator() -> Any:
+    """Return Pydantic's generator of JSON schemas, changed to omit excluded fields, as responses do."""
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class WithoutExcluded(GenerateJsonSchema):
+        def field_is_present(self, field: Any) -> bool:
+            return not field.get("serialization_exclude")
+
+    return WithoutExcluded
 
 
 # ------------------------------------------------------------------ annotations

@@ -1,4 +1,4 @@
-"""Convert values to and from JSON, and build JSON schemas for types.
+"""Convert values to and from JSON.
 
 ``kind`` is a declared Python type. A value from a history may be `Tagged`: plain data that also names its original
 class. JSON output drops those tags.
@@ -21,7 +21,6 @@ import msgspec
 
 from raftoral import textfiles
 from raftoral.codec import VALUE_DEPTH_MAX
-from raftoral.convert.classes import conversion_of
 from raftoral.convert.hints import hints_of, underlying_type
 from raftoral.convert.plain_decode import find_mismatch
 from raftoral.convert.plain_encode import sort_members, to_plain
@@ -165,55 +164,6 @@ def _syntax_error(message: str, data: bytes | str) -> str:
         return message
     lines = encoded[:offset].decode(errors="replace").split("\n")
     return f"{problem} at line {len(lines)}, column {len(lines[-1]) + 1}"
-
-
-def json_schema(kinds: list[type]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return the JSON schemas of ``kinds`` and their shared components, for an OpenAPI document."""
-    schemas, components = msgspec.json.schema_components(
-        kinds, ref_template="#/components/schemas/{name}"
-    )
-    return list(schemas), dict(components)
-
-
-def schema_of(kind: Any, ref_template: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the JSON schema of a type, and the schemas that it references, by name.
-
-    ``ref_template`` is the template for references, containing ``{name}``. A type without a schema allows any value.
-    """
-    components: dict[str, Any] = {}
-    if typing.get_origin(kind) in (typing.Union, types.UnionType):
-        members = [schema_of(part, ref_template) for part in typing.get_args(kind)]
-        for _, referenced in members:
-            components |= referenced
-        return {"anyOf": [schema for schema, _ in members]}, components
-
-    def schema_hook(kind: Any) -> dict[str, Any]:
-        custom = conversion_of(kind)
-        if custom is not None:
-            schema, referenced = schema_of(custom.stored, ref_template)
-        elif hasattr(kind, "model_json_schema"):
-            # Use the stored field names, not aliases: results have them, and inputs accept them.
-            template = ref_template.replace("{name}", "{model}")
-            schema = kind.model_json_schema(by_alias=False, ref_template=template)
-            referenced = schema.pop("$defs", {})
-            if "$ref" not in schema:
-                name = re.sub(r"[^\w.-]", "_", kind.__name__, flags=re.ASCII)
-                schema, referenced = (
-                    {"$ref": ref_template.format(name=name)},
-                    {**referenced, name: schema},
-                )
-        else:
-            return {"type": "string", **({"examples": ["9.99EUR"]} if kind is Money else {})}
-        components.update(referenced)
-        return schema
-
-    try:
-        schemas, referenced = msgspec.json.schema_components(
-            [kind], schema_hook=schema_hook, ref_template=ref_template
-        )
-    except Exception:  # The application's classes may raise anything.
-        return {}, {}
-    return dict(schemas[0]), {**components, **referenced}
 
 
 def coerce_strings(value: Value, kind: Any, at: str = "") -> Any:

@@ -16,9 +16,9 @@ import re
 import types
 import typing
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -35,8 +35,48 @@ from raftoral.convert.plain_encode import to_plain
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.values import Money
 
+ReadModel: TypeAlias = Callable[[Any, Any], Any]
+"""A function that converts a plain value (second argument) to a class with ``model_validate`` (first argument)."""
 
-def from_plain(value: object, kind: Any, at: str = "") -> Any:
+
+def read_model_as_is(kind: Any, value: Any) -> Any:
+    """Convert a plain value to a Pydantic model, or to any class with ``model_validate``."""
+    known = validate_options(kind) if isinstance(kind, type) else ()
+    try:
+        return kind.model_validate(value, **{name: True for name in known if name[:3] == "by_"})
+    except ValueError as error:
+        if "strict" not in known:
+            raise from_pydantic_error(error) from None
+    return read_model_leniently(kind, value, {"by_alias": True, "by_name": True}, value)
+
+
+def read_model_leniently(kind: Any, value: Any, spellings: Mapping[str, bool], given: Any) -> Any:
+    """Validate leniently, but accept only what the model itself would dump. ``given`` is ``value`` as plain data.
+
+    A strict model rejects the string form of its own UUID, and a model that forbids extra fields rejects its own
+    computed fields. ``spellings`` holds the options ``by_alias`` and ``by_name``.
+    """
+    options = {"strict": False, "extra": "ignore", **spellings}
+    try:
+        model = kind.model_validate(
+            value, **{name: options[name] for name in validate_options(kind)}
+        )
+    except ValueError as error:
+        raise from_pydantic_error(error) from None
+    errors = []
+    for by_alias in (False, True):
+        try:
+            _check_subset(to_plain(model.model_dump(by_alias=by_alias)), given)
+        except PlainMismatch as mismatch:
+            errors.append(mismatch)
+        else:
+            return model
+    raise min(errors, key=lambda mismatch: str(mismatch) == _NO_FIELD)
+
+
+def from_plain(
+    value: object, kind: Any, at: str = "", read_model: ReadModel = read_model_as_is
+) -> Any:
     """Convert a stored ``value`` to ``kind``. Raises `InvalidInput` with the path of the invalid part.
 
     If ``kind`` is `typing.Any`, None, `inspect.Parameter.empty` or a bare container, the value is not converted.
@@ -47,7 +87,9 @@ def from_plain(value: object, kind: Any, at: str = "") -> Any:
     if type(value) is kind and kind in PRIMITIVE_TYPES:
         return value
     try:
-        return _read_model(kind, value) if hasattr(kind, "model_validate") else read_as(kind, value)
+        if hasattr(kind, "model_validate"):
+            return read_model(kind, value)
+        return read_as(kind, value, read_model)
     except PlainMismatch as mismatch:
         place = (at + mismatch.place).lstrip(".")
         raise InvalidInput(f"{place}: {mismatch}" if place else str(mismatch)) from None
@@ -98,10 +140,12 @@ _NO_FIELD: Final = "There is no such field"
 _SEGMENT: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
 
 
-def read_as(kind: Any, value: object) -> Any:
+def read_as(kind: Any, value: object, read_model: ReadModel = read_model_as_is) -> Any:
     """Convert a plain value to a type. Raises `PlainMismatch` if it does not match."""
     try:
-        return msgspec.convert(value, kind, dec_hook=_read_unsupported, str_keys=True)
+        return msgspec.convert(
+            value, kind, dec_hook=partial(_read_unsupported, read_model), str_keys=True
+        )
     except msgspec.ValidationError as error:
         parsed = _MSGSPEC_ERROR.fullmatch(str(error))
         assert parsed is not None, "it matches any text"
@@ -109,17 +153,19 @@ def read_as(kind: Any, value: object) -> Any:
         if parsed[2]:
             steps.append("...")
         if "..." in steps:
-            _find_keys(kind, value, steps, str(error))
+            _find_keys(kind, value, steps, str(error), read_model)
         inner = error.__cause__
         place = "".join(f"[{step}]" if step.isdecimal() else f".{step}" for step in steps)
         raise PlainMismatch(
             parsed[1], place + (inner.place if isinstance(inner, PlainMismatch) else "")
         ) from None
     except (TypeError, NameError) as type_error:
-        return _read_parts(kind, value, type_error)
+        return _read_parts(kind, value, type_error, read_model)
 
 
-def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
+def _find_keys(
+    kind: Any, value: Any, steps: list[str], message: str, read_model: ReadModel
+) -> None:
     """Replace each ``...`` in an error's path with the actual map key, which msgspec omits.
 
     The key is found by bisection: a prefix of the map's items reproduces the error if it includes the invalid item.
@@ -128,19 +174,29 @@ def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
         if step != "...":
             continue
         items = [*_get_at(value, steps[:depth]).items()]
-        reproduces_error = partial(_fails_with, kind, value, steps[:depth], items, message)
+        reproduces_error = partial(
+            _fails_with, kind, value, steps[:depth], items, message, read_model
+        )
         key, item = items[bisect_left(range(1, len(items)), True, key=reproduces_error)]
         value = _replace_at(value, steps[:depth], {key: item})
         steps[depth] = key
 
 
 def _fails_with(
-    kind: Any, value: Any, steps: list[str], items: list[Any], message: str, count: int
+    kind: Any,
+    value: Any,
+    steps: list[str],
+    items: list[Any],
+    message: str,
+    read_model: ReadModel,
+    count: int,
 ) -> bool:
     """Return whether the same error occurs when the map at ``steps`` is cut to its first ``count`` items."""
     try:
         truncated = _replace_at(value, steps, dict(items[:count]))
-        msgspec.convert(truncated, kind, dec_hook=_read_unsupported, str_keys=True)
+        msgspec.convert(
+            truncated, kind, dec_hook=partial(_read_unsupported, read_model), str_keys=True
+        )
     except Exception as error:  # The application's classes may raise anything.
         return str(error) == message
     return False
@@ -162,7 +218,7 @@ def _replace_at(value: Any, steps: Sequence[str], new: object) -> Any:
     return {**value, steps[0]: _replace_at(value[steps[0]], steps[1:], new)}
 
 
-def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
+def _read_parts(kind: Any, value: Any, type_error: Exception, read_model: ReadModel) -> Any:
     """Convert a container, union or dataclass item by item, because msgspec rejected its type.
 
     That happens for a union of classes or an unresolved name. ``type_error`` is msgspec's error, which is re-raised
@@ -178,26 +234,31 @@ def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
         if not records:
             raise type_error
         if isinstance(value, dict):
-            return _read_one_of(records, value)
+            return _read_one_of(records, value, read_model)
         others = tuple(part for part in parts if part not in records)
         if others:
-            return read_as(typing.Union[others], value)  # noqa: UP007 - the number of members varies
+            return read_as(typing.Union[others], value, read_model)  # noqa: UP007 - the number of members varies
     elif isinstance(value, list) and parts and outer in (list, set, frozenset, tuple, Sequence):
         item_types = (
             parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
         )
         if len(item_types) == len(value):
-            items = [_read_at(part, value[n], f"[{n}]") for n, part in enumerate(item_types)]
+            items = [
+                _read_at(part, value[n], f"[{n}]", read_model) for n, part in enumerate(item_types)
+            ]
             return items if outer is Sequence else outer(items)
     elif isinstance(value, dict) and outer in (dict, Mapping) and parts:
         return {
-            read_as(parts[0], key): _read_at(parts[1], item, f".{key}")
+            read_as(parts[0], key): _read_at(parts[1], item, f".{key}", read_model)
             for key, item in value.items()
         }
     elif isinstance(value, dict) and hasattr(outer, "__dataclass_fields__"):
         hints = hints_of(outer)
         known = {name: item for name, item in value.items() if name in hints}
-        fields = {name: _read_at(hints[name], item, f".{name}") for name, item in known.items()}
+        fields = {
+            name: _read_at(hints[name], item, f".{name}", read_model)
+            for name, item in known.items()
+        }
         try:
             signature_of(outer).bind(**fields)
         except TypeError as error:
@@ -208,20 +269,20 @@ def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
     raise PlainMismatch(f"Expected `{type_text(kind)}`, got `{type(value).__name__}`")
 
 
-def _read_at(kind: Any, value: object, place: str) -> Any:
+def _read_at(kind: Any, value: object, place: str, read_model: ReadModel) -> Any:
     """Like `read_as`, but prepend ``place`` to the path of a mismatch."""
     try:
-        return read_as(kind, value)
+        return read_as(kind, value, read_model)
     except PlainMismatch as mismatch:
         raise PlainMismatch(str(mismatch), place + mismatch.place) from None
 
 
-def _read_one_of(kinds: Sequence[Any], value: dict[str, Any]) -> Any:
+def _read_one_of(kinds: Sequence[Any], value: dict[str, Any], read_model: ReadModel) -> Any:
     """Read a map as the only class in ``kinds`` that it matches. An ambiguous value is rejected."""
     matches, reasons = [], []
     for kind in kinds:
         try:
-            matches.append(read_as(kind, value))
+            matches.append(read_as(kind, value, read_model))
         except PlainMismatch as mismatch:
             reasons.append(f"{type_text(kind)}{mismatch.place}: {mismatch}")
     # A stored object has exactly the fields of its class.
@@ -236,13 +297,13 @@ def _read_one_of(kinds: Sequence[Any], value: dict[str, Any]) -> Any:
     )
 
 
-def _read_unsupported(kind: Any, value: Any) -> Any:
+def _read_unsupported(read_model: ReadModel, kind: Any, value: Any) -> Any:
     """Convert a plain value to a class that msgspec does not support."""
     custom = conversion_of(kind)
     if custom is not None:
-        return custom.read(read_as(custom.stored, value))
+        return custom.read(read_as(custom.stored, value, read_model))
     if hasattr(kind, "model_validate"):
-        return _read_model(kind, value)
+        return read_model(kind, value)
     if isinstance(kind, type) and isinstance(value, kind):
         return value
     if is_stored_as_string(kind) and type(value) is str:
@@ -255,32 +316,6 @@ def _read_unsupported(kind: Any, value: Any) -> Any:
             else "; say how it is stored with `register_type`"
         )
     )
-
-
-def _read_model(kind: Any, value: Any) -> Any:
-    """Convert a plain value to a Pydantic model, or to any class with ``model_validate``."""
-    known = _validate_options(kind) if isinstance(kind, type) else ()
-    try:
-        return kind.model_validate(value, **{name: True for name in known if name[:3] == "by_"})
-    except ValueError as error:
-        if "strict" not in known:
-            raise from_pydantic_error(error) from None
-    # A strict model rejects the string form of its own UUID, and a model that forbids extra fields rejects its
-    # own computed fields. So validate leniently, but accept only what the model itself would dump.
-    options = {"strict": False, "extra": "ignore", "by_alias": True, "by_name": True}
-    try:
-        model = kind.model_validate(value, **{name: options[name] for name in known})
-    except ValueError as error:
-        raise from_pydantic_error(error) from None
-    errors = []
-    for by_alias in (False, True):
-        try:
-            _check_subset(to_plain(model.model_dump(by_alias=by_alias)), value)
-        except PlainMismatch as mismatch:
-            errors.append(mismatch)
-        else:
-            return model
-    raise min(errors, key=lambda mismatch: str(mismatch) == _NO_FIELD)
 
 
 def _check_subset(whole: Any, part: Any, place: str = "") -> None:
@@ -300,7 +335,7 @@ def _check_subset(whole: Any, part: Any, place: str = "") -> None:
 
 
 @functools.cache
-def _validate_options(kind: Any) -> tuple[str, ...]:
+def validate_options(kind: Any) -> tuple[str, ...]:
     """Return the options of ``model_validate`` that the installed Pydantic supports."""
     names = signature_of(kind.model_validate).parameters
     return tuple(name for name in ("strict", "extra", "by_alias", "by_name") if name in names)

@@ -1,4 +1,4 @@
-"""Convert raw data to a declared type. The application's validators run only here and in `validators`.
+"""Convert raw data to a declared type. The application's validators run only here, in `models` and in `validators`.
 
 Raw data is parsed JSON, or a `dict` that a caller passes in place of a model. Objects nested in it are not
 validated again.
@@ -13,6 +13,7 @@ import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from raftoral.convert.annotations import raw_annotations
@@ -21,7 +22,7 @@ from raftoral.convert.hints import hints_of
 from raftoral.convert.json import coerce_strings
 from raftoral.convert.layouts import arguments_of, is_root, layout_of, with_arguments
 from raftoral.convert.places import ValueMismatch, path_segment
-from raftoral.convert.plain_decode import from_plain
+from raftoral.convert.plain_decode import ReadModel, from_plain, read_model_as_is
 from raftoral.errors import InvalidInput
 from raftoral.tagged import BUILTIN, NUMBER, Tagged, outer_tag
 
@@ -34,14 +35,18 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
 def validate(
-    value: Any, kind: Any, read: Read, check: Callable[[Any, Any], Any] | None = None
+    value: Any,
+    kind: Any,
+    read: Read,
+    check: Callable[[Any, Any], Any] | None = None,
+    read_model: ReadModel = read_model_as_is,
 ) -> Any:
     """Validate raw data and convert it to ``kind``. ``read`` converts a nested stored value to a type.
 
     ``check`` is called with the data and its type first, and returns the data to convert.
     """
     prepared = prepare(value, kind, read)
-    return _with_places(from_plain, prepared if check is None else check(prepared, kind), kind)
+    return convert_plain(prepared if check is None else check(prepared, kind), kind, read_model)
 
 
 def prepare(value: Any, kind: Any, read: Read) -> Any:
@@ -49,9 +54,9 @@ def prepare(value: Any, kind: Any, read: Read) -> Any:
     return _with_places(coerce_strings, _prepare(value, [kind], read), kind)
 
 
-def convert_plain(value: Any, kind: Any) -> Any:
+def convert_plain(value: Any, kind: Any, read_model: ReadModel) -> Any:
     """Convert data that `prepare` has returned to ``kind``."""
-    return _with_places(from_plain, value, kind)
+    return _with_places(partial(from_plain, read_model=read_model), value, kind)
 
 
 def _with_places(convert: Callable[[Any, Any, str], Any], value: Any, kind: Any) -> Any:

@@ -44,7 +44,9 @@ from raftoral.convert.layouts import (
     layout_of,
     with_arguments,
 )
+from raftoral.convert.models import read_model
 from raftoral.convert.places import ValueMismatch, path_segment
+from raftoral.convert.plain_decode import ReadModel, read_model_as_is
 from raftoral.convert.tagged_encode import FACTORIES, PATH_NOTE, holds_objects
 from raftoral.convert.validators import validate_raw
 from raftoral.errors import UsageError
@@ -87,7 +89,7 @@ STRICT: Final = 2
 LENIENT: Final = 4
 """Mode flag: ignore fields that the class does not have."""
 VALIDATING: Final = 8
-"""Mode flag: raw data is also checked by `raftoral.convert.validators`."""
+"""Mode flag: raw data is also checked by `raftoral.convert.validators`, and adapted by `raftoral.convert.models`."""
 
 _ATOMS: Final = frozenset(
     {type(None), bool, int, float, str, bytes, bytearray, Decimal, Money, datetime, timedelta, date, time}
@@ -289,7 +291,12 @@ def _convert_raw(value: Any, kind: Any, mode: int) -> Any:
         kind,
         lambda part, part_kind: reader_of(part_kind)(part, mode),
         validate_raw if mode & VALIDATING else None,
+        _model_reader(mode),
     )
+
+
+def _model_reader(mode: int) -> ReadModel:
+    return read_model if mode & VALIDATING else read_model_as_is
 
 
 def _mismatch(value: Any, kind: Any) -> ValueMismatch:
@@ -483,7 +490,11 @@ def _annotated_reader(kind: Any) -> Reader:
     def read(value: Any, mode: int) -> Any:
         if mode & ENTERING and not holds_objects(value):
             result = raw.validate(
-                value, kind, lambda part, part_kind: reader_of(part_kind)(part, mode)
+                value,
+                kind,
+                lambda part, part_kind: reader_of(part_kind)(part, mode),
+                None,
+                _model_reader(mode),
             )
             if not mode & STRICT:
                 return result

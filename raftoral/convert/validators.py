@@ -31,7 +31,9 @@ from raftoral.convert.constraints import (
 )
 from raftoral.convert.hints import WITH_METADATA, has_fields, type_text
 from raftoral.convert.layouts import is_root, layout_of, map_leaf_types
+from raftoral.convert.models import adapt, read_model
 from raftoral.convert.places import ValueMismatch, path_segment
+from raftoral.convert.plain_decode import PlainMismatch
 from raftoral.convert.plain_encode import to_plain
 from raftoral.convert.raw import convert_key, convert_plain, unwrap_alias
 from raftoral.errors import UsageError
@@ -249,7 +251,7 @@ def _validate_annotated(value: Any, kind: Any, validate: Callable[[Any, Any], An
     inner, metadata = kind.__origin__, metadata_of(kind)
     if any(map(is_validator, metadata)):
         if _is_foreign_to_pydantic(inner) or adapter_of(kind) is None:
-            value = convert_plain(validate_raw(value, inner), inner)
+            value = convert_plain(validate_raw(value, inner), inner, read_model)
             kind = Annotated[(Any, *metadata)]
         return validate_with_pydantic(value, kind)
     value = validate(value, inner)
@@ -265,7 +267,7 @@ def _validate_annotated(value: Any, kind: Any, validate: Callable[[Any, Any], An
 
 def _converted_if_valid(value: Any, kind: Any) -> Any:
     try:
-        return convert_plain(value, kind)
+        return convert_plain(value, kind, read_model)
     except (ValueMismatch, UsageError):
         return value
 
@@ -285,7 +287,7 @@ def _validate_union(value: Any, parts: tuple[Any, ...], validate: Callable[[Any,
             errors.append(mismatch)
             continue
         try:
-            matches.append((validated, convert_plain(validated, member)))
+            matches.append((validated, convert_plain(validated, member, read_model)))
         except (ValueMismatch, UsageError):
             continue
     if not matches:
@@ -339,8 +341,12 @@ def _validate_record(value: Any, kind: Any) -> Any:
 def _build_pydantic_dataclass(value: dict[str, Any], kind: Any, kinds: Mapping[str, Any]) -> Any:
     foreign = {key: each.__origin__ for key, each in kinds.items() if _is_foreign_to_pydantic(each)}
     fields = _validate_fields(value, foreign, _validate_and_convert)
+    try:
+        fields, spellings = adapt(fields, kind)
+    except PlainMismatch as mismatch:
+        raise ValueMismatch(str(mismatch), mismatch.place) from None
     supported = signature_of(adapter_of(kind).validate_python).parameters
-    options = {name: True for name in ("by_alias", "by_name") if name in supported}
+    options = {name: on for name, on in spellings.items() if name in supported}
     if getattr(kind, "__pydantic_config__", {}).get("strict"):
         options["strict"] = False  # A strict dataclass accepts only its own instances.
     return validate_with_pydantic(fields, kind, **options)
@@ -368,4 +374,4 @@ def _build_attrs(value: dict[str, Any], kind: Any, kinds: Mapping[str, Any]) -> 
 
 
 def _validate_and_convert(value: Any, kind: Any) -> Any:
-    return convert_plain(validate_raw(value, kind), kind)
+    return convert_plain(validate_raw(value, kind), kind, read_model)

@@ -7,11 +7,12 @@ Python workflow's code has only the parameter names.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.convert import flow_result, schema_of
 from raftoral.convert.constraints import with_schema_constraints
 from raftoral.convert.hints import WITH_METADATA
+from raftoral.convert.schemas import add_components
 from raftoral.lang.evaluate.program import load
 from raftoral.registry.definition import Interface
 from raftoral.values import Money
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 Schema = dict[str, Any]
 
 _MONEY_AS_A_CLASS: Final = schema_of(Money, "{name}")[1].get("Money")
+_MONEY: Final = {"type": "string", "examples": ["9.99EUR"]}
 
 
 class Schemas(NamedTuple):
@@ -36,6 +38,7 @@ class Schemas(NamedTuple):
     signals: dict[str, Schema]
     updates: dict[str, Schema]
     components: dict[str, Schema]
+    version: int = 0
 
 
 def schemas_of(definition: Definition, registry: Registry) -> Schemas:
@@ -46,21 +49,27 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
         return _Program(definition, prefix).schemas()
     components: dict[str, Schema] = {}
 
-    def schema(kind: Any) -> Schema:
-        found, referenced = schema_of(
-            with_schema_constraints(kind), f"#/components/schemas/{prefix}{{name}}"
-        )
-        components.update({f"{prefix}{name}": _portable(each) for name, each in referenced.items()})
-        for name, each in referenced.items():
-            if each == _MONEY_AS_A_CLASS:  # Money is a string in JSON.
-                components[f"{prefix}{name}"] = {"type": "string", "examples": ["9.99EUR"]}
-        return cast("Schema", _portable(found))
+    template = f"#/components/schemas/{prefix}{{name}}"
+
+    def schema(kind: Any, *, is_result: bool = False) -> Schema:
+        found, referenced = schema_of(with_schema_constraints(kind), template, is_result=is_result)
+        referenced = {
+            name: _MONEY if each == _MONEY_AS_A_CLASS else _portable(each)
+            for name, each in referenced.items()
+        }
+        return add_components(components, _portable(found), referenced, template)
 
     workflow = registry.workflows.get((definition.name, definition.version))
     if workflow is None:
         names = Interface.of(definition).parameters
         return Schemas(
-            definition.name, _record((name, {}, False) for name in names), {}, {}, {}, {}
+            definition.name,
+            _record((name, {}, False) for name in names),
+            {},
+            {},
+            {},
+            {},
+            definition.version,
         )
     boxes = registry.mailboxes[workflow.name, workflow.version]
 
@@ -73,16 +82,18 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
         (name, schema(hints.get(name, Any)), item.default is item.empty)
         for name, item in workflow.signature.parameters.items()
     ]
-    result = schema(flow_result(workflow.function))
+    signals, updates = mail("signal"), mail("update")
+    result = schema(flow_result(workflow.function), is_result=True)
+    named = {prefix + name: each for name, each in components.items()}
     return Schemas(
-        workflow.name, _record(fields), result, mail("signal"), mail("update"), components
+        workflow.name, _record(fields), result, signals, updates, named, workflow.version
     )
 
 
 def _portable(schema: Any) -> Any:
-    """Return an equivalent schema without two constructs that break client generators.
+    """Return a schema with Raftoral's forms of durations and bytes, and without what breaks client generators.
 
-    These are ``"items": false`` in a tuple, and an enum with values of several types.
+    That is ``"items": false`` in a tuple, and an enum with values of several types.
     """
     if isinstance(schema, list):
         return [*map(_portable, schema)]
@@ -92,6 +103,13 @@ def _portable(schema: Any) -> Any:
     if schema.get("items") is False and "prefixItems" in schema:
         del schema["items"]
         schema["maxItems"] = len(schema["prefixItems"])
+    if schema.get("type") == "string" and schema.get("format") == "duration":
+        del schema["format"]  # It means ISO 8601, which responses do not use.
+        schema = _SIMPLE["duration"] | schema
+    if schema.get("type") == "string" and schema.get("format") == "binary":
+        for key in ("format", "maxLength"):  # The limit counts bytes, and their base64 is longer.
+            schema.pop(key, None)
+        schema |= _SIMPLE["bytes"]
     values = schema.get("enum")
     if isinstance(values, list) and len({*map(type, values)} - {type(None)}) > 1:
         schema["anyOf"] = [{"const": each} for each in schema.pop("enum")]
@@ -133,6 +151,7 @@ class _Program:
     def __init__(self, definition: Definition, prefix: str) -> None:
         self._unit = load(definition.ir).unit
         self._prefix = prefix
+        self._version = definition.version
 
     def schemas(self) -> Schemas:
         unit = self._unit
@@ -145,6 +164,7 @@ class _Program:
             {item[0]: self._fields(item[1]) for item in unit.signals},
             {item[0]: self._fields(item[1]) for item in unit.updates},
             components,
+            self._version,
         )
 
     def _fields(self, rows: Any) -> Schema:

@@ -1,0 +1,339 @@
+"""Validate raw data for a Pydantic class so that it accepts its own JSON schema, and the JSON of its own results.
+
+Pydantic's Python mode differs from that JSON in three ways. It takes a string for ``bytes`` as text and not as base64,
+it prefers an alias to another field of that name, and in strict mode it parses no strings. Runs of earlier releases
+replay without these corrections (`raftoral.convert.plain_decode.read_model_as_is`).
+"""
+
+from __future__ import annotations
+
+import typing
+from collections import deque
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+
+from raftoral.convert.classes import cached
+from raftoral.convert.constraints import (
+    UNIONS,
+    adapter_of,
+    cached_by_type,
+    field_types,
+    is_validator,
+    metadata_of,
+    pydantic_fields,
+)
+from raftoral.convert.hints import has_fields, hints_of, parts_of
+from raftoral.convert.layouts import REQUIRED, is_root, layout_of
+from raftoral.convert.plain_decode import (
+    PlainMismatch,
+    from_pydantic_error,
+    read_model_as_is,
+    read_model_leniently,
+    validate_options,
+)
+from raftoral.convert.plain_encode import to_plain
+from raftoral.convert.raw import types_at, unwrap_alias
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_NAMES: Final = "by_name"
+_ALIASES: Final = "by_alias"
+"""The two spellings of keys, each as the option with which Pydantic accepts it."""
+
+_COLLECTIONS: Final = (tuple, set, frozenset, deque)
+
+
+def read_model(kind: Any, value: Any) -> Any:
+    """Convert raw data to a Pydantic model, or to any class with ``model_validate``. Raises `PlainMismatch`."""
+    if layout_of(kind) is None:
+        return read_model_as_is(kind, value)
+    value, spellings = adapt(value, kind)
+    options = {name: on for name, on in spellings.items() if name in validate_options(kind)}
+    try:
+        return kind.model_validate(value, **options)
+    except ValueError as error:
+        if "strict" not in validate_options(kind):
+            raise from_pydantic_error(error) from None
+        problems = error.errors() if hasattr(error, "errors") else []
+    given = value
+    if any(each["type"].endswith(("_type", "is_instance_of")) for each in problems):
+        value = _parse_json_forms(value, kind)
+        given = to_plain(value)
+        with suppress(ValueError):
+            return kind.model_validate(value, **options)
+    return read_model_leniently(kind, value, spellings, given)
+
+
+def adapt(value: Any, kind: Any) -> tuple[Any, dict[str, bool]]:
+    """Return raw data with its base64 decoded, and the options with which Pydantic reads each key as one field."""
+    if not _needs_walk(kind):
+        return value, {_NAMES: True, _ALIASES: True}
+    walk = _Walk(parses=False)
+    value = walk.visit(value, kind)
+    spellings = walk.spellings()
+    return value, {name: name in spellings for name in (_NAMES, _ALIASES)}
+
+
+def _parse_json_forms(value: Any, kind: Any) -> Any:
+    """Return raw data with the JSON forms converted that strict mode rejects, such as a string for a time."""
+    return _Walk(parses=True).visit(value, kind)
+
+
+@cached_by_type
+def _needs_walk(kind: Any) -> bool:
+    """Return whether a type has ``bytes``, or an alias that is the name of another field, at any depth."""
+    return any(
+        part is bytes or (isinstance(part, type) and _shared_keys(part))
+        for part in parts_of(kind, _declared_types)
+    )
+
+
+def _declared_types(kind: Any) -> Mapping[str, Any]:
+    return hints_of(kind) if (layout := layout_of(kind)) is None else layout.types()
+
+
+@cached
+def _aliases_of(kind: Any) -> dict[str, list[str]]:
+    """Return the keys from which each field of a class is read by alias, in the order in which they are tried."""
+    layout = layout_of(kind)
+    aliases = {name: [name] for name in field_types(kind)} if layout is not None else {}
+    for name, info in pydantic_fields(kind).items() if layout is not None else ():
+        alias = info.validation_alias or name
+        choices = getattr(alias, "choices", [alias])
+        aliases[name] = [each if isinstance(each, str) else each.path[0] for each in choices]
+    return aliases
+
+
+@cached
+def _shared_keys(kind: Any) -> set[str]:
+    """Return the keys that are the name of one field of a class and an alias of another."""
+    aliases = _aliases_of(kind)
+    return {key for name, keys in aliases.items() for key in keys if key != name and key in aliases}
+
+
+def _has_required(kind: Any, present: Callable[[str], bool]) -> bool:
+    """Return whether each field of a record class has a default, or is ``present``."""
+    layout = layout_of(kind)
+    assert layout is not None
+    return all(present(each.attribute) for each in layout.fields if each.default is REQUIRED)
+
+
+class _Walk:
+    """One pass over raw data along its declared type.
+
+    It decodes base64 and notes how keys are spelt. With ``parses``, it instead converts the JSON forms of times, enums,
+    tuples and the like, which strict mode rejects.
+    """
+
+    def __init__(self, *, parses: bool) -> None:
+        self._parses = parses
+        self._config: Mapping[str, Any] = {}
+        """The configuration of the innermost Pydantic class."""
+        self._used: set[str] = set()
+        """The spellings that some key belongs to exclusively."""
+        self._incomplete: set[str] = set()
+        """The spellings in which a required field is missing."""
+        self._conflict: tuple[str, str] | None = None
+        """The place and description of a key whose field depends on the spelling."""
+
+    def spellings(self) -> set[str]:
+        """Return the spellings in which to read the data. Raises `PlainMismatch` if a key is ambiguous."""
+        if self._conflict is None:
+            return {_NAMES, _ALIASES}
+        possible = self._used or {_NAMES, _ALIASES} - self._incomplete
+        if len(possible) > 1:
+            place, conflict = self._conflict
+            raise PlainMismatch(
+                f"{conflict}, and the other keys do not show which is meant. Send all fields by name or all by "
+                "alias; if both have the same keys, rename a field",
+                place,
+            )
+        return possible or {_NAMES}
+
+    def visit(self, value: Any, kind: Any, place: str = "", *, decodes: bool = True) -> Any:
+        """Return the adapted value. ``decodes`` is false for data that a validator gets unconverted."""
+        outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
+        if outer is Annotated and any(map(_gets_raw_data, metadata_of(kind))):
+            decodes = False
+        if (underlying := unwrap_alias(kind)) is not kind:
+            return self.visit(value, underlying, place, decodes=decodes)
+        if outer in UNIONS:
+            return self.visit(value, _member_for(value, parts), place, decodes=decodes)
+        if outer is Any or outer is object or not isinstance(outer, type):
+            return value
+        if is_root(outer):
+            return self._visit_record({"root": value}, kind, place, decodes=decodes)["root"]
+        if isinstance(value, dict):
+            if layout_of(outer) is not None:
+                return self._visit_record(value, kind, place, decodes=decodes)
+            key_kind = parts[0] if len(parts) == 2 and self._parses else Any
+            return {
+                self.visit(key, key_kind): self.visit(
+                    item, _item_type(kind, key), f"{place}.{key}", decodes=decodes
+                )
+                for key, item in value.items()
+            }
+        if isinstance(value, list):
+            items = [
+                self.visit(item, _item_type(kind, index), f"{place}[{index}]", decodes=decodes)
+                for index, item in enumerate(value)
+            ]
+            if self._parses and outer in _COLLECTIONS:
+                with suppress(TypeError):  # Validation reports an unhashable member.
+                    return outer(items)
+            return items
+        if kind is bytes:
+            decodes = decodes and not self._parses and "val_json_bytes" not in self._config
+            return _decode_base64(value, place) if decodes and type(value) is str else value
+        return _parse_json(value, kind) if self._parses else value
+
+    def _visit_record(self, value: dict[Any, Any], kind: Any, place: str, *, decodes: bool) -> Any:
+        outer = typing.get_origin(kind) or kind
+        aliases, kinds = _aliases_of(outer), field_types(kind)
+        fields = {key: name for name, keys in aliases.items() for key in keys}
+        names = {name: name for name in aliases}
+        is_by_alias = not self._note_spelling(value, outer, place) and any(
+            key in fields and key not in names for key in value
+        )
+        fields = names | fields if is_by_alias else fields | names
+        enclosing = self._config
+        self._config = getattr(
+            outer, "model_config", getattr(outer, "__pydantic_config__", enclosing)
+        )
+        adapted = {
+            key: self.visit(
+                item,
+                kinds[fields[key]],
+                place if is_root(outer) else f"{place}.{key}",
+                decodes=decodes and fields[key] not in _self_decoded_fields(outer),
+            )
+            if key in fields
+            else item
+            for key, item in value.items()
+        }
+        self._config = enclosing
+        return adapted
+
+    def _note_spelling(self, value: dict[Any, Any], kind: Any, place: str) -> bool:
+        """Note how the keys of one object are spelt, and return whether one of them can only be a name."""
+        aliases = _aliases_of(kind)
+        all_aliases = {key for keys in aliases.values() for key in keys}
+        has_name = any(name in value and name not in all_aliases for name in aliases)
+        if has_name:
+            self._used.add(_NAMES)
+        if any(key in value and key not in aliases for key in all_aliases):
+            self._used.add(_ALIASES)
+        read_from = {
+            name: next((key for key in keys if key in value), None)
+            for name, keys in aliases.items()
+        }
+        for name, key in read_from.items():
+            # Pydantic would ignore this field's own name, or also fill the field that is named like its alias.
+            if key != name and key in aliases and (name in value or read_from[key] is None):
+                conflict = f"`{key}` is a field of `{kind.__name__}` and the alias of `{name}`"
+                self._conflict = self._conflict or (place, conflict)
+                if not _has_required(kind, value.__contains__):
+                    self._incomplete.add(_NAMES)
+                if not _has_required(kind, lambda each: read_from[each] is not None):
+                    self._incomplete.add(_ALIASES)
+        return has_name
+
+
+def _item_type(kind: Any, key: Any) -> Any:
+    """Return the type of an item of a container, with its metadata."""
+    outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
+    if hasattr(outer, "__required_keys__"):
+        return field_types(kind).get(key, Any)
+    if layout_of(outer) is not None:  # A named tuple.
+        return dict(enumerate(field_types(kind).values())).get(key, Any)
+    if issubclass(outer, Mapping):
+        return parts[1] if len(parts) == 2 else Any
+    if outer is tuple and parts[-1:] != (...,):
+        return dict(enumerate(parts)).get(key, Any)
+    return parts[0] if parts else Any
+
+
+def _member_for(value: Any, members: Collection[Any]) -> Any:
+    """Return the member of a union that raw data fits best, or `Any` if none does."""
+    best = max(members, key=lambda member: _fit(value, member))
+    return best if _fit(value, best) else Any
+
+
+def _fit(value: Any, member: Any) -> int:
+    """Rate how well raw data fits a member of a union. 0 means not at all."""
+    if len(kinds := types_at([member], ())) > 1:
+        return max(_fit(value, each) for each in kinds)
+    outer = typing.get_origin(kinds[0]) or kinds[0]
+    if outer is typing.Literal:
+        return 3 * (value in typing.get_args(kinds[0]))
+    if outer is Any or outer is type(value):
+        return 1 if isinstance(value, dict) else 3
+    if not isinstance(outer, type) or outer is type(None):
+        return 0
+    if is_root(outer):
+        return _fit(value, field_types(outer)["root"])
+    if isinstance(value, dict) and has_fields(outer):
+        return _fit_record(value, kinds[0])
+    if isinstance(value, (dict, list)):
+        is_collection = issubclass(outer, Collection) and outer not in (str, bytes)
+        return int(is_collection and issubclass(outer, Mapping) == isinstance(value, dict))
+    if outer is bytes:
+        return int(type(value) is str)
+    return 2 * (_parse_json(value, outer) is not value)
+
+
+def _fit_record(value: dict[Any, Any], kind: Any) -> int:
+    """Rate a record class by the number of its fields in the data, unless one is missing or has a wrong literal."""
+    outer, given = typing.get_origin(kind) or kind, set()
+    for name, declared in field_types(kind).items():
+        for key in value.keys() & {name, *_aliases_of(outer).get(name, ())}:
+            is_literal = all(
+                typing.get_origin(each) is typing.Literal for each in types_at([declared], ())
+            )
+            if is_literal and not _fit(value[key], declared):
+                return 0
+            given.add(name)
+    is_complete = layout_of(outer) is None or _has_required(outer, given.__contains__)
+    return (1 + len(given)) * is_complete
+
+
+def _gets_raw_data(item: Any) -> bool:
+    """Return whether an item of metadata converts a value itself, as that of ``Base64Bytes`` does."""
+    return is_validator(item) and type(item).__name__ != "AfterValidator"
+
+
+@cached
+def _self_decoded_fields(kind: Any) -> Collection[str]:
+    """Return the fields whose raw data goes to a validator of the class, which may decode it itself."""
+    decorators, names = getattr(kind, "__pydantic_decorators__", None), field_types(kind)
+    if decorators is None:
+        return ()
+    whole = (*decorators.model_validators.values(), *decorators.root_validators.values())
+    if any(each.info.mode != "after" for each in whole):
+        return names
+    fields = {
+        name
+        for each in (*decorators.field_validators.values(), *decorators.validators.values())
+        if each.info.mode != "after"
+        for name in each.info.fields
+    }
+    return names if "*" in fields else fields
+
+
+def _decode_base64(text: str, place: str) -> bytes:
+    try:
+        return msgspec.convert(text, bytes)
+    except ValueError:
+        raise PlainMismatch("Invalid base64 encoded string", place) from None
+
+
+def _parse_json(value: Any, kind: Any) -> Any:
+    """Return a string or integer as Pydantic's strict JSON mode reads it, or unchanged if that rejects it."""
+    if type(value) in (str, int) and type(value) is not kind and (adapter := adapter_of(kind)):
+        with suppress(ValueError):
+            return adapter.validate_json(msgspec.json.encode(value), strict=True)
+    return value

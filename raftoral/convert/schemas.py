@@ -1,0 +1,128 @@
+"""Build JSON schemas for declared types. A *component* is a named schema, to which others refer."""
+
+from __future__ import annotations
+
+import re
+import types
+import typing
+from itertools import count
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from raftoral.convert.classes import conversion_of
+from raftoral.convert.constraints import result_schema_generator
+from raftoral.values import Money
+
+Schema: TypeAlias = dict[str, Any]
+
+_SCOPE: Final = "~"
+"""Separates a provisional name from the number of the call that generated it. No class name has this character."""
+
+
+def json_schema(kinds: list[type]) -> tuple[list[Schema], Schema]:
+    """Return the JSON schemas of ``kinds`` and their shared components, for an OpenAPI document."""
+    schemas, components = msgspec.json.schema_components(
+        kinds, ref_template="#/components/schemas/{name}"
+    )
+    return list(schemas), dict(components)
+
+
+def schema_of(kind: Any, ref_template: str, *, is_result: bool = False) -> tuple[Schema, Schema]:
+    """Return the JSON schema of a type, and the schemas that it references, by name.
+
+    ``ref_template`` is the template for references, containing ``{name}``. A type without a schema allows any value.
+    The schema of a result lacks the fields that a model excludes.
+    """
+    referenced: dict[str, Schema] = {}
+    scopes = count()
+
+    def collect(schema: Schema, named: dict[str, Schema]) -> Schema:
+        """Keep the components of one generated schema apart from others of the same name."""
+        scope = f"{_SCOPE}{next(scopes)}"
+        names = {name: name + scope for name in named}
+        referenced.update(
+            {names[n]: _rename(each, names, ref_template) for n, each in named.items()}
+        )
+        return _rename(schema, names, ref_template)
+
+    def schema_hook(kind: Any) -> Schema:
+        if (custom := conversion_of(kind)) is not None:
+            return build(custom.stored)
+        if not hasattr(kind, "model_json_schema"):
+            return {"type": "string", **({"examples": ["9.99EUR"]} if kind is Money else {})}
+        # Use the stored field names, not aliases: results have them, and inputs accept them.
+        schema = kind.model_json_schema(
+            by_alias=False,
+            ref_template=ref_template.replace("{name}", "{model}"),
+            **({"schema_generator": result_schema_generator()} if is_result else {}),
+        )
+        named = schema.pop("$defs", {})
+        schema = collect(schema, named)
+        if "$ref" in schema:
+            return schema
+        name = re.sub(r"[^\w.-]", "_", kind.__name__, flags=re.ASCII) + f"{_SCOPE}{next(scopes)}"
+        referenced[name] = schema
+        return {"$ref": ref_template.format(name=name)}
+
+    def build(kind: Any) -> Schema:
+        if typing.get_origin(kind) in (typing.Union, types.UnionType):
+            return {"anyOf": [*map(build, typing.get_args(kind))]}
+        before = len(referenced)
+        try:
+            schemas, named = msgspec.json.schema_components(
+                [kind], schema_hook=schema_hook, ref_template=ref_template
+            )
+        except Exception:  # The application's classes may raise anything.
+            for name in [*referenced][before:]:
+                del referenced[name]
+            return {}
+        return collect(schemas[0], named)
+
+    components: dict[str, Schema] = {}
+    return add_components(components, build(kind), referenced, ref_template), components
+
+
+def add_components(
+    components: dict[str, Schema], schema: Schema, referenced: dict[str, Schema], ref_template: str
+) -> Schema:
+    """Add what ``schema`` references to ``components``, and return it with references to those.
+
+    Equal schemas of one name share a component. A different one gets a number: ``Scan``, ``Scan2``.
+    """
+    numbers = dict.fromkeys(referenced, 1)
+    while True:
+        names = {
+            name: f"{name.partition(_SCOPE)[0]}{number if number > 1 else ''}"
+            for name, number in numbers.items()
+        }
+        merged = dict(components)
+        for name, each in referenced.items():
+            renamed = _rename(each, names, ref_template)
+            if repr(merged.setdefault(names[name], renamed)) != repr(
+                renamed
+            ):  # A NaN may be in it.
+                numbers[name] += 1  # That changes the schemas that refer to it, so start again.
+                break
+        else:
+            components.update(merged)
+            return _rename(schema, names, ref_template)
+
+
+def _rename(schema: Schema, names: dict[str, str], ref_template: str) -> Schema:
+    """Return a schema whose references, including those of a discriminator, use the new ``names``."""
+    references = {
+        ref_template.format(name=old): ref_template.format(name=new) for old, new in names.items()
+    }
+
+    def rename(part: Any, *, is_reference: bool = False) -> Any:
+        if isinstance(part, list):
+            return [*map(rename, part)]
+        if isinstance(part, dict):
+            return {
+                key: rename(each, is_reference=is_reference or key in ("$ref", "mapping"))
+                for key, each in part.items()
+            }
+        return references.get(part, part) if is_reference and isinstance(part, str) else part
+
+    return {**rename(schema)}
