@@ -29,7 +29,7 @@ from raftoral.replay.effects import (
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import DUE_MAX
 from raftoral.replay.rules import CURRENT, Rules
-from raftoral.values import millis_of, millis_since_epoch
+from raftoral.values import EPOCH, millis_of
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -246,7 +246,7 @@ def timer_due(
     """
     match effect:
         case SleepUntil(until):
-            return _clamp_due(millis_since_epoch(until) + ahead)
+            return due_after(until - EPOCH, Millis(ahead))
         case Sleep(span):
             return due_after(as_span(span), now)
         case ReceiveSignal():
@@ -256,9 +256,6 @@ def timer_due(
 
 
 def due_after(span: timedelta, now: Millis) -> Millis:
-    """Return the timestamp ``span`` after ``now``, capped at the latest that can be stored."""
-    return _clamp_due(now + millis_of(span))
-
-
-def _clamp_due(due: int) -> Millis:
+    """Return the timestamp ``span`` after ``now``, rounded up, and capped at the latest that can be stored."""
+    due = now + millis_of(span) + (span.microseconds % 1000 > 0)
     return Millis(min(max(due, 0), DUE_MAX))
