@@ -119,6 +119,7 @@ NEEDS: Final = {
     "queue.compared": 4,
     "queue.fair": 4,
     "event:retry.omitted": 4,
+    "event:update.omitted": 4,
     "event:part.stray": 4,
     "refusestart": 4,
     "timeback": 4,

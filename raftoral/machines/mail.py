@@ -328,6 +328,14 @@ def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
     return next(reader.scan(runs.mailbox_prefix(run_id, name, box.encode())), None) is None
 
 
+def unread_numbers(reader: Reader, run_id: RunId, mailbox: str) -> range:
+    """Return the numbers of the messages in the mailbox with this `mailbox_name`."""
+    box, _, name = mailbox.partition("/")
+    kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
+    end = keyspace.number_of(reader.get(kind.count_key(run_id, name)))
+    return range(_oldest_number(reader, run_id, kind, name, end), end)
+
+
 def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
     """Return the log index of a mailbox's oldest message, or None if it is empty. Before format 4 it is 0."""
     box, _, name = mailbox.partition("/")

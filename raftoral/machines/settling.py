@@ -187,6 +187,8 @@ def _on_signal_received(context: CommandContext, run: Run, event: history.Signal
 def _on_update_answered(context: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
     """Store an update's response. If accepted, ``behind`` withholds it until its checkpoints are committed."""
     mail.respond_to_update(context, run, event)
+    if event.omitted:
+        return run._replace(beside=run.beside + 1)
     return run._replace(behind=event.update_id) if event.ok else run
 
 

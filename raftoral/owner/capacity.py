@@ -1,6 +1,6 @@
-"""When a run's history is long, and how much of it failed attempts and the parts of activities may fill.
+"""When a run's history is long, and how much of it failed attempts, refused updates and parts may fill.
 
-Both are bounded below the history's own limit, so that the workflow keeps room for its results.
+All are bounded below the history's own limit, so that the workflow keeps room for its results.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from raftoral.replay.history import (
     TOO_LONG_ADVICE,
     ActivityEnded,
     AttemptFailed,
+    UpdateAnswered,
     is_kind,
 )
 
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 
 FAILURE_EVENTS_MAX: Final = 500
 FAILURE_BYTES_MAX: Final = HISTORY_BYTES_MAX // 32
-"""How much of a history failed attempts may take. Later ones are stored outside it."""
+"""How much of a history failed attempts may take, and likewise refused updates. Later ones stay outside it."""
 
 LARGE_FAN_OUT: Final = HISTORY_EVENTS_MAX // 4
 """A fan-out with more items needs its whole history for results, so all its failed attempts are stored outside."""
@@ -69,6 +70,17 @@ def omit_if_full(
         ):
             return event
     return event._replace(omitted=True)
+
+
+def omit_refusal_if_full(replay: Replay, event: Event) -> Event:
+    """Return the event that takes a message, marked as omitted if the history has no room for more refusals.
+
+    The code does not run between refusals, so it could not continue as new before they fill the history.
+    """
+    if not isinstance(event, UpdateAnswered) or event.ok or not replay.rules.omits_refusals:
+        return event
+    has_room = replay.refusals < FAILURE_EVENTS_MAX and replay.refusal_bytes < FAILURE_BYTES_MAX
+    return event if has_room else event._replace(omitted=True)
 
 
 def part_error(run: Run, uncommitted: Mapping[str, bytes], size: int = 0) -> LimitExceeded | None:

@@ -20,7 +20,8 @@ Invariants:
 - Only the owner acts.
 - If the outcome of a proposal is unknown, the proposal is discarded and rebuilt from the replay's state.
 - Between two commits, at most one message is taken from the mailboxes, and it precedes all other answers.
-- Of the messages that the run is waiting for, the oldest in the log is taken first.
+- Of the messages that the run is waiting for, the oldest in the log is taken first, and before a due timer
+  of its race fires.
 """
 
 from __future__ import annotations
@@ -81,7 +82,9 @@ from raftoral.replay.waits import (
     CallbackWait,
     ComputeWait,
     SignalWait,
+    TokenWait,
     UpdateWait,
+    ValueWait,
     describe_waiting,
 )
 
@@ -142,6 +145,7 @@ class RunOwner:
     __slots__ = (
         "_answers",
         "_attempts",
+        "_backlogs",
         "_caught_up",
         "_claimed",
         "_env",
@@ -247,6 +251,7 @@ class RunOwner:
         """The paths whose messages must wait until an older, invalid signal has been set aside."""
         self._fired: dict[str, None] = {}
         """The paths whose latest answer is `TimerFired`, under rules that let an older message win against it."""
+        self._backlogs = mailboxes.Backlogs()
         self.corrupted = ""
         """Describes a change by an update's handler that could not be reverted; see `needs_reload`."""
         self._attempts: dict[str, ComputeWait] = {}
@@ -593,6 +598,7 @@ class RunOwner:
         self._resumed.clear()
         self._takers.clear()
         self._fired.clear()
+        self._backlogs.clear()
         self._claimed.clear()
         self._unrunnable.clear()
         self._attempts.clear()
@@ -648,6 +654,8 @@ class RunOwner:
             if self.withheld is None:
                 self._end_overdue_attempts(actions)
             stop, drop = actions.stop, actions.drop
+            if self._fired:
+                self._withdraw_timers(replay)
             settle = self._build_settlement(replay) if may_settle else None
             for path in [path for path in self._permits if path not in self._attempts]:
                 del self._permits[path]
@@ -698,7 +706,8 @@ class RunOwner:
     def _advance(self, replay: Replay) -> Ready:
         """Return the actions for a run whose code can continue on this node."""
         if not (self._marked or replay.changed or self._takers or self._parts):
-            settle = self._build_settlement(replay)
+            values = () if self.run.behind is None else self._values_before_response(replay)
+            settle = self._build_settlement(replay, values)
             return NOTHING if settle is None else Ready(settle, self._in_flight.round)
         actions = tuple.__new__(_Actions, ([], [], [], [], [], []))
         try:
@@ -710,11 +719,14 @@ class RunOwner:
                     self._apply_decision(wait, self._decide(wait), actions)
                 elif self._has_mail(wait):
                     self._takers[wait.path] = None  # Run its handler only once, further down.
-            if self._takers and not self._taking and not self._in_flight.has_answer:
+            has_mail = (self._fired and self._withdraw_timers(replay)) or self._takers
+            values = () if self.run.behind is None else self._values_before_response(replay)
+            # The group withholds one response at a time, so accepting another update would release it.
+            if has_mail and not (values or self._taking or self._in_flight.has_answer):
                 self._receive_oldest(replay, actions)
         except RaftoralError as error:
             return self._hand_over(f"the next event of the run cannot be stored: {error}")
-        settle = self._build_settlement(replay)
+        settle = self._build_settlement(replay, values)
         parts = self._release_parts() if self._parts else ()
         if settle is None and not parts and not any(actions):
             return NOTHING
@@ -733,6 +745,26 @@ class RunOwner:
             parts,
         )
         return tuple.__new__(Ready, fields)
+
+    def _withdraw_timers(self, replay: Replay) -> bool:
+        """Discard the unsent `TimerFired` answers that an older message precedes. Return whether there were any."""
+        fired = [path for path in self._fired if path in self._unsent]
+        ignored = self._fired | self._retracing.held if self._retracing else self._fired
+        paths = self._backlogs.yielding(self._env.reader, self.run.id, replay, fired, ignored)
+        for path in paths:
+            self._discard_answer(path)
+        return bool(paths)
+
+    def _values_before_response(self, replay: Replay) -> list[str]:
+        """Return the paths of the values, such as `Now`, that the code needs before it has caught up."""
+        if not self._needs_catch_up():
+            return []
+        return [
+            path
+            for path in self._answers | self._marked
+            if isinstance(replay.waits.get(path), ValueWait | TokenWait)
+            and replay.follows_update(path)
+        ]
 
     def _release_parts(self) -> list[tuple[str, str, RaftoralError | None]]:
         """Return the parts whose attempts may continue.
@@ -942,7 +974,7 @@ class RunOwner:
                 return
             if isinstance(decision, decisions.Settle) and decision.takes:
                 others, self._unsent = self._unsent, {}
-                self._add_answer_event(wait, decision.event)
+                self._add_answer_event(wait, capacity.omit_refusal_if_full(replay, decision.event))
                 self._unsent.update(others)
                 self._taking = path
                 self.corrupted = self.corrupted or decision.corrupts
@@ -984,18 +1016,19 @@ class RunOwner:
         self._unsent[path] = None
 
     # -------------------------------------------------------------- settlements
-    def _build_settlement(self, replay: Replay) -> Settle | None:
+    def _build_settlement(self, replay: Replay, values: Sequence[str] = ()) -> Settle | None:
         """Build a settlement from the events that are ready and not in flight. Return None if there are none.
 
-        A settlement is limited to 384 KiB. The remaining events follow once it is committed.
+        A settlement is limited to 384 KiB. The remaining events follow once it is committed. ``values`` is the
+        result of `_values_before_response`; a paused or parked run has none.
         """
-        flight, needs_catch_up = self._in_flight, self._needs_catch_up()
+        flight, needs_catch_up = self._in_flight, not values and self._needs_catch_up()
         if not (self._unsent or needs_catch_up or replay.yielded > flight.yielded):
             return None
         events: list[tuple[bytes, str | None]] = []
         stored: list[bytes] = []
         size = 0
-        for data, path in self._unsent_events(replay):
+        for data, path in self._unsent_events(replay, values):
             size += len(data) + EVENT_FRAME_BYTES
             if events and (size > SETTLE_BYTES_MAX or len(events) >= self._events_max):
                 break
@@ -1016,7 +1049,7 @@ class RunOwner:
             fired = [path for _, path in events if path is not None and path in self._fired]
             return replace(
                 settle,
-                empty=mailboxes.rivals_of_timers(self._env.reader, self.run.id, replay, fired),
+                empty=self._backlogs.must_be_empty(self._env.reader, self.run.id, replay, fired),
             )
         return settle
 
@@ -1024,7 +1057,9 @@ class RunOwner:
         """Return whether the group still needs a report that the checkpoints are up to date; see `Run.behind`."""
         return self.run.behind is not None and self.run.behind != self._caught_up
 
-    def _unsent_events(self, replay: Replay) -> list[tuple[bytes, str | None]]:
+    def _unsent_events(
+        self, replay: Replay, values: Sequence[str]
+    ) -> list[tuple[bytes, str | None]]:
         """Return the events that are ready and not in flight: first the yielded events, then the answers.
 
         While a wait is due to take from a mailbox, other answers are held back until it can go first. If it
@@ -1036,7 +1071,8 @@ class RunOwner:
         if self._takers and self._in_flight.has_answer:
             return events
         for path in self._unsent:
-            events.append((self._answers[path], path))
+            if not (values and self._takers) or path in values:
+                events.append((self._answers[path], path))
         return events
 
     # -------------------------------------------------------------- decisions.RunState

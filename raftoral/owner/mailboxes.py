@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import mail
 from raftoral.replay.waits import (
@@ -11,11 +11,15 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Iterator, Sequence
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
     from raftoral.replay.interpreter import Replay
+
+OPEN_TAKES: Final = 2
+"""A backlog includes new messages until this many were taken from it. The first may have been in flight before the
+timer was due. Once the second is committed, the owner has applied every entry from before that time."""
 
 
 def mailbox_of(wait: SignalWait | UpdateWait) -> str:
@@ -40,25 +44,84 @@ def by_arrival(
     return sorted(waits, key=lambda wait: arrivals[mailbox_of(wait)])
 
 
-def rivals_of_timers(
-    reader: Reader, run_id: RunId, replay: Replay, fired: Sequence[str]
-) -> list[str]:
-    """Return the mailboxes that must be empty for the ``fired`` timers to commit.
-
-    A message that reaches the log first wins against a timer. This concerns the mailbox of a wait that times
-    out, and the currently empty mailboxes that a timer's sibling branches wait on.
-    """
-    names, groups = set[str](), set[str]()
+def _rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, SignalWait | UpdateWait]]:
+    """Yield each ``fired`` timer with each wait for a message in another branch of a race around it."""
+    timers: dict[str, list[tuple[str, int]]] = {}
     for path in fired:
-        if isinstance(wait := replay.waits.get(path), SignalWait):
-            names.add(mailbox_of(wait))
-        if group := path.rpartition("/")[0].rpartition("/")[0]:
-            groups.add(f"{group}/")
-    prefixes = tuple(groups)
-    beside = {
-        mailbox_of(wait)
-        for wait in (replay.waits.values() if prefixes else ())
-        if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes)
-    }
-    names.update([name for name in beside - names if mail.is_empty(reader, run_id, name)])
-    return sorted(names)
+        for group, index in replay.contests(path) if path in replay.waits else ():
+            timers.setdefault(group, []).append((path, index))
+    for wait in replay.waits.values() if timers else ():
+        if isinstance(wait, SignalWait | UpdateWait):
+            for group, own in replay.contests(wait.path):
+                yield from ((path, wait) for path, index in timers.get(group, ()) if index != own)
+
+
+class _Backlog(NamedTuple):
+    """The numbers of the messages in one mailbox that precede a due timer. While ``is_open``, ``stop`` may grow."""
+
+    start: int
+    stop: int
+    is_open: bool
+
+
+class Backlogs(dict[str, dict[str, _Backlog]]):
+    """The messages that must be received before the due timers of races fire, by timer and mailbox.
+
+    A message need not end its race: it may be refused or invalid, or its branch may wait for another. So a timer
+    yields to all messages that were in the log when it became due. It does not yield to later ones for long, or a
+    steady stream of them would keep it from firing.
+    """
+
+    __slots__ = ()
+
+    def yielding(
+        self,
+        reader: Reader,
+        run_id: RunId,
+        replay: Replay,
+        fired: Sequence[str],
+        ignored: Container[str],
+    ) -> list[str]:
+        """Return the ``fired`` timers that an older message precedes. The ``ignored`` waits take no message now."""
+        for path in [path for path in self if path not in replay.waits]:
+            del self[path]
+        timers: dict[str, None] = {}
+        for path, wait in _rivals(replay, fired):
+            name = mailbox_of(wait)
+            if wait.path in ignored or not (unread := mail.unread_numbers(reader, run_id, name)):
+                continue
+            backlogs = self.setdefault(path, {})
+            backlog = backlogs.get(name) or _Backlog(unread.start, unread.stop, True)
+            if backlog.is_open:
+                is_open = unread.start < backlog.start + OPEN_TAKES
+                backlogs[name] = backlog = _Backlog(backlog.start, unread.stop, is_open)
+            if unread.start < backlog.stop:
+                timers[path] = None
+        return [*timers]
+
+    def must_be_empty(
+        self, reader: Reader, run_id: RunId, replay: Replay, fired: Sequence[str]
+    ) -> list[str]:
+        """Return the mailboxes that must be empty for the ``fired`` timers to commit.
+
+        A message that reaches the log first wins against a timer. This concerns the mailbox of a wait that times
+        out, and the currently empty mailboxes of a timer's rivals and siblings, unless it has yielded to their backlog.
+        """
+        names, groups = set[str](), set[str]()
+        for path in fired:
+            if isinstance(wait := replay.waits.get(path), SignalWait):
+                names.add(mailbox_of(wait))
+            if group := path.rpartition("/")[0].rpartition("/")[0]:
+                groups.add(f"{group}/")
+        prefixes = tuple(groups)
+        beside = {
+            mailbox_of(wait)
+            for wait in (replay.waits.values() if prefixes else ())
+            if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes)
+        }
+        beside.update(mailbox_of(wait) for _, wait in _rivals(replay, fired))
+        for path in fired:
+            backlogs = self.get(path, {})
+            beside.difference_update(name for name, each in backlogs.items() if not each.is_open)
+        names.update([name for name in beside - names if mail.is_empty(reader, run_id, name)])
+        return sorted(names)

@@ -338,7 +338,7 @@ class ValueRecorded(NamedTuple):
 class UpdateAnswered(NamedTuple):
     """An update was handled. ``answer`` is the response, or a `Failure` if the update was rejected.
 
-    After a rejection, the workflow keeps waiting.
+    After a rejection, the workflow keeps waiting. ``omitted`` keeps a rejection out of the history (`is_beside`).
     """
 
     path: str
@@ -346,6 +346,7 @@ class UpdateAnswered(NamedTuple):
     value: Value
     ok: bool
     answer: Value
+    omitted: bool = False
 
 
 class ContinuedAsNew(NamedTuple):
@@ -547,7 +548,9 @@ _KINDS: Final = {tag: cast("Callable[..., Event]", kind) for kind, tag in _TAGS.
 _FIELDS: Final = {tag: kind._fields for kind, tag in _TAGS.items()}
 _HEADS: Final = {kind: pack(tag) for kind, tag in _TAGS.items()}
 """The packed tag of each event class. In an encoded event it follows the one-byte list header."""
-_MAY_BE_BESIDE: Final = (_HEADS[HeartbeatNoted], _HEADS[AttemptFailed])
+_MAY_BE_BESIDE: Final = (_HEADS[HeartbeatNoted], _HEADS[AttemptFailed], _HEADS[UpdateAnswered])
+_OMITTED_UPDATE: Final = pack_record((_TAGS[UpdateAnswered], *[None] * 6))[:-6]
+"""The start of an `UpdateAnswered` that has the field ``omitted``, which is written only if it is true."""
 _NAMES: Final = {kind: ("kind", *kind._fields) for kind in _TAGS}
 
 
@@ -660,14 +663,16 @@ def is_child(data: bytes) -> bool:
 def is_beside(data: bytes) -> bool:
     """Return whether canonical bytes hold an event that is stored outside the history.
 
-    These are heartbeats, a step's failures after the tenth whose number is not a power of two, and failures that
-    their owner has omitted. This lets a step be attempted ten thousand times, and ten thousand steps fail. A
-    failure that names parts to repeat is always stored in the history.
+    These are heartbeats, a step's failures after the tenth whose number is not a power of two, and the failures
+    and refused updates that their owner has omitted. This lets a step be attempted ten thousand times, and ten
+    thousand steps fail. A failure that names parts to repeat is always stored in the history.
     """
     if not data.startswith(_MAY_BE_BESIDE, 1):
         return False
     if is_kind(data, HeartbeatNoted):
         return True
+    if is_kind(data, UpdateAnswered):
+        return data.startswith(_OMITTED_UPDATE)
     event = cast("AttemptFailed", decode(data))
     failures = event.attempt - event.lost
     is_repetitive = failures > FAILURES_MAX and not event.kept and failures & (failures - 1) != 0
@@ -805,8 +810,8 @@ def _is_valid(event: Event) -> bool:
             return part != "" and type(failures) is int and failures >= 0
         case ChildEnded(str(), bool(ok), value) | CallbackEnded(str(), bool(ok), value):
             return ok or _is_failure(value)
-        case UpdateAnswered(str(), str(), _, bool(ok), answer):
-            return ok or _is_failure(answer)
+        case UpdateAnswered(str(), str(), _, bool(ok), answer, bool(omitted)):
+            return not omitted if ok else _is_failure(answer)
         case TimerStarted(str(), int(due)):
             return type(due) is int and 0 <= due <= DUE_MAX
         case BranchesOpened(str(), int(n)):

@@ -154,6 +154,9 @@ class Replay(Scheduler):
         """The paths of the steps whose attempts have ever been interrupted too often in a row."""
         self.failures = self.failure_bytes = 0
         """The number and the size of the failed attempts in the history."""
+        self.refusals = self.refusal_bytes = 0
+        """The same for the refused updates."""
+        self._last_update = ""
         self.compensable: dict[str, tuple[ComputeWait, Compensate]] | None = None
         """If the caller sets it to a dict, it collects the finished steps that have a compensation, by path."""
         self.called: dict[str, ComputeWait] | None = None
@@ -213,6 +216,11 @@ class Replay(Scheduler):
                 groups.append((join.path, branch.path))
             branch = branch.caller if join is None else join.parent
         return groups
+
+    def follows_update(self, path: str) -> bool:
+        """Return whether every parallel branch around a wait also contains the latest accepted update."""
+        groups = self.parallel_groups(path)
+        return all(self._last_update.startswith(f"{branch}/") for _, branch in groups)
 
     def wait_location(self, path: str) -> tuple[int, Position]:
         """Return the source line (0 if unknown) and the history position at which the wait for a step started."""
@@ -442,6 +450,18 @@ class Replay(Scheduler):
             self._apply_progress(event, wait)
             self.changed[event.path] = None
 
+    def _on_update(self, event: UpdateAnswered, data: bytes) -> None:
+        """Process the response to an update. An omitted refusal does not advance the position."""
+        if event.omitted:
+            self.changed[event.path] = None
+            return
+        if event.ok:
+            self._last_update = event.path
+        else:
+            self.refusals += 1
+            self.refusal_bytes += len(data)
+        self._on_answer(event, data)
+
     def _on_answer(self, event: Any, data: bytes) -> None:
         """Check an answer against the wait at its path, and pass it to the waiting branch."""
         path = event.path
@@ -669,13 +689,13 @@ class Replay(Scheduler):
                 SignalReceived,
                 ValueRecorded,
                 CallbackOpened,
-                UpdateAnswered,
             ),
             _on_answer,
         ),
         **dict.fromkeys((AttemptFailed, HeartbeatNoted), _on_attempt),
         **dict.fromkeys((ChildEnded, CallbackEnded), _on_arrival),
         **dict.fromkeys((Paused, Resumed), _on_pause),
+        UpdateAnswered: _on_update,
         RunStarted: _on_started,
         CancelRequested: _on_cancel,
         StepSkipped: _on_skipped,

@@ -56,6 +56,8 @@ class Rules:
     """Whether a completed run keeps its unread messages, and a timer never wins against an older message."""
     omits_failures: bool = True
     """Whether the owner may store failed attempts outside the history, so that they do not fill it."""
+    omits_refusals: bool = True
+    """Whether the owner may leave refused updates out of the history, so that they do not fill it."""
     marks_stray_parts: bool = True
     """Whether a part records that its attempt did not continue from the step's newest part."""
     extends_full_history: bool = True
@@ -112,6 +114,7 @@ RELEASE_0_4: Final = replace(
     values=RELEASE_0_4_VALUES,
     extends_full_history=False,
     omits_failures=False,
+    omits_refusals=False,
     marks_stray_parts=False,
     accounts_for_mail=False,
     retries_undo_end=False,
