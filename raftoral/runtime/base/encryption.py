@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from itertools import product
 from traceback import format_tb
 from typing import TYPE_CHECKING, Any, Final
 
@@ -148,20 +147,6 @@ class Encryption:
             error = ErrorView.of(as_error(plain, error.attempts))
         attributes = dict(zip(view.attributes, cells, strict=True))
         return replace(view, result=result, error=error, attributes=attributes, reason=reason)
-
-    def to_index_form(self, cells: dict[str, bytes]) -> list[dict[str, bytes]]:
-        """Return every form in which an encrypted run's index may hold the given checkpoint values.
-
-        ``cells`` maps checkpoint paths to packed values. The index normally holds a keyed digest of each value. A
-        checkpoint in ``plain_cells`` is exempt from encryption, but has both forms: it was still encrypted if it
-        was set before the run's version made it searchable.
-        """
-        sealer = self.sealer()
-        forms = [
-            (data, sealer.bare(data)) if path in sealer.plain_cells else (sealer.bare(data),)
-            for path, data in cells.items()
-        ]
-        return [dict(zip(cells, values, strict=True)) for values in product(*forms)]
 
     async def serve_private(self, handler: Callable[..., Awaitable[Any]], body: object) -> Any:
         """Handle one of `PRIVATE_CALLS`: decrypt its arguments, and return its outcome encrypted."""

@@ -232,7 +232,7 @@ def _literal(node: ast.Expr) -> Any:
             )
         case _:
             raise _invalid_filter(
-                "the right side must be a literal value; strings need double quotes"
+                "the right side must be a literal value; strings need double quotes, and `\\{` for a brace"
             )
 
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftoral.codec import pack_message
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.ids import Millis, RunId
-from raftoral.machines import listing, management
+from raftoral.machines import listing, management, search
 from raftoral.machines.listing import Filter, Range
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
@@ -28,6 +28,7 @@ from raftoral.runtime.execution.preload import preload
 from raftoral.runtime.pagination import Place, parse_cursor
 from raftoral.runtime.peer_records import read_request, to_map, to_request
 from raftoral.runtime.views import RunView, run_of
+from raftoral.runtime.visibility.attributes import Attributes
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
@@ -118,14 +119,7 @@ class Listing:
             raise InvalidInput(
                 f"checkpoint {min(hidden)} is encrypted: compare it with == or in, or name it in --plain-cells"
             )
-        views = await self._scan(groups, run_filter, where, limit, start_after)
-        if run_filter.cells and encryption.is_on:
-            for cells in encryption.to_index_form(run_filter.cells):
-                if cells != run_filter.cells:
-                    sealed = replace(run_filter, cells=cells)
-                    views += await self._scan(groups, sealed, where, limit, start_after)
-            views = sorted(views, key=_position_of_view, reverse=True)[:limit]
-        return views
+        return await self._scan(groups, run_filter, where, limit, start_after)
 
     async def _scan(
         self,
@@ -135,16 +129,23 @@ class Listing:
         limit: int,
         start_after: Place | None,
     ) -> list[RunView]:
-        """Return the newest matching runs, comparing the filter's checkpoint values with their stored bytes."""
+        """Return the newest matching runs, reading only those that the narrowest index names."""
         self._routing.check_here(groups)
         now = self._now()
         states = {group: self._routing.state(group) for group in groups}
+        attributes, encryption = None, self._routing.encryption
+        if run_filter.cells:
+            sealer = encryption.sealer() if encryption.is_on else None
+            attributes = Attributes(run_filter.cells, sealer)
+            run_filter = replace(run_filter, cells={})
+        needs_values = bool((where and where.cells) or (attributes and attributes.unindexed))
         # A short, unfiltered list is probably read by a person. So load evicted runs to show their steps (`wake`),
         # and pause often to let commits go first. Other lists are read by programs, which want throughput.
-        wake = not where and limit <= 100
+        wake = not (where or (attributes and attributes.unindexed)) and limit <= 100
         pause, pause_every = (0.001, 4) if wake else (0, LIST_SLICE)
+        sources = self._sources(run_filter, attributes, where, now)
         runs = await self._candidates(
-            states, self._sources(run_filter, where, now), start_after, pause, pause_every
+            states, sources, start_after, 0 if attributes else pause, pause_every
         )
         views: list[RunView] = []
         for examined, (group, candidate) in enumerate(runs, start=1):
@@ -156,14 +157,15 @@ class Listing:
                 run
                 and run.started_at == candidate.started_at
                 and run_filter.matches(states[group], run)
+                and (not attributes or attributes.match_stored(search.cells(states[group], run)))
             ):
                 view = self._lookup.with_details(self._lookup.view(group, run), run, wake=wake)
                 if run.encrypted:
-                    view = await self._routing.encryption.view(
-                        view, required=bool(where and where.cells)
-                    )
+                    view = await encryption.view(view, required=needs_values)
                     self._routing.check_here(groups)
-                if where is None or where.matches(view, now):
+                if (where is None or where.matches(view, now)) and (
+                    not attributes or attributes.match_values(view.attributes)
+                ):
                     views.append(view)
                 if len(views) == limit:
                     break
@@ -173,10 +175,13 @@ class Listing:
         return views
 
     def _sources(
-        self, run_filter: Filter, where: Where | None, now: Millis
+        self, run_filter: Filter, attributes: Attributes | None, where: Where | None, now: Millis
     ) -> Sequence[Range | RunId]:
         """Return index ranges and single run ids that together cover all matching runs."""
-        if where is None or run_filter.cells:
+        if attributes and (facets := attributes.facets()):
+            period = run_filter.started_from, run_filter.started_before
+            return [Range(facet, *period) for facet in facets]
+        if where is None:
             return [run_filter.range()]
         from raftoral.runtime.visibility.planning import sources
 

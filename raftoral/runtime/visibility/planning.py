@@ -18,8 +18,9 @@ from raftoral.errors import InvalidInput, RaftoralError
 from raftoral.ids import RunId
 from raftoral.machines import keyspace, runs, search
 from raftoral.machines.listing import Range
+from raftoral.runtime.visibility.attributes import with_trailing_zeros
 from raftoral.runtime.visibility.filters import CELL, Condition, parse_instant
-from raftoral.values import EXACT, Money, instant_of, millis_of
+from raftoral.values import Money, instant_of, millis_of
 
 if TYPE_CHECKING:
     from raftoral.machines.listing import Filter
@@ -147,22 +148,9 @@ def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
                 raise InvalidInput("this value is not indexed")
             return [value, instant_of(millis)]
         case Money(amount, currency):
-            return [Money(each, currency) for each in _decimals(amount)]
+            return [Money(each, currency) for each in with_trailing_zeros(amount)]
         case int() | Decimal():
-            forms = _decimals(Decimal(value))
+            forms = with_trailing_zeros(Decimal(value))
             return [*forms, float(value), *([int(value)] if value == int(value) else [])]
         case _:
             raise InvalidInput("this value is not indexed")
-
-
-def _decimals(number: Decimal) -> list[Decimal]:
-    """Return a number with every count of trailing zeros that can be stored."""
-    sign, digits, exponent = number.as_tuple()
-    significant = "".join(map(str, digits)).rstrip("0")
-    if not significant or len(significant) > EXACT.prec:
-        raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
-    exponent = int(exponent) + len(digits) - len(significant)
-    return [
-        Decimal(f"{'-' * sign}{significant}{'0' * zeros}E{exponent - zeros}")
-        for zeros in range(EXACT.prec - len(significant) + 1)
-    ]

@@ -1,0 +1,154 @@
+"""Matches runs by the ``attributes`` of a list, which map searchable checkpoints to required values.
+
+A caller may have only JSON, so a required value stands for several stored ones, its *forms*: a number for every equal
+number, and a string also for the time, decimal, amount, duration or bytes that a response shows as that string.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from contextlib import suppress
+from datetime import datetime
+from decimal import Decimal
+from itertools import product
+from math import prod
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import normalize_packed, pack, unpack
+from raftoral.convert import to_json
+from raftoral.errors import InvalidInput, RaftoralError
+from raftoral.machines import search
+from raftoral.tagged import flatten
+from raftoral.values import EXACT, Money, instant_of, millis_since_epoch, parse_span
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftoral.runtime.base.sealing import Sealer
+
+FORMS_MAX: Final = 256
+"""A list or map with more forms than this is not looked up in the index."""
+
+_PARSERS: Final[tuple[Callable[[str], object], ...]] = (
+    Decimal,
+    b64decode,
+    lambda text: Money(Decimal(text[:-3]), text[-3:]),
+    lambda text: -parse_span(text[1:]) if text[:1] == "-" else parse_span(text),
+)
+
+
+class Attributes:
+    """The required values of one list. ``cells`` holds them packed; pass ``sealer`` in an encrypted cluster."""
+
+    def __init__(self, cells: Mapping[str, bytes], sealer: Sealer | None) -> None:
+        self._indexed: dict[str, set[bytes]] = {}
+        self.unindexed: dict[str, Any] = {}
+        """The required values whose stored bytes cannot be enumerated; `match_values` compares them."""
+        for path, data in sorted(cells.items()):
+            given = unpack(data)
+            is_sealed = sealer is not None and path not in sealer.plain_cells
+            if (forms := _forms(given, is_sealed=is_sealed)) is None:
+                self.unindexed[path] = given
+                continue
+            packed = {data, *_pack_all(forms)}
+            # Runs from before encryption was enabled have plain checkpoints, and one that is exempt is still
+            # encrypted if it was set before it became searchable.
+            self._indexed[path] = packed.union(() if sealer is None else map(sealer.bare, packed))
+
+    def facets(self) -> list[bytes]:
+        """Return the facets that together have all matching runs, or none if the index cannot serve the values."""
+        for path, forms in self._indexed.items():
+            return sorted({search.facet(path, data) for data in forms})
+        return []
+
+    def match_stored(self, cells: Mapping[str, bytes]) -> bool:
+        """Return whether a run's packed checkpoints match, as far as that shows without decoding them."""
+        return self.unindexed.keys() <= cells.keys() and all(
+            path in cells and normalize_packed(cells[path]) in forms
+            for path, forms in self._indexed.items()
+        )
+
+    def match_values(self, values: Mapping[str, Any]) -> bool:
+        """Return whether the decrypted checkpoints of a run that passed `match_stored` match."""
+        return all(
+            _is_form(flatten(values[path], packable=True), given)
+            for path, given in self.unindexed.items()
+        )
+
+
+def _forms(given: Any, *, is_sealed: bool) -> list[Any] | None:
+    """Return the forms of a required value, or None if there are too many."""
+    if isinstance(given, (list, dict)):
+        items = given.values() if isinstance(given, dict) else given
+        parts = [_forms(item, is_sealed=is_sealed) or [] for item in items]
+        if not 0 < prod(map(len, parts)) <= FORMS_MAX:
+            return None
+        if isinstance(given, dict):
+            return [dict(zip(given, each, strict=True)) for each in product(*parts)]
+        return [*map(list, product(*parts))]
+    forms = [given]
+    if isinstance(given, str):
+        if (instant := _parse_time(given)) is not None:
+            # The digest of an encrypted time also covers its microseconds.
+            return None if is_sealed else [given, instant]
+        for parse in _PARSERS:
+            with suppress(ValueError, ArithmeticError, RaftoralError):
+                if to_json(parsed := parse(given)) == to_json(given):
+                    forms.append(parsed)
+    elif type(given) in (int, float, Decimal):
+        with suppress(InvalidInput):
+            forms += _equal_numbers(Decimal(str(given)))
+    return forms
+
+
+def _is_form(value: Any, given: Any) -> bool:
+    """Return whether a plain value is one of the forms of a required value."""
+    if isinstance(given, dict) and isinstance(value, dict):
+        return given.keys() == value.keys() and all(_is_form(value[k], given[k]) for k in given)
+    if isinstance(given, list) and isinstance(value, list):
+        return len(given) == len(value) and all(map(_is_form, value, given))
+    return pack(value, floats=True) in _pack_all(_forms(given, is_sealed=False) or [])
+
+
+def _pack_all(forms: list[Any]) -> set[bytes]:
+    """Pack the forms that can be stored."""
+    packed = set()
+    for form in forms:
+        with suppress(RaftoralError):
+            packed.add(pack(form, floats=True))
+    return packed
+
+
+def _parse_time(text: str) -> datetime | None:
+    """Return the stored form of an ISO 8601 time with a zone, or None for any other string."""
+    with suppress(ValueError, OverflowError):
+        if (time := datetime.fromisoformat(text)).tzinfo is not None and "T" in text:
+            return instant_of(millis_since_epoch(time))
+    return None
+
+
+def _equal_numbers(number: Decimal) -> list[Any]:
+    """Return the decimals, floats and integers that equal a number."""
+    if not number:
+        return [0, 0.0, -0.0, *(Decimal(f"0E-{places}") for places in range(EXACT.prec + 1))]
+    if not number.is_finite():
+        return []
+    forms: list[Any] = [*with_trailing_zeros(number)]
+    if Decimal(repr(float(number))) == number:
+        forms.append(float(number))
+    if number.adjusted() < EXACT.prec and number == int(number):
+        forms.append(int(number))
+    return forms
+
+
+def with_trailing_zeros(number: Decimal) -> list[Decimal]:
+    """Return a number with every count of trailing zeros that can be stored."""
+    sign, digits, exponent = number.as_tuple()
+    significant = "".join(map(str, digits)).rstrip("0")
+    if not significant or len(significant) > EXACT.prec:
+        raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
+    exponent = int(exponent) + len(digits) - len(significant)
+    return [
+        Decimal(f"{'-' * sign}{significant}{'0' * zeros}E{exponent - zeros}")
+        for zeros in range(EXACT.prec - len(significant) + 1)
+    ]
