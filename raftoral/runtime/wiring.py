@@ -122,7 +122,7 @@ class Services:
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
-        self.signal_starts = SignalStarts(self.routing, self.starts, self.lookup)
+        self.signal_starts = SignalStarts(self.routing, self.starts, self.lookup, self.requests)
         self.receipts = Receipts(self.routing)
         self.forks = ForkService(
             self.lookup,

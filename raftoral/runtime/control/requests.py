@@ -100,6 +100,7 @@ class Requests:
         self._subscriptions = subscriptions
         self._unique = unique
         routing.serve("run.answer", self._serve_update_outcome)
+        routing.serve("run.has_signal", self._serve_has_signal)
         routing.serve("run.late", self._serve_is_late)
         routing.serve("run.check", self._serve_check)
         routing.serve("run.input", starts.check_here)
@@ -315,7 +316,14 @@ class Requests:
         checked_id = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(checked_id))
         message_id = signal_id or self._unique()
-        data = await self._validate_payload(checked_id, "signal", name, payload, screening)
+        try:
+            data = await self._validate_payload(checked_id, "signal", name, payload, screening)
+        except InvalidInput:
+            if not await self.has_signal(checked_id, name, message_id):
+                raise
+            # The group ignores this payload. If the run is replaced meanwhile, its owner validates it.
+            unchecked = pack_value(self._starts.to_portable(payload))
+            data = await self._seal_if_encrypted(checked_id, unchecked)
         ordered = self._routing.supports("signal.ordered")
         result = await self._propose(
             checked_id, Signal(checked_id, name, message_id, data, ordered=ordered), by
@@ -328,6 +336,25 @@ class Requests:
                 LATE_SIGNAL_S,
             ):
                 raise RunEnded(mail.late_message(checked_id, name))
+
+    async def has_signal(self, run_id: RunId, name: str, signal_id: str) -> bool:
+        """Return whether a run has accepted a signal with this name and id, so that another one is a duplicate."""
+        group = self._routing.group_of(run_id)
+        if self._routing.is_here(group):
+            return bool(await self._serve_has_signal(run_id, name, signal_id))
+        # Nodes of earlier formats lack the method.
+        return self._routing.supports("signal.ordered") and bool(
+            await self._routing.call_group(group, "run.has_signal", [run_id, name, signal_id])
+        )
+
+    async def _serve_has_signal(self, run_id: str, name: str, signal_id: str) -> Value:
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
+        self._routing.check_here([group])
+        await self._routing.barrier(group)
+        self._routing.check_here([group])
+        seen = mail.SIGNAL.find(self._routing.state(group), checked_id, signal_id)
+        return seen is not None and seen.name == name and not seen.outlived
 
     async def _is_late(self, group: GroupId, run_id: RunId, signal_id: str) -> bool | None:
         """Return whether a signal arrived after the run's code had returned; None until that end is committed."""

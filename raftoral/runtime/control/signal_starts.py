@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
     from raftoral.machines.commands import StartRun
     from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.control.requests import Requests
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.operations.runs import Signal
     from raftoral.runtime.visibility.lookup import Lookup
@@ -45,10 +46,13 @@ MARKS_KEPT: Final = 10_000
 class SignalStarts:
     """Sends the signals with start of one node. All methods must be called on the node's loop."""
 
-    def __init__(self, routing: Routing, starts: Starts, lookup: Lookup) -> None:
+    def __init__(
+        self, routing: Routing, starts: Starts, lookup: Lookup, requests: Requests
+    ) -> None:
         self._routing = routing
         self._starts = starts
         self._lookup = lookup
+        self._requests = requests
         self._applied_marks: set[tuple[RunId, int]] = set()
         routing.serve("run.check_start", self._serve_check)
         routing.serve("group.barrier", self._serve_barrier)
@@ -57,7 +61,8 @@ class SignalStarts:
         """Return the id of a run that a signal may start now, or raise the reason why it may not."""
         if "/" in run_id:
             raise InvalidInput(
-                f"run {run_id} would be a child, which only its parent starts; send the signal without `start`"
+                f"run {run_id} would be a child, which only its parent starts; use an id without '/', or "
+                "send the signal to an existing child without `start`"
             )
         checked_id = runs.check_run_id(run_id)
         self._routing.check_room(self._routing.group_of(checked_id))
@@ -77,7 +82,12 @@ class SignalStarts:
             raise DefinitionRefused(conflict)
         if op.queue:
             start = replace(start, queue=op.queue, key=op.key, priority=op.priority)
-        payload = await self._validate_payload(op, start)
+        try:
+            payload = await self._validate_payload(op, start)
+        except InvalidInput:
+            if not await self._requests.has_signal(start.run_id, op.signal, op.id):
+                raise
+            payload = pack_value(self._starts.to_portable(op.payload))  # The group ignores it.
         command = SignalWithStart(
             start.run_id, op.signal, op.id, payload, start.encode(), op.version is not None
         )
