@@ -81,7 +81,13 @@ def _unique_name(preferred: str, used_names: set[str]) -> str:
 
 def _name_schema(workflow: Schemas) -> dict[str, Any]:
     """Return the property that restricts a body's ``name`` to this workflow."""
-    return {"name": {"type": "string", "const": workflow.name}}
+    return {
+        "name": {
+            "type": "string",
+            "const": workflow.name,
+            "description": f"These are the types of version {workflow.version}.",
+        }
+    }
 
 
 def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:

@@ -527,15 +527,17 @@ class SharedNode(node.Node):
         return self._forward_to or self._local_transport
 
     async def schemas(self) -> list[Schemas]:
-        """Return the JSON schemas of the newest version of each workflow, as `/openapi.json` shows them.
+        """Return the JSON schemas of `/openapi.json`: for each workflow, of the version that most new runs take.
 
         A process that is not the node returns the schemas of its own registered workflows.
         """
         if self._forward_to is None:
             return await super().schemas()
-        local = sorted(Loader(self.registry).python_definitions(), key=lambda each: each.version)
-        newest = {each.name: each for each in local}
-        return [schemas_of(definition, self.registry) for definition in newest.values()]
+        shares = {(each.name, each.version): each.share for each in await self.definitions()}
+        local = Loader(self.registry).python_definitions()
+        local.sort(key=lambda each: (shares.get((each.name, each.version), 0), each.version))
+        chosen = {each.name: each for each in local}
+        return [schemas_of(definition, self.registry) for definition in chosen.values()]
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         holder = self._forward_to  # This process may take over during the calls.

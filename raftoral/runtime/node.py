@@ -490,9 +490,9 @@ class Node(Calls):
         await self.stop()
 
     async def schemas(self) -> list[Schemas]:
-        """Return the JSON schemas of the newest version of each workflow, as `/openapi.json` shows them."""
-        newest = await self._with_engine(lambda engine: engine.services.definitions.newest())
-        return [schemas_of(definition, self.registry) for definition in newest]
+        """Return the JSON schemas of `/openapi.json`: for each workflow, of the version that most new runs take."""
+        chosen = await self._with_engine(lambda engine: engine.services.definitions.most_used())
+        return [schemas_of(definition, self.registry) for definition in chosen]
 
     # -------------------------------------------------------------- calls into the node's thread
     def _running(self) -> Engine:

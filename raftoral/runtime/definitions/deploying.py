@@ -261,11 +261,15 @@ class DefinitionService:
         """Return the rolled-back versions that are still the newest of their workflow."""
         return [*map(self._view, catalog.rolled_back(self._routing.topology))]
 
-    async def newest(self) -> list[Definition]:
-        """Return the newest version of each workflow."""
-        return [
-            *{each.name: each for each in catalog.all_definitions(self._routing.topology)}.values()
-        ]
+    async def most_used(self) -> list[Definition]:
+        """Return for each workflow the version that most new runs take, or the newest if none is active."""
+        reader = self._routing.topology
+        chosen = {each.name: each for each in catalog.all_definitions(reader)}
+        for name, newest in chosen.items():
+            if shares := catalog.shares(reader, name):
+                version = max(shares, key=shares.__getitem__)
+                chosen[name] = catalog.find(reader, name, version) or newest
+        return [*chosen.values()]
 
     def find_revision(self, name: str, version: int, meaning_hash: str) -> Definition | None:
         """Return a revision of a definition from this node's replica of the catalog, or None."""
