@@ -6,18 +6,20 @@ Calls go through `raftoral.api.serving`, like HTTP requests, so scopes, redactio
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from raftoral.api import access, serving
 from raftoral.api.failures import problem_of, status_of
 from raftoral.api.guard import BODY_BYTES_MAX
 from raftoral.api.streams import FIRST_EVENT_SECONDS, KEEP_ALIVE_SECONDS
+from raftoral.convert import to_json
 from raftoral.errors import RaftoralError, Unavailable, UsageError
 from raftoral.registry.screening import WARNINGS_MAX
 from raftoral.runtime.operations.base import Request
@@ -50,10 +52,19 @@ _CODES: Final = {
 MESSAGE_BYTES_MAX: Final = 3_000
 """The most that an error's message takes in a trailer. By default, nginx accepts 4 KiB for all trailers."""
 
+ERROR_KEY: Final = "raftoral-error"
+"""The key of the trailing metadata with an error's other fields, such as ``name`` and ``details``, as JSON."""
+
+ERROR_BYTES_MAX: Final = 3_600
+"""The most that an error's message and other fields take together."""
+
 WARNING_KEY: Final = "raftoral-input-warning"
 """The key of the trailing metadata, with one entry for each warning about the request's values."""
 
 WARNING_BYTES_MAX: Final = MESSAGE_BYTES_MAX // WARNINGS_MAX
+
+_LITERAL: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
+"""The characters of a message that gRPC does not percent-encode."""
 
 _PING_TIMEOUT_MS: Final = 600_000
 """How long a caller may take to acknowledge a ping. It is long, because a busy caller must keep its connection."""
@@ -174,11 +185,9 @@ class _Method:
             code = _CODES.get(
                 status_of(error) if isinstance(error, RaftoralError) else 500, "INTERNAL"
             )
-            await context.abort(
-                grpc.StatusCode[code],
-                _fit_message(problem["message"]),
-                (("raftoral-code", problem["code"]),),
-            )
+            text = _fit_message(problem["message"])
+            metadata = (("raftoral-code", problem["code"]), *_error_entries(problem, text))
+            await context.abort(grpc.StatusCode[code], text, metadata)
 
     def _to_incoming(self, request: Any, context: Any) -> serving.Incoming:
         """Convert a gRPC request to the path, query and body of the equivalent HTTP request."""
@@ -240,11 +249,25 @@ def _fit_message(message: str) -> str:
     """Truncate a message to `MESSAGE_BYTES_MAX` in the percent-encoded form in which gRPC sends it."""
     message, size = message.encode(errors="backslashreplace").decode(), 0
     for index, character in enumerate(message):
-        is_literal = " " <= character <= "~" and character != "%"
-        size += 1 if is_literal else 3 * len(character.encode())
+        size += 1 if character in _LITERAL else 3 * len(character.encode())
         if size > MESSAGE_BYTES_MAX:
             return f"{message[:index]}..."
     return message
+
+
+def _error_entries(problem: dict[str, Any], message: str) -> list[tuple[str, str]]:
+    """Return the metadata for the fields of an error that its status lacks. ``omitted`` lists those that do not fit."""
+    fields = {
+        name: value
+        for name, value in json.loads(to_json(problem)).items()
+        if name not in ("code", "message", "explanation", "quoted")
+    }
+    room = ERROR_BYTES_MAX - len(quote(message, safe=_LITERAL))
+    omitted: list[str] = []
+    while len(text := json.dumps(fields | ({"omitted": omitted} if omitted else {}))) > room:
+        omitted.append(max(fields, key=lambda name: len(json.dumps(fields[name]))))
+        del fields[omitted[-1]]
+    return [(ERROR_KEY, text)] if fields or omitted else []
 
 
 def _warning_entry(warning: str) -> tuple[str, str]:

@@ -11,7 +11,7 @@ import pytest
 
 from raftoral import BlockingNode, Compute, Flow, Registry, Update, WorkflowFailed, emit, workflow
 from raftoral.api import proto
-from raftoral.api.grpc import MESSAGE_BYTES_MAX, WARNING_KEY
+from raftoral.api.grpc import ERROR_KEY, MESSAGE_BYTES_MAX, WARNING_KEY
 
 ORIGIN = "https://app.example"
 
@@ -25,7 +25,7 @@ class Label:
 
 def refuse(reason: str) -> str:
     """Refuse an update."""
-    raise WorkflowFailed("Refused", reason)
+    raise WorkflowFailed("Refused", reason, {"reason": reason})
 
 
 @workflow("desk", version=1)
@@ -123,6 +123,15 @@ def test_a_long_refusal_keeps_its_status(rpc, character):
     assert call.code() == grpc.StatusCode.FAILED_PRECONDITION
     assert character * 100 in call.details()
     assert len(quote(call.details(), safe=" :`'")) <= MESSAGE_BYTES_MAX + len("...")
+    fields = json.loads(dict(call.trailing_metadata())[ERROR_KEY])
+    assert fields == {"name": "Refused", "omitted": ["details"]}
+
+
+def test_a_refusal_has_its_name_and_details(rpc):
+    """As over HTTP."""
+    _, call = rpc("Update", run="d", name="ask", payload_json='"spät"', wait_ms=30_000)
+    fields = json.loads(dict(call.trailing_metadata())[ERROR_KEY])
+    assert fields == {"name": "Refused", "details": {"reason": "spät"}}
 
 
 def test_an_unknown_field_is_a_warning_or_is_rejected(rpc):
