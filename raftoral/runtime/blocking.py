@@ -270,7 +270,7 @@ class BlockingRun(Generic[R]):
     delete = _blocking_run_method(Run[R].delete)
 
     def watch(self) -> Iterator[RunView]:
-        """Yield the run's current state, then its state after each change, until the run ends."""
+        """Yield the run's current state, then that after each change of status, owner or reason, until it ends."""
         return self._node.watch(self.id)
 
     def follow(self) -> Iterator[Steps]:

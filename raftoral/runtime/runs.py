@@ -52,7 +52,7 @@ class Run(Generic[R]):
         return await self._node.show(self.id)
 
     def watch(self) -> AsyncIterator[RunView]:
-        """Yield the run's current state, then its state after each change, until the run ends."""
+        """Yield the run's current state, then that after each change of status, owner or reason, until it ends."""
         return self._node.watch(self.id)
 
     async def history(self, *, generation: int | None = None) -> HistoryView:

@@ -233,7 +233,10 @@ class WaitForAny(
 
 
 class Watch(Stream[RunView], route="GET /v1/runs/{id}/watch", scope="read"):
-    """Stream the state of a run (event `run`), now and after each change, until the run ends."""
+    """Stream the state of a run (event `run`), now and after each change of status, owner, generation or reason.
+
+    It ends with the run. To see its checkpoints change, use `/events` (`Follow`), or `/v1/changes` with a filter.
+    """
 
     id: RunId
     wait_ms: int | None = None
@@ -249,7 +252,7 @@ class History(
     """Return the history of a run.
 
     `local=1` reads this node's replica, which may be stale. `generation` selects an earlier generation of a run
-    that was restarted or retried.
+    that was restarted or retried. The response may exceed the 4 MiB that a gRPC channel accepts by default.
     """
 
     id: RunId
