@@ -198,7 +198,12 @@ class Values:
     def read_message(self, stored: Value, kind: Any) -> Any:
         """Like `read_unchecked`, with `validate_bare` applied first. A replay must not depend on this."""
         validated = self.validate_bare(stored, kind)
-        return self.read_unchecked(stored if validated is stored else self.encode(validated), kind)
+        message = self.read_unchecked(
+            stored if validated is stored else self.encode(validated), kind
+        )
+        if self._mode and type(message) not in PRIMITIVE_TYPES:
+            _with_input_errors("", _check_decimals, message, set())
+        return message
 
     def read_argument(
         self, given: Mapping[str, Value], function: Callable[..., Any], name: str, kind: Any
@@ -208,9 +213,12 @@ class Values:
         if outer_tag(given) != _UNCHECKED:
             return self.read(stored, kind, at)
         validated = self.validate_annotated(stored, function, name, at)
-        return self.read_unchecked(
+        argument = self.read_unchecked(
             stored if validated is stored else self.encode(validated, at), kind, at
         )
+        if self._mode:
+            _with_input_errors(at, _check_decimals, argument, set())
+        return argument
 
     # -------------------------------------------------------------- comparing
     def fingerprint(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
@@ -260,6 +268,8 @@ class Values:
         except ValueMismatch:
             if holds_objects(stored):
                 raise
+            if self._mode:
+                _check_decimals(converted, set())
             # The validators produce something that cannot be stored, such as a `SecretStr`.
             return stored, converted
         _mark_generated(stored, converted, validated)
@@ -313,6 +323,26 @@ def _with_input_errors(at: str, function: Callable[..., Any], *arguments: Any) -
 
 def _read_entering(stored: Any, kind: Any) -> Any:
     return reader_of(kind)(stored, ENTERING | VALIDATING)
+
+
+def _check_decimals(value: Any, seen: set[int]) -> None:
+    """Raise `ValueMismatch` if validation has made a `Decimal` that cannot be stored, as from the text ``"NaN"``."""
+    if isinstance(value, Decimal):
+        _write_unverified(value)
+    if id(value) in seen:  # A validator may have linked an object to its parent.
+        return
+    seen.add(id(value))
+    if (layout := layout_of(type(value))) is not None:
+        parts = [(f".{name}", getattr(value, name, None)) for _, name, _, _, _ in layout.fields]
+    elif isinstance(value, Mapping):
+        parts = [(path_segment(key), part) for key, item in value.items() for part in (key, item)]
+    elif isinstance(value, (*_SEQUENCES, set, frozenset)):
+        parts = [(f"[{at}]", item) for at, item in enumerate(value)]
+    else:
+        return
+    for step, part in parts:
+        if type(part) not in _JSON_ATOMS:
+            validators.at_place(step, _check_decimals, part, seen)
 
 
 def _mark_generated(sent: Any, converted: Any, stored: Any) -> None:
