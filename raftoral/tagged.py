@@ -246,6 +246,25 @@ def unescape(value: Any) -> Any:
     return {key: item for old, key, item in zip(value, keys, items, strict=True) if old in shown}
 
 
+def replace_times(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Apply ``convert`` to each datetime and timedelta in a value. Its containers keep their tags.
+
+    A value that needs no change is returned itself.
+    """
+    if isinstance(value, (datetime, timedelta)):
+        return convert(value)
+    if not isinstance(value, (list, dict)):
+        return value
+    old = [*value.values()] if isinstance(value, dict) else value
+    new = [each if type(each) in _SCALARS else replace_times(each, convert) for each in old]
+    if all(map(is_, new, old)):
+        return value
+    copy = type(value)(zip(value, new, strict=True) if isinstance(value, dict) else new)
+    if isinstance(value, Tagged):
+        vars(copy).update(vars(value))
+    return copy
+
+
 def _flatten_timestamp(value: Any, packable: bool) -> datetime | str:
     timestamp = datetime.fromisoformat(value.isoformat())
     if timestamp.tzinfo is None:

@@ -48,6 +48,7 @@ from raftoral.tagged import (
     add_outer_tag,
     flatten,
     normalize,
+    replace_times,
     tagged,
 )
 from raftoral.values import EXACT, INT_MAX, INT_MIN, Money
@@ -116,7 +117,8 @@ class Writer:
         if kind in _ATOM_WRITERS:
             return _ATOM_WRITERS[kind]
         if issubclass(kind, Tagged):
-            return lambda value: value  # Already in stored form, from a client.
+            # Already in stored form, from a client. One from a run's view has its times restored.
+            return lambda value: replace_times(value, self._write_time)
         if (custom := conversion_of(kind)) is not None:
             tag = CONVERTED + registered_base(kind).__name__
             return lambda value: self._check_round_trip(
@@ -176,6 +178,9 @@ class Writer:
         if type(value) is dict:
             return items if len(items) < 2 or [*items] == sorted(items) else TaggedMap(items)
         return tagged(_mapping_tag(value), items)
+
+    def _write_time(self, value: Any) -> Any:
+        return value if isinstance(value, Tagged) else self.write(value)
 
     def _stringify_keys(self, items: dict[Any, Any]) -> tuple[dict[str, Any], Any]:
         """Return the map with string keys, and the original keys (or just their tag, if they all share it)."""
