@@ -177,6 +177,16 @@ def ended_early_error(name: str, cause: BaseException | None = None) -> UsageErr
     return error
 
 
+def partial_commit_error(name: str, key: str, failure: Sequence[Any] | None) -> UsageError:
+    """Return the error for a step whose row was committed without a result. ``failure`` is what followed, if known."""
+    ending = "did not finish" if failure is None else f"failed ({failure[0]}: {failure[1]:.1000})"
+    return UsageError(
+        f"{name} {ending} after a part of its SQL had been committed. An activity must not end its own "
+        "transaction, as MariaDB does at TRUNCATE, CREATE, ALTER, DROP, ANALYZE and LOCK TABLES. Undo that part by "
+        f"hand, delete the row with the key {key} from the table of results, and retry the run"
+    )
+
+
 _WRITE: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE|REPLACE)\b", re.IGNORECASE)
 
 

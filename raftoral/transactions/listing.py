@@ -57,7 +57,7 @@ def to_page(
         if key not in (expected, as_mariadb_uuid(expected)):
             continue
         stop = ""
-        if failure is not None and row_run == run_id and failed_in >= info.generation:
+        if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
             stop = str(ended[0]) if tuple(ended[:2]) in STOPS else "Cancelled" * cancelling
         rows.append(ListedRow(row_run, generation, step, bool(has_result), stop))

@@ -5,6 +5,7 @@
 | set | NULL | has committed |
 | NULL | set | has failed, and is barred |
 | set | set | has committed, and was recorded with an unknown outcome |
+| NULL | NULL, or set without ``failed_in`` | has committed in part, because its transaction ended early |
 
 ``failed_in`` is the run's generation when it failed, so a failure does not bind the generations that retries start.
 The table of release 0.4 lacks the columns in `NEW_COLUMNS`, and has only rows of the first kind.
@@ -68,6 +69,11 @@ class Stored(NamedTuple):
     arguments: str | None = None
     failure: bytes | None = None
     failed_in: int | None = None
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the row was committed before its activity had returned. No retry lifts such a row."""
+        return self.result is None and self.failed_in is None
 
 
 class Row:

@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 from raftoral.codec import unpack_trusted
 from raftoral.errors import Cancelled, RaftoralError, Unavailable, UsageError, WorkflowFailed
 from raftoral.replay.context import attempt_context
-from raftoral.replay.failures import as_not_committed, keep_outcome_unknown
+from raftoral.replay.failures import as_not_committed, failure_of, keep_outcome_unknown
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED
 from raftoral.replay.packing import result_bytes, result_of
 from raftoral.replay.remembered import Memory
@@ -51,6 +51,7 @@ from raftoral.transactions.database import (
     ended_early_error,
     error_code,
     log,
+    partial_commit_error,
 )
 from raftoral.transactions.locks import Busy
 from raftoral.transactions.rows import NEW_COLUMNS, Row, pack_failure, unpack_failure
@@ -293,6 +294,8 @@ class _Step:
             if not claimed:
                 self._check_table(error)
                 _set_outcome(error, UNREACHED)
+            elif error_code(error) not in _ABORTED and not self._database.is_savepoint:
+                self._check_rolled_back(error)
             raise
         with suppress(Exception):  # The commit, or a hook after it, may have changed the object.
             if result_bytes("", self._call.function, result, context.rules) == data:
@@ -349,6 +352,26 @@ class _Step:
         if not is_set:
             raise UsageError(f"{ended_early_error(name)}. {advice}")
 
+    def _check_rolled_back(self, error: Exception) -> None:
+        """Raise `UsageError` if the activity had committed before it raised ``error``, which the row then keeps."""
+        database, row, failure = self._database, self.row, failure_of(error)
+        is_partial = False
+        # If the table does not respond, the next attempt or the probe finds the row.
+        with suppress(Exception):
+            with database.own_transaction():
+                stored = row.read()
+            is_partial = stored is not None and stored.is_partial
+            if is_partial and not row.is_old:
+                packed = pack_failure([*failure[:2], {}], cancelling=False)
+                self._set_failure(database.wait(self._results.seal(packed, "")), None)
+        if is_partial:
+            raise self._partial_commit_error(failure) from error
+
+    def _partial_commit_error(self, failure: Failure | None) -> UsageError:
+        error = partial_commit_error(self._call.name, self.row.stored_key, failure)
+        _set_outcome(error, UNKNOWN)
+        return error
+
     def _after_failed_commit(self, error: Exception, lifts_before: int | None) -> Any:
         """Determine whether the transaction committed after all: the response may be lost, or a hook may raise."""
         try:
@@ -384,7 +407,7 @@ class _Step:
         except Exception as error:
             _set_outcome(error, UNKNOWN)
             raise
-        if stored is None or (stored.result is None and stored.failure is None):
+        if stored is None:
             raise ended_early_error(self._call.name)
         return stored
 
@@ -395,6 +418,8 @@ class _Step:
     def _report(self, stored: Stored) -> Any:
         """Return the result in a committed row, or raise `Barred` with the failure that its step has ended with."""
         try:
+            if stored.is_partial:
+                self._raise_partial(stored)
             if stored.result is not None:
                 self._check_same_call(stored)
             if stored.failure is not None and self._is_lifted(stored):
@@ -410,10 +435,19 @@ class _Step:
             _set_outcome(error, UNKNOWN)
             raise
 
+    def _raise_partial(self, stored: Stored) -> NoReturn:
+        """Fail with an unknown outcome. A saga that queries the outcome gets an error until the row is deleted."""
+        failure: Any = None
+        if self._info.probe == SETTLE:
+            failure = unpack_trusted(self._info.failure)
+            raise Barred(keep_outcome_unknown(failure, always=True))
+        if stored.failure is not None:
+            failure, _ = unpack_failure(self._database.wait(self._results.open(stored.failure)))
+        raise self._partial_commit_error(failure)
+
     def _raise_failure(self, stored: Stored) -> NoReturn:
         assert stored.failure is not None
-        assert stored.failed_in is not None
-        if stored.failed_in > self._info.generation and self._is_sole():
+        if (stored.failed_in or 0) > self._info.generation and self._is_sole():
             # A restore has undone a retry. The next retry must lift the bar, whatever its number.
             self._set_failure(stored.failure, self._info.generation)
         failure, _ = unpack_failure(self._database.wait(self._results.open(stored.failure)))
@@ -531,7 +565,7 @@ class _Step:
         stored = row.read()
         if stored is None:
             row.insert_bar(failure, generation)
-        elif stored.failure is not None and not self._is_lifted(stored):
+        elif stored.is_partial or (stored.failure is not None and not self._is_lifted(stored)):
             return stored
         elif stored.result is None or (self._info.probe != SETTLE and self._is_same_call(stored)):
             row.set_failure(failure, generation)

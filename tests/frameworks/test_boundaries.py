@@ -1,6 +1,7 @@
 """What belongs to a transaction of SQLAlchemy: routed sessions, functions that join it, and rows of the outbox."""
 
 import asyncio
+import re
 from contextlib import suppress
 
 import pytest
@@ -21,7 +22,7 @@ from raftoral import (
 )
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
-from raftoral.transactions import database
+from raftoral.transactions import database, steps
 from tests.frameworks.urls import new_url
 
 pytestmark = pytest.mark.xdist_group("frameworks")
@@ -300,3 +301,45 @@ def test_a_connection_to_another_database_sends_nothing(request, engine):
     with sa.create_engine(engine.url, poolclass=sa.NullPool).begin() as connection:
         sql.start(connection, order, id="a")
     assert column(engine, "select run_id from raftoral_outbox") == ["a"]
+
+
+@pytest.mark.parametrize("engine", ["sqlite", "postgres", "mariadb"], indirect=True)
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_step_that_has_committed_in_part_is_not_repeated(engine, dies, monkeypatch):
+    """Neither its attempts nor a retry run the SQL again until its row is deleted. They keep its error."""
+    sql, calls = Transactions(engine), []
+    if dies:
+        monkeypatch.setattr(steps._Step, "_check_rolled_back", lambda *_: None)
+
+    @activity("write")
+    @sql.transactional
+    def write(connection) -> None:
+        calls.append(add(connection, "early"))
+        if engine.dialect.name in ("mysql", "mariadb"):
+            connection.execute(sa.text("truncate table raftoral_outbox"))
+        else:
+            connection.connection.commit()
+        if len(calls) == 1:
+            add(connection, "late")
+            raise ValueError("bad row")
+
+    with BlockingNode(
+        Registry(workflows=[order], activities=[write]), listen="127.0.0.1:0"
+    ) as node:
+        node.start(order, 2, id="r")
+        for _ in range(2):
+            error = node.wait("r").error
+            assert ("write did not finish" if dies else "(ValueError: bad row)") in error.message
+            assert error.details["outcome"] == "unknown"
+            assert (len(calls), column(engine)) == (1, ["early"])
+            node.retry("r")
+        key = re.search("the key (\\w+)", node.wait("r").error.message)[1]
+        with engine.begin() as connection:
+            connection.execute(sa.delete(Item))
+            results = sa.table("raftoral_results", sa.column("key"))
+            connection.execute(
+                sa.delete(results).where(results.c.key == sa.literal_column(f"'{key}'"))
+            )
+        node.retry("r")
+        assert node.wait("r").status == "completed"
+    assert (len(calls), column(engine)) == (2, ["early"])
