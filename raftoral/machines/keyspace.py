@@ -20,6 +20,7 @@ Keys of the group::
     d/<due>             schedules by next firing time
     F/<id>              the times that a schedule has fired
     D/<id>              schedules whose next time must be computed again
+    P/<digest>          the shortest id retention of the runs of a schedule (`raftoral.machines.lineage`)
     i/<digest>          reserved ids of purged runs
     j/<due>             when those ids are released
     G/<id>              generation counters of runs with children (`raftoral.machines.generation_counters`)
@@ -109,6 +110,7 @@ STARTS: Final = b"f/"
 STOPPING: Final = b"S/"
 MIGRATED: Final = b"M/"
 PENDING_BARS: Final = b"B/"
+REUSE_PERIODS: Final = b"P/"
 
 STAMP_BYTES: Final = 6
 """The size of the timestamp that precedes each stored event: when it was appended, on the group's clock."""

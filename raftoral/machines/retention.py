@@ -13,6 +13,7 @@ from raftoral.ids import Millis, RunId
 from raftoral.machines import (
     generation_counters,
     keyspace,
+    lineage,
     notes,
     outbox,
     purged_runs,
@@ -167,6 +168,7 @@ def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool 
     runs.remove(context.txn, run)
     purged_runs.add_tombstone(context.txn, run, deleted=deleted)
     generation_counters.keep(context.txn, run)
+    lineage.note_purge(context.txn, run)
     context.events.append(Forgotten(run.id))
     return 1 + _delete_prefix(context.txn, keyspace.run_prefix(run.id), limit - 1)
 

@@ -233,7 +233,7 @@ def _new_run(
         parent=command.parent,
         search=tuple(command.search),
         origin=() if old is None else old.origin,
-        request=lineage.as_request(command.lineage)
+        request=lineage.as_request(lineage.of_scheduled(context.txn, command))
         if command.lineage
         else runs.stored_start(command.request, command.sent),
         retention=command.retention if old is None else max(command.retention, old.retention),

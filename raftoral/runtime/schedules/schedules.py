@@ -392,9 +392,9 @@ class Schedules:
             due_times = times(view)
             if due_times:
                 await self._check_start(view)
-            command = Backfill(
-                schedule, Index(view.revision), [*due_times], self._tracks_live_runs(view.spec)
-            )
+            # A run's lineage depends on whether it is tracked, since only that distinguishes it from a firing.
+            tracked = self._tracks_live_runs(view.spec) or self._routing.supports("start.lineage")
+            command = Backfill(schedule, Index(view.revision), [*due_times], tracked)
             try:
                 await self._propose(schedule, command)
             except ScheduleConflict:
