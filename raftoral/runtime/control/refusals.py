@@ -9,7 +9,7 @@ Invariant: a suggested `raftoral fork` command is one that will be accepted.
 from __future__ import annotations
 
 from shlex import quote
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from raftoral.machines.retry import causes, truncation
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
     from raftoral.replay.history import Event
 
-RESTART: Final = "the policy `retry_failed` starts it from the beginning"
-
 
 def explain_refused_cut(run_id: str, events: Sequence[Event]) -> str:
     """Explain why `truncation.find_cut` refused a history.
@@ -40,13 +38,13 @@ def explain_refused_cut(run_id: str, events: Sequence[Event]) -> str:
     if truncation.has_unknown_outcome(last.value):
         return (
             "the outcome of a step is unknown, so it could not be compensated; the run's error names the "
-            f"step. Check it and undo it by hand; after that, {RESTART}"
+            f"step. Check it and undo it by hand; after that, {_restart_advice(run_id)}"
         )
     path, (done, _) = next(iter(_compensation_spans(events).items()))
     return (
         f"the workflow itself failed it, after it had compensated `{path}` and continued. "
         f"{_correction_advice(run_id)}. {_fork_command(run_id, events, done)} starts another run from "
-        f"before that step; {RESTART}"
+        f"before that step; {_restart_advice(run_id)}"
     )
 
 
@@ -59,7 +57,7 @@ def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bo
     if not failures:
         return (
             f"the workflow itself failed it, not a step. {_correction_advice(run_id)}. `raftoral fork` "
-            f"continues from an earlier event; {RESTART}"
+            f"continues from an earlier event; {_restart_advice(run_id)}"
         )
     path = failures[-1].path
     first = next(at for at, each in enumerate(events) if getattr(each, "path", None) == path)
@@ -69,8 +67,27 @@ def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bo
     return (
         f"the workflow caught the failure of `{path}` and continued. "
         f"{_fork_command(run_id, events, first)} starts another run that attempts this step again; "
-        f"{RESTART}. {_correction_advice(run_id)}.{upgrade}"
+        f"{_restart_advice(run_id)}. {_correction_advice(run_id)}.{upgrade}"
     )
+
+
+def explain_passed_cutoff(run_id: str, path: str) -> str:
+    """Explain that a run failed after the sleep at ``path``, which a retry would end at once."""
+    return (
+        f"the workflow failed it after the sleep `{path}`, whose end has passed and stays the same in a retry, so "
+        f"no step would be attempted. {_correction_advice(run_id)}. Otherwise {_restart_advice(run_id)}"
+    )
+
+
+def _restart_advice(run_id: str) -> str:
+    """Return how to do a run's work again. Only its parent can start a child."""
+    top_level, is_child, _ = run_id.partition("/")
+    if is_child:
+        return (
+            f"the policy `retry_failed` starts the top-level run {top_level} from the beginning, with new "
+            "children, if that has failed too"
+        )
+    return "the policy `retry_failed` starts it from the beginning"
 
 
 def _correction_advice(run_id: str) -> str:
@@ -108,7 +125,7 @@ def explain_expired_children(run_id: str, events: Sequence[Event], expired: Sequ
     return (
         f"child {expired[0]}{others} expired, so a retry would repeat its completed steps. If that is safe, "
         f"{_fork_command(run_id, events, position)} starts another run with new children and new idempotency "
-        f"keys; {RESTART}"
+        f"keys; {_restart_advice(run_id)}"
     )
 
 
