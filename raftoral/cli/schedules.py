@@ -24,7 +24,9 @@ from raftoral.cli.options import (
 )
 
 if TYPE_CHECKING:
-    from raftoral.runtime.views import ScheduleView
+    from collections.abc import Callable
+
+    from raftoral.runtime.views import RunView, ScheduleView
 
 OVERLAPS = ("skip", "buffer_one", "allow", "cancel_other", "terminate_other")
 
@@ -203,7 +205,10 @@ def pause(
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
-    """Pause a schedule: it starts no runs."""
+    """Pause a schedule: it starts no runs.
+
+    Missed and buffered runs that are waiting to start are skipped; `backfill` starts them.
+    """
     with client(node) as http:
         http.pause_schedule(schedule, reason=reason, request=request)
     report_success(f"schedule {schedule} is paused", as_json)
@@ -248,13 +253,36 @@ def backfill(
 ) -> None:
     """Start the runs that were scheduled in a past period.
 
-    Prints their ids. Runs that already exist are not started again.
+    Prints their ids. Times outside the schedule's own start and end are omitted. Runs that already exist are not
+    started again; a warning names those that have failed or expired.
     """
     first, last = parse_time(start, "--from"), parse_time(end, "--to")
     with client(node) as http:
         run_ids = http.backfill_schedule(schedule, first, last)
-    if run_ids or as_json:
-        report_success("\n".join(run_ids), as_json, {"runs": run_ids})
+        if run_ids or as_json:
+            report_success("\n".join(run_ids), as_json, {"runs": run_ids})
+        _warn_of_ended_runs(http.show, run_ids)
+
+
+def _warn_of_ended_runs(show: Callable[[str], RunView], run_ids: list[str]) -> None:
+    """Name the runs whose ids a backfill has printed although it will not do their work."""
+    from raftoral.errors import RaftoralError, ResultExpired
+
+    for run_id in run_ids:
+        try:
+            run = show(run_id)
+        except ResultExpired as error:
+            print(f"warning: not started again: {error}", file=sys.stderr)
+        except RaftoralError as error:  # The token may lack the scope `read`.
+            print(f"warning: cannot check which of these runs had ended: {error}", file=sys.stderr)
+            return
+        else:
+            if run.ended and run.status != "completed":
+                print(
+                    f"warning: run {run_id} has ended ({run.status}), and a backfill does not start it again; "
+                    "use `raftoral retry`",
+                    file=sys.stderr,
+                )
 
 
 def _workflow_label(view: ScheduleView) -> str:

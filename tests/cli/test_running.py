@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftoral import errors
 from raftoral.cli import main, render
+from raftoral.client.clients import Client
 from raftoral.replay.effects import Queue
 from raftoral.runtime.views import RunView
 from tests.api.fakes import FakeNode
@@ -75,12 +77,6 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
         ),
         (["schedules", "resume", "nightly"], ("resume_schedule", ("nightly",), {}), "is active again"),
         (["schedules", "drop", "nightly"], ("drop_schedule", ("nightly",), {}), "is deleted"),
-        (
-            ["schedules", "backfill", "nightly", "--from", "2026-11-25T09:00Z", "--to",
-             "2026-11-25T09:00+00:00"],
-            ("backfill_schedule", ("nightly", NINE, NINE), {}),
-            "nightly@1\nnightly@2\n",
-        ),
         (["queues"], ("queues", (), {}), "emails  10       590      10           100 in 1m"),
         (
             ["queues", "set", "emails", "--concurrency", "0", "--per-key", "none"],
@@ -108,6 +104,33 @@ def test_a_trigger_names_its_moment(served: Served, capsys: pytest.CaptureFixtur
     ((name, args, kwargs),) = served.node.calls
     assert (name, args) == ("trigger_schedule", ("nightly",))
     assert abs(kwargs["at"] - datetime.now(UTC)) < timedelta(minutes=5)
+
+
+@pytest.mark.parametrize(
+    ("found", "says"),
+    [
+        ("running", ""),
+        ("completed", ""),
+        ("failed", "nightly@2 has ended (failed), and a backfill does not start it again"),
+        (errors.ResultExpired("it has expired"), "not started again: it has expired"),
+        (errors.Forbidden("no scope"), "cannot check which of these runs had ended"),
+    ],
+)
+def test_a_backfill_names_the_runs_that_it_leaves_alone(served, found, says, capsys, monkeypatch):
+    """Its output has only the ids."""
+
+    def show(_client, run_id):
+        if isinstance(found, Exception):
+            raise found
+        return SimpleNamespace(id=run_id, status=found, ended=found != "running")
+
+    monkeypatch.setattr(Client, "show", show)
+    period = ["--from", "2026-11-25T09:00Z", "--to", "2026-11-25T09:00+00:00"]
+    assert main(["schedules", "backfill", "nightly", *period]) == 0
+    out, err = capsys.readouterr()
+    assert served.node.calls == [("backfill_schedule", ("nightly", NINE, NINE), {})]
+    assert out == "nightly@1\nnightly@2\n"
+    assert says in err if says else not err
 
 
 def test_an_update_prints_its_answer_or_its_refusal(

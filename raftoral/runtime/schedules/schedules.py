@@ -294,9 +294,18 @@ class Schedules:
     async def pause(self, schedule: str, reason: str, request: str | None = None) -> None:
         """Pause a schedule. Takes effect only once per ``request`` id."""
         compared = self._routing.supports("pauseschedule.compared")
+        before = await self._find(schedule)
         await self._propose(
             schedule, PauseSchedule(schedule, reason, request or self._unique(), compared=compared)
         )
+        if before is not None and (waiting := before.missed + bool(before.waiting_at)):
+            log.warning(
+                "the pause of schedule %s skips the runs that were waiting to start (%d, up to %s); "
+                "backfill the times that you need",
+                schedule,
+                waiting,
+                instant_of(before.last_at).isoformat(),
+            )
 
     async def resume(self, schedule: str, request: str | None = None) -> None:
         """Resume a paused schedule from the current time. Takes effect only once per ``request`` id."""
@@ -346,8 +355,8 @@ class Schedules:
     async def backfill(self, schedule: str, start: int, end: int) -> list[RunId]:
         """Start a run for each of a schedule's times from ``start`` to ``end``, and return their ids.
 
-        Times that already have a run start no new one. Future times are left to the schedule. Raises
-        `LimitExceeded` for more than 1,000 times.
+        Times that already have a run start no new one. Future times are left to the schedule, and those outside
+        its own start and end are omitted. Raises `LimitExceeded` for more than 1,000 times.
         """
         if start > self._now() + SKEW_MS:
             raise UsageError(
@@ -359,7 +368,11 @@ class Schedules:
         def times(view: ScheduleView) -> list[Millis]:
             limit = schedules.BACKFILL_MAX
             calendar = Calendar(view.spec.when, view.spec.zone)
-            due_times = calendar.between(Millis(start), Millis(end), limit + 1)
+            first = max(start, view.spec.start_at or start)
+            last = min(end, view.spec.end_at or end)
+            due_times = calendar.between(Millis(first), Millis(last), limit + 1)
+            if not due_times and calendar.between(Millis(start), Millis(end), 1):
+                raise UsageError(_outside_bounds_message(view))
             if len(due_times) > limit:
                 raise LimitExceeded(
                     f"this would start more than {limit:,} runs; use shorter periods"
@@ -436,6 +449,15 @@ def _view(record: schedules.Schedule, current: str) -> ScheduleView:
         left_out=record.left_out,
         missed=len(record.backlog),
         warning=warning_of(spec.when, spec.zone),
+    )
+
+
+def _outside_bounds_message(view: ScheduleView) -> str:
+    bounds = ("before", view.spec.start_at), ("after", view.spec.end_at)
+    outside = " or ".join(f"{word} {instant_of(at).isoformat()}" for word, at in bounds if at)
+    return (
+        f"schedule {view.id} starts no runs {outside}, which excludes all times of this period; "
+        "to backfill them, put the schedule again with another start or end"
     )
 
 

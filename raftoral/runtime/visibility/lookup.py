@@ -336,6 +336,9 @@ class Lookup:
                     ". A child also has no record until it starts, or if its parent received the refusal of its "
                     "start; see the parent's history"
                 )
+            tombstone = purged_runs.find(self._routing.state(group), run_id)
+            if tombstone is not None and tombstone.status != runs.COMPLETED:
+                message += ". A start with this id and the policy `retry_failed` runs it from the beginning"
             raise refusal_of(["refused", code, message])
         return run
 
