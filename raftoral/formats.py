@@ -118,6 +118,8 @@ NEEDS: Final = {
     "resumeschedule.compared": 4,
     "queue.compared": 4,
     "queue.fair": 4,
+    "queue.source": 4,
+    "queue.defers": 4,
     "event:retry.omitted": 4,
     "event:update.omitted": 4,
     "event:part.stray": 4,

@@ -688,6 +688,9 @@ class PutQueue(Command):
 
     At most ``concurrency`` calls run at once, and at most ``per_key`` with the same key. At most ``rate`` calls
     start within ``per`` milliseconds. With ``fair``, the keys take turns.
+
+    A declaration with a ``source`` follows the rules of `raftoral.machines.queue_declarations`. With ``defers``, it
+    does not replace limits that another source has declared.
     """
 
     tag = "queue"
@@ -700,6 +703,8 @@ class PutQueue(Command):
     request: str = ""
     compared: bool = False
     fair: bool = False
+    source: str = ""
+    defers: bool = False
 
 
 @command

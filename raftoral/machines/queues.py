@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, trim_defaults, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import Millis, NodeId, RunId
-from raftoral.machines import keyspace, outbox
+from raftoral.machines import keyspace, outbox, queue_declarations
 from raftoral.machines.commands import Resume
 from raftoral.machines.context import check_slot
 from raftoral.machines.deduplication import apply_once
@@ -108,7 +108,7 @@ class _Ticket(NamedTuple):
 
 # ------------------------------------------------------------------ commands
 def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
-    """Set a queue's limits. Limits declared by code apply only if they differ from the previous declaration."""
+    """Set a queue's limits. A declaration that the code only repeats does not replace those of an operator."""
     name = check_key(command.queue)
     check_slot(context.txn, name)
     limits = Limits(
@@ -118,9 +118,16 @@ def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
 
     def change() -> Result:
         queue = find(context.txn, name) or Queue(name)
-        if command.declared:
-            if queue.declared == limits:
+        if command.declared and command.source:
+            if not queue_declarations.accept(
+                context.txn, command, limits, queue.declared, queue.limits
+            ):
                 return ["ok", "known"]
+        elif command.declared and queue.declared == limits:
+            return ["ok", "known"]
+        else:
+            queue_declarations.note_override(context.txn, name, is_overridden=not command.declared)
+        if command.declared:
             queue = queue._replace(declared=limits)
         is_index_stale = _index_settings(queue.limits) != _index_settings(limits)
         queue = queue._replace(limits=limits, grants=queue.grants if limits.fair else 0)

@@ -139,6 +139,16 @@ def shares(reader: Reader, name: str) -> dict[int, int]:
     return percents
 
 
+def main_version(reader: Reader, name: str) -> tuple[int, int]:
+    """Return the version that takes the new runs which no canary takes, or 0, and the time of the last state change.
+
+    The time reveals a promotion that was rolled back between two calls.
+    """
+    main = min((each for each, share in shares(reader, name).items() if share), default=0)
+    times = (state_of(reader, name, each).at for each, _ in _versions(reader, name))
+    return main, max(times, default=0)
+
+
 def canary_of(reader: Reader, name: str) -> int | None:
     """Return the newest version that is active or was rolled back, or None."""
     for version, _ in _versions(reader, name):

@@ -460,7 +460,7 @@ class Engine:
                 log.warning("this node cannot encrypt, so it starts no runs: %s", error)
             await self._keys.report()
         for queue in self.loader.queues():
-            self.services.permits.declare(queue)
+            self.services.declarations.of_registry(queue)
         definitions = self.loader.python_definitions()
         self.warnings += [
             WarningView("not_deployed", "warning", reason)

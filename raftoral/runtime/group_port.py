@@ -101,9 +101,11 @@ class GroupPort:
         return self._host.refusal is None or self._engine.services.routing.supports(feature)
 
     def request_permit(
-        self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
+        self, run: Run, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
         """Request admission of a call to a queue. ``place`` names the queue, key and priority."""
+        if place.declared is not None:
+            self._engine.services.declarations.of_step(place.declared, run)
         return self._engine.services.permits.request(place, since, on_change)
 
     def definition(self, run: Run) -> Definition | None:

@@ -170,7 +170,7 @@ async def _with_input(
 ) -> R:
     """Call ``start`` with an operation's input, first declaring its queue if the caller supplied limits."""
     if op.queue and op.queue_limits:
-        await engine.services.queues.declare(op.queue, Limits.parse(op.queue_limits))
+        await engine.services.declarations.of_caller(op.queue, Limits.parse(op.queue_limits))
     if not op.single:
         return await start(op.input)
     # A single object is either the first argument or a map of all arguments. The latter is usual for `.rwf`.

@@ -46,6 +46,7 @@ from raftoral.runtime.history.replays import Replays
 from raftoral.runtime.history.reporting import EndedRunReporter
 from raftoral.runtime.history.streams import StreamReader
 from raftoral.runtime.monitoring.replica_check import ReplicaChecker
+from raftoral.runtime.queues.declarations import Declarations
 from raftoral.runtime.queues.leader import QueueLeader
 from raftoral.runtime.queues.permits import Permits
 from raftoral.runtime.queues.queues import Queues
@@ -132,8 +133,10 @@ class Services:
             ForkVersions(self.starts, watchdog),
         )
         self.schedules = Schedules(self.routing, self.starts, self.lookup, self.times.now, unique)
-        self.queues = Queues(self.routing, unique, {each.name for each in loader.queues()})
-        self.family = Family(self.routing, self.queues)
+        self.queues = Queues(self.routing, unique)
+        own_queues = {each.name for each in loader.queues()}
+        self.declarations = Declarations(self.routing, self.queues, own_queues)
+        self.family = Family(self.routing, self.declarations)
         self.permits = Permits(self.routing, unique, wall, config.takeover_after.total_seconds())
         self.backups = Backups(self.routing, host, unique)
         self._rollback_detector = RollbackDetector(self.routing, host)
@@ -202,6 +205,7 @@ class Services:
         self.node_reports.tick()
         self.replica_checker.tick()
         self.permits.tick()
+        self.declarations.tick()
         self._queue_leader.tick()
         self._stalled_queues.tick()
         self._counter_surveys.tick()
@@ -219,6 +223,7 @@ class Services:
         self.compactions.close()
         self.replica_checker.close()
         self.permits.close()
+        self.declarations.close()
         self._queue_leader.close()
         self._stalled_queues.close()
         self._counter_surveys.close()

@@ -127,7 +127,7 @@ class Port:
         """Refuse: these runs are not encrypted."""
         raise AssertionError
 
-    def request_permit(self, place: Place, _since: Millis, _told: Any) -> Permit:
+    def request_permit(self, _run: Any, place: Place, _since: Millis, _told: Any) -> Permit:
         """Refuse: these steps wait in no queue."""
         raise AssertionError(place)
 

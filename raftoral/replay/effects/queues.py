@@ -83,7 +83,8 @@ class Queue:
     Calls start by priority, and then oldest first. In a ``fair`` queue the keys of equal priority take turns, so
     one customer's backlog does not delay the others. Calls without a key count as one key.
 
-    Limits that an operator sets with `raftoral queues set` apply until the limits declared in the code change.
+    Limits that an operator sets with `raftoral queues set` apply until the code declares new limits. If the versions of
+    a workflow declare different ones, those of the version that takes the new runs apply; a canary's do not.
     Raises `UsageError` for invalid limits.
     """
 

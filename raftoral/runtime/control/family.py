@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftoral.machines.commands import StartRun
     from raftoral.machines.outbox import Begin
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.queues.queues import Queues
+    from raftoral.runtime.queues.declarations import Declarations
     from raftoral.values import Value
 
 log = logging.getLogger("raftoral.outbox")
@@ -30,9 +30,9 @@ IDS_PER_CALL: Final = 1_000
 class Family:
     """One node's service for parents and children. All methods must be called on the node's loop."""
 
-    def __init__(self, routing: Routing, queues: Queues) -> None:
+    def __init__(self, routing: Routing, declarations: Declarations) -> None:
         self._routing = routing
-        self._queues = queues
+        self._declarations = declarations
         self._methods: dict[str, Any] = {
             "run.holder": self._serve_holder,
             "run.children": self._serve_children,
@@ -57,10 +57,15 @@ class Family:
         return self._routing.state(group)
 
     # -------------------------------------------------------------- children in queues
-    async def in_queue(self, start: StartRun, begin: Begin) -> StartRun:
-        """Return a child's start with its queue, after declaring the limits that the parent's code gave that."""
+    async def in_queue(self, start: StartRun, begin: Begin, state: Reader) -> StartRun:
+        """Return a child's start with its queue, after declaring the limits that the parent's code gave that.
+
+        ``state`` is that of the parent's group.
+        """
         if begin.limits:
-            await self._queues.declare(begin.queue, Limits.parse(begin.limits))
+            parent = children.parent_of(begin.parent)
+            run = None if parent is None else runs.find(state, RunId(parent.id))
+            await self._declarations.of_child(begin.queue, Limits.parse(begin.limits), run)
         return replace(start, queue=begin.queue, key=begin.key, priority=begin.priority)
 
     async def holder_of_queue(self, begin: Begin) -> RunId | None:

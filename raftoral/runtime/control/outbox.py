@@ -422,7 +422,8 @@ class _Lane:
             holder = await self._source.family.holder_of_queue(begin)
             if holder and not (begin.policy == JOIN and await self._version_of(begin.run_id)):
                 return await self._refuse(number, begin, children.held_queue_error(begin, holder))
-            start = await self._source.family.in_queue(start, begin)
+            state = routing.state(self._source.group)
+            start = await self._source.family.in_queue(start, begin, state)
         inherited = ""
         if routing.supports("start.lineage"):
             state = routing.state(self._source.group)

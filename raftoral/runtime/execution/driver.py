@@ -327,7 +327,7 @@ class Driver:
         assert place is not None, "a step that is limited has a queue"
         try:
             cached.permits[path] = self._port.request_permit(
-                place, since, partial(self._on_permit, cached, path)
+                cached.core.run, place, since, partial(self._on_permit, cached, path)
             )
         except Unavailable:
             cached.core.step(PermitChanged(path, held=False))

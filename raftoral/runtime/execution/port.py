@@ -71,9 +71,9 @@ class Port(Protocol):
         ...
 
     def request_permit(
-        self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
+        self, run: Run, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Request a permit from a queue; see `raftoral.runtime.queues.permits.Permits.request`.
+        """Request a permit for a step of ``run``; see `raftoral.runtime.queues.permits.Permits.request`.
 
         ``place`` holds the queue, key and priority, and ``since`` is when the call was first requested.
         ``on_change`` is called with True when the permit is granted, and with False when it is lost.

@@ -26,16 +26,15 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from raftoral.errors import RaftoralError
-from raftoral.formats import first_format, upgrade_required_message
-from raftoral.ids import MANAGEMENT, GroupId, Millis
-from raftoral.machines.commands import AskPermits, PutQueue
+from raftoral.ids import GroupId, Millis
+from raftoral.machines.commands import AskPermits
 from raftoral.machines.queues import LEASE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from raftoral.machines.base import Result
-    from raftoral.replay.effects.queues import Place, Queue
+    from raftoral.replay.effects.queues import Place
     from raftoral.runtime.base.routing import Routing
 
 log = logging.getLogger("raftoral.queues")
@@ -58,8 +57,6 @@ FULL_SYNC_TURNS: Final = 16
 DRAIN_TIMEOUT_S: Final = 1.0
 DRAIN_POLL_S: Final = 0.05
 """How long a stopping node waits for its permits to be released, and how often it checks."""
-
-_FAIR: Final = "queue.fair"
 
 
 class Permit:
@@ -115,7 +112,6 @@ class Permits:
         self._process = unique() + "x"
         self._names = (f"{self._process}{number}" for number in count(1))
         self._sessions: dict[GroupId, _Session] = {}
-        self._declared: dict[Queue, asyncio.Task[Any]] = {}
         routing.serve("queues.permitted", self._serve_permitted)
 
     def request(
@@ -128,8 +124,6 @@ class Permits:
         cluster's groups.
         """
         group = self._routing.group_of(place.queue)
-        if place.declared is not None:
-            self.declare(place.declared)
         if group not in self._sessions:
             self._sessions[group] = _Session(
                 group,
@@ -141,38 +135,6 @@ class Permits:
                 self._lease_s,
             )
         return self._sessions[group].request(place, since, on_change)
-
-    def declare(self, queue: Queue) -> None:
-        """Propose the limits that the code declares for a queue, retrying in the background until committed."""
-        if queue not in self._declared:
-            self._declared[queue] = asyncio.get_running_loop().create_task(self._declare(queue))
-
-    async def _declare(self, queue: Queue) -> None:
-        """Commit a declaration. In a cluster whose upgrade is unfinished, the limits apply before ``fair`` does."""
-        routing = self._routing
-
-        async def propose(*, fair: bool) -> None:
-            command = PutQueue(queue.name, *queue.limits[:4], declared=True, fair=fair).encode()
-            await _propose_until_committed(routing, lambda: routing.group_of(queue.name), command)
-
-        if queue.fair and not await self._supports_fair():
-            why = upgrade_required_message(first_format(_FAIR))
-            log.warning("queue %s has its limits, but is not fair yet: %s", queue.name, why)
-            await propose(fair=False)
-            while not routing.supports(_FAIR):  # noqa: ASYNC110 - no event reports a new format
-                await asyncio.sleep(RENEW_S)
-        await propose(fair=queue.fair)
-
-    async def _supports_fair(self) -> bool:
-        """Return whether the cluster has fair queues. A stale no would replace the limits that an operator set."""
-        while not self._routing.supports(_FAIR):
-            try:
-                await self._routing.barrier(MANAGEMENT)
-                break
-            except RaftoralError as error:
-                log.debug("%s", error)
-                await asyncio.sleep(RETRY_MAX_S)
-        return self._routing.supports(_FAIR)
 
     def is_open(self, group: GroupId, session: str) -> bool:
         """Return whether a session belongs to this process, which may still be using its permits."""
@@ -204,9 +166,7 @@ class Permits:
             await asyncio.wait(ending, timeout=DRAIN_TIMEOUT_S)
 
     def close(self) -> None:
-        """Cancel all sessions and pending declarations."""
-        for task in self._declared.values():
-            task.cancel()
+        """Cancel all sessions."""
         for session in (*self._sessions.values(), *self._ending):
             session.close()
         self._sessions.clear()
@@ -321,7 +281,7 @@ class _Session:
                 lease = ceil(self._wanted_lease_s * 1_000)
                 command = replace(command, lease=lease, reports_starts=True, started=starts)
             self._sent_at = self._now()
-            _, held, *others = await _propose_until_committed(
+            _, held, *others = await propose_until_committed(
                 self._routing, lambda: self.group, command.encode()
             )
             if held == "ended":
@@ -378,7 +338,7 @@ class _Session:
         self._task.cancel()
 
 
-async def _propose_until_committed(
+async def propose_until_committed(
     routing: Routing, group: Callable[[], GroupId], command: bytes
 ) -> Result:
     """Propose an idempotent command, retrying with backoff until it is committed."""

@@ -13,7 +13,7 @@ from raftoral.runtime.peer_records import read_response, to_row
 from raftoral.runtime.views import QueueView
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.replay.effects import Queue
@@ -24,11 +24,9 @@ if TYPE_CHECKING:
 class Queues:
     """The queue operations of one node."""
 
-    def __init__(self, routing: Routing, unique: Callable[[], str], own: Collection[str]) -> None:
-        """``unique`` generates request ids. ``own`` names the queues that this node's registry declares."""
+    def __init__(self, routing: Routing, unique: Callable[[], str]) -> None:
+        """``unique`` generates request ids."""
         self._routing = routing
-        self._own = own
-        self._declared: dict[str, Limits] = {}
         self._unique = unique
         routing.serve("queue.list", self._serve_list)
 
@@ -52,20 +50,6 @@ class Queues:
         views = await self._list_on_node(self._routing.node, from_wire(groups))
         cluster_format = management.cluster_format(self._routing.topology)
         return [to_row(view, cluster_format) for view in views]
-
-    async def declare(self, name: str, limits: Limits) -> None:
-        """Propose the limits of the queue that a start request names, unless this node has declared them already.
-
-        A declaration without limits does not replace an existing declaration.
-        """
-        if name in self._own or self._declared.get(name) == limits:
-            return
-        if limits != Limits() or not any(
-            each.name == name and each.declared for each in await self.all()
-        ):
-            command = PutQueue(name, *limits[:4], declared=True, fair=limits.fair)
-            await self._routing.propose(self._routing.group_of(name), command.encode())
-        self._declared[name] = limits
 
     async def set(self, queue: Queue, request: str | None = None) -> None:
         """Set a queue's limits. Requests with the same ``request`` id are deduplicated."""

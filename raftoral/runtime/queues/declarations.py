@@ -1,0 +1,176 @@
+"""Proposes the queue limits that this node's registry, its runs and its callers declare.
+
+Of the versions of a workflow, only the *main* one (`catalog.main_version`) replaces limits that others have declared.
+The queue's group decides the rest; see `raftoral.machines.queue_declarations`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.commands import PutQueue
+from raftoral.machines.queue_declarations import CALLER, REGISTRY
+from raftoral.registry import catalog
+from raftoral.replay.effects.queues import Limits
+from raftoral.runtime.queues.permits import RENEW_S, RETRY_MAX_S, propose_until_committed
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from raftoral.machines.runs import Run
+    from raftoral.replay.effects.queues import Queue
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.queues.queues import Queues
+
+log = logging.getLogger("raftoral.queues")
+
+_FAIR: Final = "queue.fair"
+_SOURCE: Final = "queue.source"
+
+
+@dataclass(slots=True)
+class _Workflow:
+    """What the runs of a workflow have declared here, by version, queue and limits.
+
+    ``main`` is the result of `catalog.main_version` for which the declarations were last proposed.
+    """
+
+    main: tuple[int, int]
+    declared: dict[tuple[int, str, Limits], asyncio.Task[None]] = field(default_factory=dict)
+
+
+class Declarations:
+    """The declarations of one node. All methods must be called on the node's loop."""
+
+    def __init__(self, routing: Routing, queues: Queues, own: Collection[str]) -> None:
+        """``own`` names the queues that this node's registry declares."""
+        self._routing = routing
+        self._queues = queues
+        self._own = own
+        self._registered: dict[Queue, asyncio.Task[None]] = {}
+        self._workflows: dict[str, _Workflow] = {}
+        self._of_callers: dict[str, Limits] = {}
+        self._checked_index = -1
+
+    def of_registry(self, queue: Queue) -> None:
+        """Declare a queue of the registry, in the background."""
+        self._registered[queue] = self._start(queue.name, queue.limits, REGISTRY, defers=False)
+
+    def of_step(self, queue: Queue, run: Run) -> None:
+        """Declare the queue of a step of ``run``, in the background."""
+        if queue not in self._registered:
+            self._of_run(queue.name, queue.limits, run)
+
+    async def of_child(self, name: str, limits: Limits, parent: Run | None) -> None:
+        """Declare the queue of a child. ``parent`` is None if that run is no longer stored."""
+        if parent is None or limits == Limits():
+            await self.of_caller(name, limits)
+        elif name not in self._own:
+            # The child's start is committed once. Its limits must not be lost with this process.
+            while not (task := self._of_run(name, limits, parent)).done():
+                await asyncio.wait([task])
+
+    async def of_caller(self, name: str, limits: Limits) -> None:
+        """Declare the queue that a start request names, unless this node has done so already.
+
+        A declaration without limits does not replace an existing declaration.
+        """
+        if name in self._own or self._of_callers.get(name) == limits:
+            return
+        if limits != Limits() or not await self._is_declared(name):
+            source = CALLER if await self._supports(_SOURCE) else ""
+            command = PutQueue(name, *limits[:4], declared=True, fair=limits.fair, source=source)
+            await self._routing.propose(self._routing.group_of(name), command.encode())
+        self._of_callers[name] = limits
+
+    def tick(self) -> None:
+        """Repeat the declarations of each workflow's main version after a promotion or a rollback."""
+        if not self._workflows or self._checked_index == self._routing.applied(MANAGEMENT):
+            return
+        self._checked_index = self._routing.applied(MANAGEMENT)
+        for name, workflow in self._workflows.items():
+            main = catalog.main_version(self._routing.topology, name)
+            if main == workflow.main:
+                continue
+            workflow.main = main
+            # The registry's limits apply again where only other versions have replaced them.
+            replaced = {queue for version, queue, _ in workflow.declared if version != main[0]}
+            replaced -= {queue for version, queue, _ in workflow.declared if version == main[0]}
+            for each, task in self._registered.items():
+                if each.name in replaced and task.done():
+                    self.of_registry(each)
+            for key, task in workflow.declared.items():
+                if key[0] == main[0] or not task.done():
+                    task.cancel()
+                    workflow.declared[key] = self._start_for(name, *key)
+
+    def close(self) -> None:
+        """Cancel the pending declarations."""
+        for task in self._registered.values():
+            task.cancel()
+        for workflow in self._workflows.values():
+            for task in workflow.declared.values():
+                task.cancel()
+
+    def _of_run(self, name: str, limits: Limits, run: Run) -> asyncio.Task[None]:
+        self.tick()
+        if run.name not in self._workflows:
+            main = catalog.main_version(self._routing.topology, run.name)
+            self._workflows[run.name] = _Workflow(main)
+        declared, key = self._workflows[run.name].declared, (run.version, name, limits)
+        if key not in declared:
+            declared[key] = self._start_for(run.name, *key)
+        return declared[key]
+
+    def _start_for(
+        self, workflow: str, version: int, name: str, limits: Limits
+    ) -> asyncio.Task[None]:
+        defers = version != self._workflows[workflow].main[0]
+        return self._start(name, limits, f"{workflow}@{version}", defers=defers)
+
+    def _start(self, name: str, limits: Limits, source: str, *, defers: bool) -> asyncio.Task[None]:
+        work = self._declare(name, limits, source, defers=defers)
+        return asyncio.get_running_loop().create_task(work)
+
+    async def _declare(self, name: str, limits: Limits, source: str, *, defers: bool) -> None:
+        """Commit a declaration. In a cluster whose upgrade is unfinished, the limits apply before ``fair`` does."""
+        routing = self._routing
+        command = PutQueue(name, *limits[:4], declared=True)
+
+        async def propose(command: PutQueue) -> None:
+            await propose_until_committed(routing, lambda: routing.group_of(name), command.encode())
+
+        while True:
+            try:
+                has_sources = await self._supports(_SOURCE)
+                is_needed = has_sources or not (defers and await self._is_declared(name))
+                break
+            except RaftoralError as error:
+                log.debug("%s", error)
+                await asyncio.sleep(RETRY_MAX_S)
+        if not has_sources:
+            if limits.fair:
+                why = upgrade_required_message(first_format(_FAIR))
+                log.warning("queue %s has its limits, but is not fair yet: %s", name, why)
+            if is_needed:
+                await propose(command)
+            if not limits.fair:
+                return
+            while not routing.supports(_FAIR):  # noqa: ASYNC110 - no event reports a new format
+                await asyncio.sleep(RENEW_S)
+        await propose(replace(command, fair=limits.fair, source=source, defers=defers))
+
+    async def _supports(self, feature: str) -> bool:
+        """Return whether the cluster has a feature. A stale no would replace the limits that an operator set."""
+        if not self._routing.supports(feature):
+            await self._routing.barrier(MANAGEMENT)
+        return self._routing.supports(feature)
+
+    async def _is_declared(self, name: str) -> bool:
+        return any(each.name == name and each.declared for each in await self._queues.all())
