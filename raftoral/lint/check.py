@@ -12,7 +12,7 @@ from __future__ import annotations
 import ast
 import inspect
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -64,7 +64,7 @@ class Checked:
     reports: tuple[Report, ...]
     mail: Mail = field(default_factory=Mail)
     read: tuple[Names, ...] = ()
-    """The functions that were checked, in the order in which they were reached."""
+    """The functions that were reached, in that order. `check_workflow` resolves them as the hash of the code needs."""
 
     @property
     def has_errors(self) -> bool:
@@ -95,9 +95,15 @@ def check_workflow(workflow: Workflow[Any, Any], project: Project | None = None)
     A workflow without a file, such as one typed at a prompt, is not checked. Pass a ``project`` to cache parsed
     files across calls.
     """
-    checker = Checker(project)
-    checker.workflow(workflow)
-    return checker.build_result()
+    project = project or Project()
+
+    def check(view: Project) -> Checked:
+        checker = Checker(view)
+        checker.workflow(workflow)
+        return checker.build_result()
+
+    hashed = check(project.for_hashing())
+    return replace(check(project), read=hashed.read) if project.has_inline_names() else hashed
 
 
 def check_workflows(workflows: Iterable[Workflow[Any, Any]]) -> Checked:

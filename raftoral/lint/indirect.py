@@ -479,7 +479,7 @@ class Reach:
             named = {each.id for each in ast.walk(function.node) if isinstance(each, ast.Name)}
             tables = [self._top.in_module(function.module, name) for name in named]
             return any(
-                isinstance(each, Variable) and each.changed and each in self.pieces
+                isinstance(each, Variable) and each.may_change and each in self.pieces
                 for each in tables
             )
         if not isinstance(node, ast.Attribute | ast.Subscript):

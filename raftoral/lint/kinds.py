@@ -66,7 +66,7 @@ class Names(Targets):
         """Return the kind of an expression's value, or None if it cannot be inferred."""
         match node:
             case ast.Name(name):
-                if name in self.kinds:
+                if name in self.kinds and not self.is_inline(node, self.function.module):
                     return self.kinds[name]
                 target = self.target(node)
                 return self._variable_kind(target) if isinstance(target, Variable) else None

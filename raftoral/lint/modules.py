@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import sys
+from copy import copy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -15,6 +16,7 @@ from raftoral.lang.source import Source, Span
 from raftoral.lint.allow import Allows, allows_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
 FunctionNode: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
@@ -62,6 +64,8 @@ class Variable:
     """The statements that bind it."""
     changed: ast.AST | None = None
     """A node in the file that modifies it after the first assignment, if any."""
+    may_change: bool = False
+    """Like ``changed``, but also true if the file modifies a local variable of that name. Hashes depend on this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +92,8 @@ class Module:
     functions: list[Function] = field(default_factory=list)
     stars: list[Imported] = field(default_factory=list)
     """Its ``from ... import *`` statements."""
+    inline_names: set[ast.AST] = field(default_factory=set)
+    """The names that refer to a variable of a lambda, or of a comprehension outside all functions."""
 
     def span(self, node: ast.AST) -> Span:
         """Return the source span of a node."""
@@ -135,8 +141,9 @@ class _Indexer:
     def read(self) -> None:
         for statement in self._module.tree.body:
             self._index_statement(statement)
+        self._module.inline_names.update(_inline_names(self._module.tree))
         for function in self._module.functions:
-            _record_mutations(self._module, function.node)
+            _record_mutations(function)
 
     def _index_statement(self, node: ast.stmt) -> None:
         """Index a module-level statement, including those nested in an `if` or a `try`."""
@@ -189,7 +196,7 @@ class _Indexer:
         for name in _targets(target):
             known = self._module.names.get(name)
             if isinstance(known, Variable):
-                known.changed = node
+                known.changed, known.may_change = node, True
 
     def _function(
         self, node: FunctionNode, prefix: str, outer: Function | None, owner: Class | None
@@ -250,6 +257,53 @@ def _targets(target: ast.expr) -> list[str]:
     ]
 
 
+def _inline_names(tree: ast.Module) -> Iterator[ast.Name]:
+    """Yield `Module.inline_names`. The variables of a function's comprehensions are among its own names."""
+    pending: list[tuple[ast.AST, frozenset[str], bool]] = [(tree, frozenset(), False)]
+    while pending:
+        node, bound, in_function = pending.pop()
+        inner = bound
+        outside: list[ast.AST] = []
+        match node:
+            case ast.Name(name) if name in bound:
+                yield node
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                in_function = True
+            case ast.Lambda(args):
+                inner, outside, in_function = bound | _lambda_variables(node), [args], False
+            case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp() if (
+                not in_function
+            ):
+                first, *others = node.generators
+                inner |= {name for each in node.generators for name in _targets(each.target)}
+                pending.append((first.iter, bound, False))
+                parts = [each for each in ast.iter_child_nodes(node) if each not in node.generators]
+                pending += [
+                    (each, inner, False) for each in (*parts, first.target, *first.ifs, *others)
+                ]
+                continue
+            case _:
+                pass
+        pending += [
+            (each, bound if each in outside else inner, in_function)
+            for each in ast.iter_child_nodes(node)
+        ]
+
+
+def _lambda_variables(node: ast.Lambda) -> set[str]:
+    """Return the variables of a lambda, except those that capture an outer one, as in ``lambda x=x: ...``."""
+    args = node.args
+    defaults = (
+        *zip(reversed([*args.posonlyargs, *args.args]), reversed(args.defaults), strict=False),
+        *zip(args.kwonlyargs, args.kw_defaults, strict=True),
+    )
+    captured = {
+        each.arg for each, value in defaults if isinstance(value, ast.Name) and value.id == each.arg
+    }
+    assigned = {each.target.id for each in ast.walk(node.body) if isinstance(each, ast.NamedExpr)}
+    return {each.arg for each in arguments_of(node)} - captured | assigned
+
+
 _MUTATORS: Final = frozenset(
     {
         *("append", "extend", "insert", "pop", "remove", "clear", "update", "add", "discard"),
@@ -258,10 +312,10 @@ _MUTATORS: Final = frozenset(
 )
 
 
-def _record_mutations(module: Module, function: FunctionNode) -> None:
+def _record_mutations(function: Function) -> None:
     """Record which module variables a function modifies."""
-    shared: set[str] = set()
-    for node in ast.walk(function):
+    module, shared = function.module, set[str]()
+    for node in ast.walk(function.node):
         name: str | None = None
         match node:
             case ast.Global(names):
@@ -277,7 +331,20 @@ def _record_mutations(module: Module, function: FunctionNode) -> None:
         for mutated in [name] if name is not None else list(shared):
             known = module.names.get(mutated)
             if isinstance(known, Variable):
-                known.changed = known.changed or node
+                known.may_change = True
+                if known.changed is None and (name is None or not _is_local(function, node, name)):
+                    known.changed = node
+
+
+def _is_local(function: Function, mutation: ast.AST, name: str) -> bool:
+    """Return whether a mutation somewhere inside ``function`` modifies a local variable ``name``."""
+    module = function.module
+    subject = getattr(getattr(mutation, "func", mutation), "value", None)
+    return subject in module.inline_names or any(
+        name in each.names and mutation in ast.walk(each.node)
+        for each in module.functions
+        if each.qualname.partition(".")[0] == function.qualname.partition(".")[0]
+    )
 
 
 def _imported_names(node: ast.Import | ast.ImportFrom, module: Module) -> dict[str, Named]:
@@ -314,6 +381,18 @@ class Project:
         self._located: dict[tuple[str, Path], tuple[Module, str] | None] = {}
         self.flows: dict[Function, bool] = {}
         """Caches whether each function yields effects."""
+        self.knows_inline_names = True
+        """Whether `Module.inline_names` hide the outer names."""
+
+    def for_hashing(self) -> Project:
+        """Return a view of the same files in which lambdas hide no names. Stored hashes depend on that."""
+        view = copy(self)
+        view.flows, view.knows_inline_names = {}, False
+        return view
+
+    def has_inline_names(self) -> bool:
+        """Return whether `for_hashing` can resolve a name differently, in the files that were parsed so far."""
+        return any(module and module.inline_names for module in self._by_path.values())
 
     def module_at(self, path: Path) -> Module:
         """Return the parsed module of a file. Raises `SyntaxError` or `OSError`."""

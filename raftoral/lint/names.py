@@ -66,11 +66,17 @@ class Targets:
         """Resolve a name or dotted name. Returns None for local values and unknown names."""
         match node:
             case ast.Name(name):
-                return self._resolve_name(name)
+                return (
+                    None if self.is_inline(node, self.function.module) else self._resolve_name(name)
+                )
             case ast.Attribute(value, name):
                 return self._resolve_member(self.target(value), name, value)
             case _:
                 return None
+
+    def is_inline(self, node: ast.expr, module: Module) -> bool:
+        """Return whether a name refers to a variable of a lambda or a comprehension, which hides any other."""
+        return self.project.knows_inline_names and node in module.inline_names
 
     def _resolve_name(self, name: str) -> Target | None:
         scope: Function | None = self.function
@@ -157,7 +163,7 @@ class Targets:
         """Resolve an expression at the top level of ``module``."""
         match node:
             case ast.Name(name):
-                return self.in_module(module, name)
+                return None if self.is_inline(node, module) else self.in_module(module, name)
             case ast.Attribute(value, name):
                 return self._resolve_member(self.top(module, value), name, None)
             case ast.Constant(str(text)):

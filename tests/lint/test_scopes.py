@@ -1,0 +1,65 @@
+"""The variables of lambdas, comprehensions and functions hide the builtins and module variables of their names."""
+
+import runpy
+
+import pytest
+
+from raftoral import Registry
+from raftoral.lint.check import check_paths
+from raftoral.registry.definition import python_definition
+
+SOURCE = """\
+import time
+from raftoral import Compute, ForEach, workflow
+for day in ["A"]:
+    pass
+LIMIT = 3
+ROWS = (1, 2)
+KEY = lambda id: str(id)
+NAMES = tuple(str(id) for id in ROWS)
+def stamp():
+    return time.time()
+def fill(ROWS):
+    ROWS.append(1)
+@workflow("m", version=1)
+def m(keys: list[str]):
+    seen = set(keys)
+    yield from ForEach("a", keys, lambda id: Compute("c", "load", id, ROWS, NAMES), by=KEY)
+    yield from ForEach("b", keys, lambda day, *LIMIT: Compute("c", "load", day, LIMIT), by=str)
+    yield from ForEach("c", keys, lambda stamp: Compute("c", "load", stamp), by=str)
+    yield from ForEach("d", keys, lambda time: Compute("c", "load", time.time()), by=str)
+    yield from ForEach("e", keys, lambda seen: Compute("c", "load", [id for id in seen]), by=str)
+    return len(seen)
+"""
+
+
+def test_hidden_names_are_accepted_and_keep_their_hash(tmp_path):
+    """The hash is the one that releases 0.3 and 0.4 compute for this file."""
+    path = tmp_path / "app.py"
+    path.write_text(SOURCE)
+    assert not check_paths([path]).reports
+    workflow = runpy.run_path(str(path))["m"]
+    Registry(workflows=[workflow])
+    expected = "0bf622c9d7b6031b7be4cc40e1b10978ba3493e91e710ab8fe76968c04a07bdc"
+    assert python_definition(workflow).meaning_hash == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("lambda key: id(key)", "RPY19"),
+        ("(lambda id: id), id(keys)", "RPY19"),
+        ("lambda key, day=day: day", "RPY16"),
+        ("lambda key, seen=seen: list(seen)", "RPY18"),
+        ("lambda key: [each for each in day]", "RPY16"),
+        ("lambda key: [day for day in day]", "RPY16"),
+        ("lambda key: stamp()", "RPY10"),
+        ("lambda key: ROWS.append(key)", "RPY16"),
+    ],
+)
+def test_other_names_are_still_checked(tmp_path, code, expected):
+    """That includes a parameter which captures the outer variable."""
+    path = tmp_path / "app.py"
+    path.write_text(f"{SOURCE}    _ = {code}\n")
+    (report,) = check_paths([path]).reports
+    assert {each.code for each in report.errors} == {expected}
