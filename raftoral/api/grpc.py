@@ -256,7 +256,7 @@ def _fit_message(message: str) -> str:
 
 
 def _error_entries(problem: dict[str, Any], message: str) -> list[tuple[str, str]]:
-    """Return the metadata for the fields of an error that its status lacks. ``omitted`` lists those that do not fit."""
+    """Return the metadata for the fields of an error that its status lacks. ``omitted`` lists the oversized ones."""
     fields = {
         name: value
         for name, value in json.loads(to_json(problem)).items()

@@ -258,15 +258,15 @@ def _item_type(kind: Any, key: Any) -> Any:
 
 
 def _member_for(value: Any, members: Collection[Any]) -> Any:
-    """Return the member of a union that raw data fits best, or `Any` if none does."""
-    best = max(members, key=lambda member: _fit(value, member))
-    return best if _fit(value, best) else Any
+    """Return the member of a union that raw data matches best, or `Any` if none does."""
+    best = max(members, key=lambda member: _match_score(value, member))
+    return best if _match_score(value, best) else Any
 
 
-def _fit(value: Any, member: Any) -> int:
-    """Rate how well raw data fits a member of a union. 0 means not at all."""
+def _match_score(value: Any, member: Any) -> int:
+    """Rate how well raw data matches a member of a union. 0 means not at all."""
     if len(kinds := types_at([member], ())) > 1:
-        return max(_fit(value, each) for each in kinds)
+        return max(_match_score(value, each) for each in kinds)
     outer = typing.get_origin(kinds[0]) or kinds[0]
     if outer is typing.Literal:
         return 3 * (value in typing.get_args(kinds[0]))
@@ -275,9 +275,9 @@ def _fit(value: Any, member: Any) -> int:
     if not isinstance(outer, type) or outer is type(None):
         return 0
     if is_root(outer):
-        return _fit(value, field_types(outer)["root"])
+        return _match_score(value, field_types(outer)["root"])
     if isinstance(value, dict) and has_fields(outer):
-        return _fit_record(value, kinds[0])
+        return _record_score(value, kinds[0])
     if isinstance(value, (dict, list)):
         is_collection = issubclass(outer, Collection) and outer not in (str, bytes)
         return int(is_collection and issubclass(outer, Mapping) == isinstance(value, dict))
@@ -286,7 +286,7 @@ def _fit(value: Any, member: Any) -> int:
     return 2 * (_parse_json(value, outer) is not value)
 
 
-def _fit_record(value: dict[Any, Any], kind: Any) -> int:
+def _record_score(value: dict[Any, Any], kind: Any) -> int:
     """Rate a record class by the number of its fields in the data, unless one is missing or has a wrong literal."""
     outer, given = typing.get_origin(kind) or kind, set()
     for name, declared in field_types(kind).items():
@@ -294,7 +294,7 @@ def _fit_record(value: dict[Any, Any], kind: Any) -> int:
             is_literal = all(
                 typing.get_origin(each) is typing.Literal for each in types_at([declared], ())
             )
-            if is_literal and not _fit(value[key], declared):
+            if is_literal and not _match_score(value[key], declared):
                 return 0
             given.add(name)
     is_complete = layout_of(outer) is None or _has_required(outer, given.__contains__)

@@ -1,7 +1,7 @@
 """Matches runs by the ``attributes`` of a list, which map searchable checkpoints to required values.
 
-A caller may have only JSON, so a required value stands for several stored ones, its *forms*: a number for every equal
-number, and a string also for the time, decimal, amount, duration or bytes that a response shows as that string.
+A caller may have only JSON, so a required value matches several stored ones, its *forms*: a number every equal
+number, and a string also the time, decimal, amount, duration or bytes that a response shows as that string.
 """
 
 from __future__ import annotations
