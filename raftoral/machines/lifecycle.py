@@ -207,7 +207,7 @@ def resume(context: CommandContext, command: commands.Resume) -> Result:
     return _apply_once(context, command, _resume)
 
 
-def _resume(context: CommandContext, run: Run, _command: commands.Resume) -> Result:
+def _resume(context: CommandContext, run: Run, command: commands.Resume) -> Result:
     check_live(run)
     if queued_runs.is_withdrawn(run) and not run.cancel_asked:
         queue_entry = queued_runs.request_permit(context, run, *run.queue[1:]).queue
@@ -219,12 +219,8 @@ def _resume(context: CommandContext, run: Run, _command: commands.Resume) -> Res
             queued_runs.reason_of(run),
         )
         return ["ok", status_of(run.owner, queued_runs.reason_of(run))]
-    return [
-        "ok",
-        _lift_pause(
-            context, _unpark(context, run, confirm=restored_runs.is_confirmed_by_resume(run))
-        ),
-    ]
+    confirm = restored_runs.is_confirmed_by_resume(run, pause_first=command.compared)
+    return ["ok", _lift_pause(context, _unpark(context, run, confirm=confirm))]
 
 
 def _unpark(context: CommandContext, run: Run, *, confirm: bool = False) -> Run:

@@ -1,9 +1,9 @@
 """Mark runs whose most recent steps may have been lost in a restore or a recovery.
 
 Ordinary steps are simply repeated. But the lost cluster may already have executed an ``at_most_once`` step, so a
-marked run (`Run.restored`) is *parked*, that is stopped, before such a step until a user resumes it. Children
-inherit the mark, and so do the runs that schedules start for times in the lost period. The key ``R`` stores that
-period, and ``Q`` the clusters that the state comes from.
+marked run (`Run.restored`) is *parked*, that is stopped, before such a step until a user resumes it. Children,
+later generations and forks inherit the mark, and so do the runs that schedules start for times in the lost period.
+The key ``R`` stores that period, and ``Q`` the clusters that the state comes from.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import Millis
     from raftoral.kv import Reader, Transaction
+    from raftoral.machines.purged_runs import Tombstone
     from raftoral.machines.runs import Run
 
 REASON: Final = "the cluster was restored, and this at_most_once step may have been done already: "
@@ -115,6 +116,18 @@ def may_have_fired(reader: Reader, at: Millis, *, buffered: bool) -> bool:
     return bool(at <= until and (buffered or at > since))
 
 
+def may_have_retried(reader: Reader, tombstone: Tombstone | None, within: int) -> bool:
+    """Return whether the lost cluster may have retried a purged run.
+
+    A tombstone has no mark. So any run that did not complete counts, if the restore was ``within`` that many
+    milliseconds.
+    """
+    if tombstone is None or tombstone.status == runs.COMPLETED:
+        return False
+    until = lost_until(reader)
+    return until > 0 and group_time.now(reader) <= until + within
+
+
 def park_reason(activity: str, path: str) -> str:
     """Return the park reason of a marked run that has reached an ``at_most_once`` step."""
     return f"{REASON}{activity} ({path})"
@@ -125,6 +138,11 @@ def is_parked(run: Run) -> bool:
     return run.fault.startswith(REASON)
 
 
-def is_confirmed_by_resume(run: Run) -> bool:
-    """Return whether a resume clears the mark: only if the run is running, or is parked because of the mark."""
+def is_confirmed_by_resume(run: Run, *, pause_first: bool) -> bool:
+    """Return whether a resume clears the mark: only if the run is running, or is parked because of the mark.
+
+    With ``pause_first``, as since format 4, the resume of a run that is also paused only lifts the pause.
+    """
+    if pause_first and run.paused is not None:
+        return False
     return run.restored and (is_parked(run) or run.status == runs.RUNNING)

@@ -130,7 +130,7 @@ def _restart_completed(context: CommandContext, run: Run, start: commands.StartR
     starting.check_capacity(context.txn)
     mail.refuse_updates(context.txn, run.id, of_any_format=True)
     mail.refuse_late_signals(context, run)
-    next_run = run._replace(newest=False, restored=False, restarted_at=context.log_time)
+    next_run = run._replace(newest=False, restarted_at=context.log_time)
     if history.sealed_in(unpack_value(start.input)) and not mail.describe_unread(
         context.txn, run, 1
     ):

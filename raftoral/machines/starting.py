@@ -9,6 +9,7 @@ number, so that the two have separate histories and idempotency keys. It takes o
 
 from __future__ import annotations
 
+from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +27,7 @@ from raftoral.machines import (
     owners,
     purged_runs,
     queued_runs,
+    restored_runs,
     retention,
     runs,
     search,
@@ -83,9 +85,14 @@ def start(
         return join(context, existing, command, parent)
     check_capacity(context.txn)
     if existing is None:
-        generation = _next_generation(context, command, reuses_id=reuses_id)
+        tombstone = purged_runs.find(context.txn, command.run_id)
+        generation = _next_generation(context, command, tombstone, reuses_id=reuses_id)
+        reserved_for = max(command.retention, command.id_retention)
+        is_marked = restored_runs.may_have_retried(context.txn, tombstone, reserved_for)
     else:
-        generation = existing.generation + 1
+        generation, is_marked = existing.generation + 1, existing.restored
+    if is_marked and (reuses_id or command.sent or command.lineage):  # Only format 4 has these.
+        command = replace(command, restored=True)
     if existing is None or existing.unstarted:
         generation = max(generation, command.first_generation)
     generation = max(generation, generation_counters.take_over(context.txn, command.run_id))
@@ -190,11 +197,14 @@ def id_reserved_error(run_id: RunId, tombstone: Tombstone, *, same: bool) -> Ref
 
 
 def _next_generation(
-    context: CommandContext, command: commands.StartRun, *, reuses_id: bool
+    context: CommandContext,
+    command: commands.StartRun,
+    tombstone: Tombstone | None,
+    *,
+    reuses_id: bool,
 ) -> int:
     """Return the generation for an id without a run, and release its tombstone; refuse if the id is reserved."""
     retention.check_cleared(context.txn, command.run_id)
-    tombstone = purged_runs.find(context.txn, command.run_id)
     if tombstone is None:
         return 0
     work = purged_runs.work_digest(command.name, sha256(normalize_packed(command.input)).digest())

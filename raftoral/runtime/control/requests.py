@@ -33,6 +33,7 @@ from raftoral.machines import deduplication, lineage, mail, management, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
     JOIN,
+    RETRY_FAILED,
     BeatCallback,
     Cancel,
     CompleteCallback,
@@ -148,7 +149,7 @@ class Requests:
                 rules=rules,
                 screening=screening,
             )
-            if restored:
+            if restored or self._replaces_marked_run(command):
                 command = replace(command, restored=True)
             if place is not None:
                 queue, key, priority, _ = place
@@ -176,6 +177,17 @@ class Requests:
                     return checked_id
             raise
         return checked_id
+
+    def _replaces_marked_run(self, command: StartRun) -> bool:
+        """Return whether a start must carry a restore mark, which the group passes on by itself only since format 4."""
+        routing = self._routing
+        if command.policy != RETRY_FAILED or routing.supports("start.sent"):
+            return False
+        group = routing.group_of(command.run_id)
+        if not routing.supports("start.restored") or not routing.is_here(group):
+            return False
+        old = runs.find(routing.state(group), command.run_id)
+        return old is not None and old.restored
 
     def _pack_as_sent(self, given: object, command: StartRun) -> bytes:
         """Pack an input as the caller sent it, or return the validated input if packing needs the declared types."""
