@@ -148,7 +148,7 @@ def client(url: str) -> Client:
 
     logs.set_up("warning")
     try:
-        http = Client(url)
+        http = _with_tagged_times(Client(url))
     except UsageError as error:
         refuse(str(error))
     if all(
@@ -168,9 +168,14 @@ def failover_client(url: str) -> Client:
         others = [each.http for each in http.nodes() if each.alive and each.http and not each.this]
     if url.startswith("unix:"):
         others = []  # Unlike the socket, other nodes would require a token, and perhaps TLS.
-    return Client(
-        [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=RETRY_TIMEOUT_S
-    )
+    urls = [url, *(f"{url.partition(':')[0]}://{each}" for each in others)]
+    return _with_tagged_times(Client(urls, patience=RETRY_TIMEOUT_S))
+
+
+def _with_tagged_times(http: Client) -> Client:
+    """Make a client keep the tags by which times in views are printed with their microseconds and offsets."""
+    http.node._restores_times = False  # noqa: SLF001
+    return http
 
 
 def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:

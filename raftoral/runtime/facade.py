@@ -24,7 +24,7 @@ from uuid import uuid4
 
 from raftoral import deprecated
 from raftoral.convert import result_as
-from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition, UnknownRun
+from raftoral.errors import Forbidden, InvalidInput, RaftoralError, UnknownDefinition, UnknownRun
 from raftoral.registry.interceptors import Interceptor, Sending, enter_all, incoming
 from raftoral.registry.python import as_input
 from raftoral.replay.effects import Flow, Queue, Workflow
@@ -32,7 +32,7 @@ from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime import operations as ops
 from raftoral.runtime.operations.arguments import arguments_of, check_argument, instance_of, seconds
 from raftoral.runtime.pagination import Cursors, Page, parse_cursor
-from raftoral.runtime.runs import Run, for_caller, result_kind, unwrap_result
+from raftoral.runtime.runs import Run, for_caller, result_kind, unwrap_result, why_stopped
 from raftoral.security.tokens import digest_of, new_token
 from raftoral.textfiles import NotText, read_text
 
@@ -123,6 +123,12 @@ async def _with_values(
 
 class RunCalls(OperationCaller):
     """The methods of `Node` for runs."""
+
+    _restores_times = True
+    """Whether the times in views lose their tags. The command line needs the tags, to format values as a node does."""
+
+    def _for_caller(self, view: RunView) -> RunView:
+        return for_caller(view, restores_times=self._restores_times)
 
     async def _auto_deploy(self, workflow: Workflow[Any, Any]) -> None:
         """Deploy a workflow before starting it, in subclasses that deploy automatically."""
@@ -352,7 +358,7 @@ class RunCalls(OperationCaller):
         If a majority of the run's group does not respond, the node reads its own replica and sets
         ``unconfirmed``. Raises `UnknownRun`, or `ResultExpired` if the run was deleted after its retention time.
         """
-        return for_caller(await self._perform(ops.runs.Show(id, local=local)))
+        return self._for_caller(await self._perform(ops.runs.Show(id, local=local)))
 
     async def wait(
         self, id: str, timeout: float | None = None, *, or_parked: bool = False
@@ -361,7 +367,7 @@ class RunCalls(OperationCaller):
 
         With ``or_parked``, also return when the run is parked; its `reason` says why.
         """
-        return for_caller(await self._perform(ops.runs.Show(id, timeout, or_parked)))
+        return self._for_caller(await self._perform(ops.runs.Show(id, timeout, or_parked)))
 
     async def signal(
         self,
@@ -419,6 +425,11 @@ class RunCalls(OperationCaller):
             if returns in (None, type(None)):
                 return None
             error.add_note("Pass returns=None if you do not need the response.")
+            raise
+        except TimeoutError as error:
+            with suppress(RaftoralError):  # The caller may lack the scope ``read``.
+                if state := why_stopped(await self.show(run_id, local=True)):
+                    raise TimeoutError(f"{error} when the run continues: {state}") from None
             raise
         return result_as(response, returns)
 
@@ -576,7 +587,7 @@ class RunCalls(OperationCaller):
 
         Stops when the run ends.
         """
-        return _mapped(for_caller, self._stream(ops.runs.Watch(id)))
+        return _mapped(self._for_caller, self._stream(ops.runs.Watch(id)))
 
     def follow(self, id: str, *, generation: int = 0, position: int = 0) -> AsyncIterator[Steps]:
         """Yield batches of a run's events as they are recorded, until the run ends.
@@ -617,7 +628,7 @@ class RunCalls(OperationCaller):
     def changes(self, *, where: str = "", limit: int = 50) -> AsyncIterator[list[RunView]]:
         """Yield the newest runs that match a `list` filter: now, then after changes, at most once a second."""
         pages = self._stream(ops.runs.Changes(where, limit))
-        return _mapped(lambda views: [*map(for_caller, views)], pages)
+        return _mapped(lambda views: [*map(self._for_caller, views)], pages)
 
     async def stops(
         self, id: str, first: int | None = None, last: int | None = None, *, whole: bool = False
@@ -657,12 +668,12 @@ class RunCalls(OperationCaller):
         if op.after is not None:
             op = op.replace(after=self._cursors.find(filters, op.after))
         try:
-            page = Page(map(for_caller, await self._perform(op)))
+            page = Page(map(self._for_caller, await self._perform(op)))
         except UnknownRun:
             if (cursor := parse_cursor(op.after or "")) is None:
                 raise
             # Nodes before 0.4 mistake a cursor for the id of a child.
-            page = Page(map(for_caller, await self._perform(op.replace(after=cursor.run_id))))
+            page = Page(map(self._for_caller, await self._perform(op.replace(after=cursor.run_id))))
         self._cursors.record(filters, page)
         return page
 

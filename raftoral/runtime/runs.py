@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftoral.convert import result_as, result_type
 from raftoral.errors import Forbidden, InvalidInput, RunParked, WorkflowFailed
-from raftoral.tagged import unescape
+from raftoral.tagged import replace_times, unescape
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -131,12 +131,28 @@ def result_kind(workflow: Workflow[Any, Any] | None) -> Any:
     return declared[-1] if declared else Any
 
 
-def for_caller(view: RunView) -> RunView:
-    """Return a view whose values have no escaped strings. `unwrap_result` needs the view as it was."""
-    error = view.error and replace(view.error, details=unescape(view.error.details))
+def for_caller(view: RunView, *, restores_times: bool) -> RunView:
+    """Return a view without escaped strings and, optionally, tagged times. `unwrap_result` needs the view as it was."""
+
+    def read(value: Any) -> Any:
+        return replace_times(unescape(value), result_as) if restores_times else unescape(value)
+
     return replace(
-        view, result=unescape(view.result), attributes=unescape(view.attributes), error=error
+        view,
+        result=read(view.result),
+        attributes=read(view.attributes),
+        error=view.error and replace(view.error, details=read(view.error.details)),
+        attempts=[replace(each, heartbeat=read(each.heartbeat)) for each in view.attempts],
     )
+
+
+def why_stopped(view: RunView) -> str:
+    """Return what keeps a run's code from running, for the message of a timeout; empty if nothing does."""
+    if view.status == "parked":
+        return f"it is parked, and `raftoral show {view.id}` says why"
+    if view.status != "paused":
+        return ""
+    return f"it waits in queue {view.queue}" if view.queue else "it is paused until you resume it"
 
 
 def unwrap_result(view: RunView, kind: Any, timeout: float | None) -> Any:
@@ -147,7 +163,8 @@ def unwrap_result(view: RunView, kind: Any, timeout: float | None) -> Any:
     if view.status == "parked":
         raise RunParked(f"run {view.id} is parked").quoting(view.reason)
     if not view.ended:
-        raise TimeoutError(f"run {view.id} has not ended within {timeout} s; it continues")
+        state = why_stopped(view) or "it continues"
+        raise TimeoutError(f"run {view.id} has not ended within {timeout} s; {state}")
     if view.error is not None:
         error = view.error
         raise WorkflowFailed(
