@@ -4,7 +4,7 @@ These functions run when a run's owner appends events, and when the state is reb
 `check_timer_due` can refuse an event.
 
 To keep histories short, heartbeats and some failed attempts are stored outside ("beside") the history, under the
-step's path, until the step ends. `Run.beside` counts them.
+step's path, until the step ends. `Run.beside` counts them, and the refused updates that the history omits.
 """
 
 from __future__ import annotations
