@@ -20,7 +20,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from raftoral.errors import RaftoralError
-from raftoral.ids import MANAGEMENT
+from raftoral.ids import MANAGEMENT, NO_NODE
 from raftoral.machines.runs import ENDED
 from raftoral.registry import catalog
 from raftoral.runtime.execution.counters import BOUNDS, Histogram
@@ -42,7 +42,7 @@ async def metrics_of(engine: Observed) -> str:
     """Return the text of the ``/metrics`` page."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    warnings, cluster_metrics = await asyncio.gather(
+    warnings, (cluster_metrics, is_counted) = await asyncio.gather(
         all_warnings(engine, WARNINGS_TIMEOUT_S), _cluster_metrics(engine)
     )
     warning_counts = Counter((each.code, each.severity) for each in warnings)
@@ -51,6 +51,8 @@ async def metrics_of(engine: Observed) -> str:
         "Warnings that raftoral doctor reports on this node.",
         warning_counts,
     )
+    # Only leaders count, so the runs of a group without one are in no node's page.
+    is_complete = is_counted and all(each.code != "no_majority" for each in warnings)
     registry.register(
         _StaticCollector(
             [
@@ -58,6 +60,9 @@ async def metrics_of(engine: Observed) -> str:
                 *_node_metrics(engine),
                 doctor,
                 *cluster_metrics,
+                _metric(
+                    "scrape_complete", "0 if runs or queues could not be counted.", is_complete
+                ),
             ]
         )
     )
@@ -160,11 +165,18 @@ def _node_metrics(engine: Observed) -> Iterator[Metric]:
     yield _metric("disk_size_bytes", "Size of the data disk.", disk_space.size)
 
 
-async def _cluster_metrics(engine: Observed) -> list[Metric]:
-    """Return the run and queue counts of the groups that this node leads, and whether counting succeeded."""
+async def _cluster_metrics(engine: Observed) -> tuple[list[Metric], bool]:
+    """Return the run and queue counts of the groups that this node leads, and whether counting succeeded.
+
+    It has not if one of the node's groups has no leader that could count it.
+    """
     services, led = (
         engine.services,
         [gid for gid, each in engine.host.groups.items() if each.is_active_leader],
+    )
+    is_complete = all(
+        gid in led or each.leader not in (NO_NODE, engine.node)
+        for gid, each in engine.host.groups.items()
     )
     metrics: list[Metric] = []
     try:
@@ -178,7 +190,6 @@ async def _cluster_metrics(engine: Observed) -> list[Metric]:
     except (RaftoralError, TimeoutError):
         is_complete = False
     else:
-        is_complete = True
         metrics.append(
             _metric("queue_running queue", "Permits in use.", {q.name: q.running for q in queues})
         )
@@ -189,10 +200,7 @@ async def _cluster_metrics(engine: Observed) -> list[Metric]:
                 {q.name: q.waiting for q in queues},
             )
         )
-    return [
-        *metrics,
-        _metric("scrape_complete", "0 if runs or queues could not be counted.", is_complete),
-    ]
+    return metrics, is_complete
 
 
 def _metric(name_and_labels: str, text: str, values: Mapping[Any, int] | int) -> Metric:
