@@ -406,7 +406,12 @@ def _child_lines(http: Client, run_id: str, depth: int) -> Iterator[str]:
 
 def _suggested_commands(view: RunView) -> list[str]:
     """Return suggested commands for a run that is failed, parked or paused."""
-    from raftoral.runtime.explanations import cannot_clean_up, is_retry_promising, retry_command
+    from raftoral.runtime.explanations import (
+        cannot_clean_up,
+        is_retry_promising,
+        parked_commands,
+        retry_command,
+    )
 
     run_id = shlex.quote(view.id)
     if view.status == "failed":
@@ -419,11 +424,7 @@ def _suggested_commands(view: RunView) -> list[str]:
             *[moved] * (view.retry_version not in (0, view.version)),
         ]
     if view.status == "parked" and view.owner:
-        return [
-            "`raftoral amend FILE` corrects its code",
-            f"`raftoral resume {run_id}` tries again",
-            f"`raftoral cancel {run_id}` compensates its steps and ends it",
-        ]
+        return parked_commands(view)
     if cannot_clean_up(view):
         return [f"`raftoral terminate {run_id}` ends it without compensating its steps"]
     if view.status == "parked":

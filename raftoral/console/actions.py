@@ -11,6 +11,7 @@ from shlex import join
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
+from raftoral.machines import restored_runs
 from raftoral.runtime.explanations import cannot_clean_up, is_retry_promising, plural
 
 if TYPE_CHECKING:
@@ -121,6 +122,8 @@ def recovery_action(run: RunView) -> Action | None:
             if run.queue
             else "The run continues with its next step."
         )
+        if run.reason.startswith(restored_runs.REASON):
+            effect = "The run executes the at_most_once step. First check that it was not done before the restore."
         return _run_action(run.id, "resume", "act", effect)._replace(once="request")
     return None
 

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from raftoral.machines.purged_runs import Tombstone
     from raftoral.machines.runs import Run
 
-REASON: Final = "the cluster was restored, and this at_most_once step may have been done already: "
+ANY_REASON: Final = "the cluster was restored, and "
+"""The start of every park reason that a restore causes, also those of transactional steps."""
+REASON: Final = f"{ANY_REASON}this at_most_once step may have been done already: "
 BATCH: Final = 200
 _PERIOD: Final = b"R"
 _SOURCES: Final = b"Q"

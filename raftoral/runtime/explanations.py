@@ -82,6 +82,8 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
     if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
         then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."
         return Why("parked", "It is parked", run.reason, then)
+    if run.status == "parked" and run.reason.startswith(restored_runs.ANY_REASON):
+        return Why("parked", "It is parked", run.reason)  # The reason says what to do.
     if run.status == "parked" and run.reason.startswith(stalls.REASON):
         then = "This is a bug in Raftoral; please report it. Resume the run to try again, or cancel or terminate it."
         return Why("parked", "It is parked", run.reason, then)
@@ -103,6 +105,33 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
     if run.reason or not run.standing:
         return Why("running", "It is running", run.reason or run.waiting_for)
     return _explain_waiting(run, now, notation)
+
+
+def parked_commands(run: RunView) -> list[str]:
+    """Return the commands that suit the reason for which a run with an owner is parked."""
+    run_id = shlex.quote(run.id)
+    resume, cancel, terminate = (
+        f"`raftoral {verb} {run_id}`" for verb in ("resume", "cancel", "terminate")
+    )
+    ends = f"{terminate} ends it without compensating its steps"
+    if not run.reason:
+        return [
+            f"`raftoral show {run_id}` with the scope values says why it is parked, and what to do"
+        ]
+    if run.reason.startswith(restored_runs.REASON):
+        return [
+            "check in the other system whether the step was done",
+            f"if it was not: {resume} runs it",
+            f"if it was: {cancel} or {terminate}; neither compensates that step",
+        ]
+    if run.reason.startswith(restored_runs.ANY_REASON):
+        return []  # The reason says what to do.
+    if run.reason.startswith(stalls.CRASH_REASON):
+        return [ends, f"{resume} tries again, once the cause is fixed"]
+    commands = [f"{resume} tries again", f"{cancel} compensates its steps and ends it"]
+    if run.reason.startswith(stalls.REASON):
+        return [*commands, ends]
+    return ["`raftoral amend FILE` corrects its code", *commands]
 
 
 def cannot_clean_up(run: RunView) -> bool:
