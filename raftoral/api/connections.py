@@ -24,16 +24,15 @@ from raftoral.api.access import MAY_WAIT, PEER, Peer
 from raftoral.api.failures import rejection_response
 from raftoral.at_fork import close_in_forks
 from raftoral.convert import to_json
-from raftoral.errors import UsageError
-from raftoral.security.tls import FileWatcher, TlsFiles, https_context
 from raftoral.transport.addresses import is_loopback
 from raftoral.transport.users import user_rejection
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from ssl import SSLContext
 
     from starlette.types import Receive, Scope, Send
+
+    from raftoral.security.api_certificate import ApiCertificate
 
 
 REQUEST_SECONDS: Final = 20.0
@@ -258,34 +257,13 @@ class Protocol(H11Protocol):
             self._request_timer = None
 
 
-class Https:
-    """A server's TLS context, reloaded for new connections when its files change.
-
-    Raises `UsageError` if the initial files are invalid.
-    """
-
-    def __init__(self, files: TlsFiles) -> None:
-        self._files = files
-        self._watched = FileWatcher(files.ca, files.cert, files.key)
-        self._context = https_context(files)
-
-    def context(self) -> SSLContext:
-        """Return the context for a new connection."""
-        try:
-            if self._watched.changed():
-                self._context = https_context(self._files)
-        except UsageError as error:
-            log.warning("the API keeps using its old certificate: %s", error)
-        return self._context
-
-
 class Handshake(asyncio.Protocol):
     """A connection during its TLS handshake.
 
     asyncio's own TLS server would not count these connections, so clients that send nothing could exceed the limit.
     """
 
-    def __init__(self, https: Https, limiter: ConnectionLimiter, **kwargs: Any) -> None:
+    def __init__(self, https: ApiCertificate, limiter: ConnectionLimiter, **kwargs: Any) -> None:
         self._https, self._limiter, self._http = https, limiter, Protocol(limiter, **kwargs)
         self._buffered = b""
 
@@ -310,7 +288,7 @@ class Handshake(asyncio.Protocol):
             secured = await self._http.loop.start_tls(
                 plain,
                 self,
-                self._https.context(),
+                self._https.current().context,
                 server_side=True,
                 ssl_handshake_timeout=self._http.request_seconds,
             )

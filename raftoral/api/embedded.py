@@ -52,22 +52,24 @@ class Node(SharedNode):  # noqa: D101
         """Start the configured gRPC and HTTP servers, and return the HTTP address to advertise, if any."""
         await super()._serve()
         self._serving = AsyncExitStack()
+        files = self.config.https_files
+        if files and (self.config.grpc or self.config.http):
+            from raftoral.security.api_certificate import ApiCertificate
+
+            self._api_certificate = ApiCertificate(files, of_node=files == self.config.tls)
         if self.config.grpc:
             from raftoral.api import grpc
 
             self.grpc_address = await self._serving.enter_async_context(
-                grpc.serve(member.Local(self))
+                grpc.serve(member.Local(self), self._api_certificate)
             )
         if not self.config.http:
             return ""
-        from raftoral.api.connections import Https
         from raftoral.api.server import listen_at, serve
 
         config = self.config
         if not config.http.startswith(UNIX):
             config.check_trust(config.http)
-        files = config.https_files
-        https = Https(files) if files else None
         trust = "user" if config.dev and config.trust == "none" else config.trust
         # Bind before the node starts, so that a port conflict is reported before anything is written. Serve
         # immediately, so that a node whose start is blocked can report why.
@@ -81,7 +83,7 @@ class Node(SharedNode):  # noqa: D101
                 sock=sock,
                 trust=trust,
                 origins=config.origins,
-                https=https,
+                https=self._api_certificate,
             )
         )
         return "" if self.url.startswith(UNIX) else f"{host}:{self.url.rpartition(':')[2]}"

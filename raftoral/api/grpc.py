@@ -11,7 +11,6 @@ import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote
 
@@ -23,7 +22,6 @@ from raftoral.convert import to_json
 from raftoral.errors import RaftoralError, Unavailable, UsageError
 from raftoral.registry.screening import WARNINGS_MAX
 from raftoral.runtime.operations.base import Request
-from raftoral.security.tls import FileWatcher
 from raftoral.transport.addresses import is_loopback, split_address
 from raftoral.transport.descriptors import connections_max
 
@@ -35,13 +33,12 @@ try:
     from raftoral.api import proto
 except ImportError:
     raise UsageError("--grpc needs more packages: pip install 'raftoral[grpc]'") from None
-from raftoral.textfiles import read_text
 
 if TYPE_CHECKING:
     from raftoral.api.endpoints import Endpoint
     from raftoral.api.streams import Message
     from raftoral.runtime.node import Served
-    from raftoral.security.tls import TlsFiles
+    from raftoral.security.api_certificate import ApiCertificate
 
 _CODES: Final = {
     400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED", 404: "NOT_FOUND", 410: "NOT_FOUND",
@@ -71,10 +68,10 @@ _PING_TIMEOUT_MS: Final = 600_000
 
 
 @asynccontextmanager
-async def serve(node: Served) -> AsyncIterator[str]:
+async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterator[str]:
     """Serve at the address in the node's ``grpc`` setting while the context is open. Yields ``HOST:PORT``."""
-    config, files = node.config, node.config.https_files
-    if not (files or config.insecure or is_loopback(split_address(config.grpc)[0])):
+    config = node.config
+    if not (certificate or config.insecure or is_loopback(split_address(config.grpc)[0])):
         raise UsageError(
             f"--grpc {config.grpc} would send tokens in the clear; add --https, or --insecure"
         )
@@ -99,8 +96,8 @@ async def serve(node: Served) -> AsyncIterator[str]:
     )
     try:
         port = (
-            server.add_secure_port(config.grpc, _server_credentials(files))
-            if files
+            server.add_secure_port(config.grpc, _server_credentials(certificate))
+            if certificate
             else server.add_insecure_port(config.grpc)
         )
     except RuntimeError:
@@ -112,21 +109,19 @@ async def serve(node: Served) -> AsyncIterator[str]:
         await server.stop(1)
 
 
-def _server_credentials(files: TlsFiles) -> Any:
-    """Return server credentials that are reloaded when their files change."""
-    watched = FileWatcher(files.key, files.cert)
+def _server_credentials(certificate: ApiCertificate) -> Any:
+    """Return server credentials that follow the API's certificate."""
+    served = certificate.current()
 
-    def read() -> Any:
-        try:
-            return grpc.ssl_server_certificate_configuration(
-                [[read_text(Path(name), "replace").encode() for name in (files.key, files.cert)]]
-            )
-        except OSError as error:
-            raise UsageError(f"cannot read {error.filename}: {error.strerror}") from None
+    def configuration() -> Any:
+        return grpc.ssl_server_certificate_configuration([[served.key, served.chain]])
 
-    return grpc.dynamic_ssl_server_credentials(
-        read(), lambda: read() if watched.changed() else None
-    )
+    def fetch() -> Any:
+        nonlocal served
+        before, served = served, certificate.current()
+        return None if served is before else configuration()
+
+    return grpc.dynamic_ssl_server_credentials(configuration(), fetch)
 
 
 class _Method:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, cast
 import uvicorn
 
 from raftoral.api.app import application
-from raftoral.api.connections import ConnectionLimiter, Handshake, Https, Protocol
+from raftoral.api.connections import ConnectionLimiter, Handshake, Protocol
 from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
 from raftoral.system import working_folder
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
 
     from raftoral.runtime.node import Served
+    from raftoral.security.api_certificate import ApiCertificate
 
 IDLE_SECONDS: Final = 75
 """The keep-alive timeout.
@@ -116,7 +117,7 @@ async def serve(
     sock: socket.socket | None = None,
     trust: str = "none",
     origins: Sequence[str] = (),
-    https: Https | None = None,
+    https: ApiCertificate | None = None,
 ) -> AsyncIterator[str]:
     """Serve ``node`` while the context is open. Yields the URL.
 

@@ -71,7 +71,8 @@ def issue(
         typer.Option(
             "--host",
             metavar="HOST",
-            help="A host name or address that other nodes use in --join (repeatable, or comma-separated).",
+            help="A host name or address that other nodes use in --join (repeatable, or comma-separated). "
+            "Default: the hosts of the certificate that is replaced.",
         ),
     ] = None,
     force: Force = False,
@@ -80,14 +81,20 @@ def issue(
     from datetime import UTC, datetime
 
     from raftoral.errors import UsageError
-    from raftoral.security.certificates import inspect, issue
+    from raftoral.security.certificates import hosts_of, inspect, issue
 
+    former = hosts_of(folder, name)
     try:
-        node_folder = issue(folder, name, split_commas(host or ()), datetime.now(UTC), force=force)
-        until = inspect(node_folder / "node.crt").until
+        node_folder = issue(
+            folder, name, split_commas(host) if host else former, datetime.now(UTC), force=force
+        )
+        issued = inspect(node_folder / "node.crt")
     except UsageError as error:
         refuse(str(error))
-    print(f"node {name}: {node_folder}, valid until {until:%Y-%m-%d}")
+    print(f"node {name}: {node_folder}, valid until {issued.until:%Y-%m-%d}")
+    print(f"hosts: {', '.join(issued.hosts) or 'only localhost; --host adds those of the node'}")
+    if dropped := [each for each in former if each not in issued.hosts]:
+        print(f"no longer valid for: {', '.join(dropped)}")
     print(f"next, on that node: raftoral start --tls {node_folder}")
 
 
@@ -129,7 +136,14 @@ def revoke(
     """
     from raftoral.cli.tokens import report_revocation
     from raftoral.security.certificates import inspect
+    from raftoral.security.tls import AUTHORITY_NOT_REVOCABLE
 
-    serial = which if which.isalnum() and not Path(which).exists() else inspect(which).serial
+    if which.isalnum() and not Path(which).exists():
+        serial = which
+    else:
+        certificate = inspect(which)
+        if certificate.is_authority and certificate.node is None:
+            refuse(f"{which} {AUTHORITY_NOT_REVOCABLE}")
+        serial = certificate.serial
     with client(node) as http:
         report_revocation(f"certificate {serial}", http.revoke_certificate(serial))

@@ -88,6 +88,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.execution.replay_crashes import ReplayCrashes
     from raftoral.runtime.views import ClusterView, DefinitionView, NodeView
+    from raftoral.security.api_certificate import ApiCertificate
     from raftoral.storage.base import Identity, NodeStore
     from raftoral.storage.folder import Claim
 
@@ -130,7 +131,9 @@ class Engine:
         """
         self.warnings: list[WarningView] = []
         """Warnings raised during startup. Other nodes cannot see them."""
-        self.config, self._tls = self._load_certificates(config.checked())
+        self.api_certificate: ApiCertificate | None = None
+        """The certificate of the node's servers, if they use TLS."""
+        self.config, self.tls = self._load_certificates(config.checked())
         codec = (
             KeyRing(config.encryption) if isinstance(config.encryption, str) else config.encryption
         )
@@ -140,7 +143,7 @@ class Engine:
         self.loader = Loader(registry)
         self.executors: dict[GroupId, Executor] = {}
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        self._environment = environment or real_environment(self.config, self._tls, claim)
+        self._environment = environment or real_environment(self.config, self.tls, claim)
         self._watchdog = self._environment.watchdog
         self._attempts = Attempts(
             registry,
@@ -409,9 +412,9 @@ class Engine:
         self._background.append(asyncio.get_running_loop().create_task(self._keys.keep_reporting()))
         self._run_every(REPORT_EVERY_S, lambda: self.symptoms.update(local_warnings(self)))
         self._run_every(WARN_EVERY_S, self._log_warnings)
-        if self._tls is not None:
+        if self.tls is not None:
             self._load_revoked_certificates()
-            self._run_every(POLL_SEEDS_EVERY_S, partial(_renew_certificate, self._tls))
+            self._run_every(POLL_SEEDS_EVERY_S, partial(_renew_certificate, self.tls))
         self._run_every(TRIM_MEMORY_EVERY_S, self._environment.trim_memory)
         self._background.append(asyncio.get_running_loop().create_task(self._poll_seeds()))
         if store.path is not None:
@@ -427,7 +430,7 @@ class Engine:
 
     def condition(self) -> Condition:
         """Return this node's report for its peers: disk space, certificate expiry, and whether it is stopping."""
-        disk_space, tls = self._environment.disk_space(), self._tls
+        disk_space, tls = self._environment.disk_space(), self.tls
         if tls is None:
             return Condition(disk_space, stops=self._is_stopping)
         until, authority_until = map(millis_since_epoch, (tls.until, tls.authority_until))
@@ -568,8 +571,8 @@ class Engine:
         self.services.on_leadership(group, is_leader)
 
     def _load_revoked_certificates(self) -> None:
-        if self._tls is not None:
-            self._tls.revoked |= tokens.revoked_certificates(self.host.groups[MANAGEMENT].state)
+        if self.tls is not None:
+            self.tls.revoked |= tokens.revoked_certificates(self.host.groups[MANAGEMENT].state)
 
     def _on_amended(self, definition: Definition) -> None:
         """Switch runs to amended code. Attempts in flight continue if the catalog keeps the old code for them."""

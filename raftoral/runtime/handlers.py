@@ -13,7 +13,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from raftoral.codec import pack
-from raftoral.errors import InvalidInput, NodeStopped, WorkflowFailed
+from raftoral.errors import InvalidInput, NodeStopped, UsageError, WorkflowFailed
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.commands import SetReplicas
 from raftoral.machines.listing import Filter
@@ -26,6 +26,7 @@ from raftoral.runtime.operations.arguments import check_argument
 from raftoral.runtime.operations.lanes import lane_of
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.views import SpecView
+from raftoral.security.tls import AUTHORITY_NOT_REVOCABLE
 from raftoral.values import millis_of, millis_since_epoch
 
 if TYPE_CHECKING:
@@ -125,6 +126,12 @@ async def _pause(engine: Engine, op: runs.Pause) -> list[str]:
     """Pause a run, and return the ids of its children that keep running."""
     await engine.services.requests.pause(op.id, op.reason, op.request, op.by)
     return await engine.services.family.running_children(op.id)
+
+
+async def _revoke_certificate(engine: Engine, op: cluster.RevokeCertificate) -> list[int]:
+    if engine.tls is not None and int(op.serial, 16) == int(engine.tls.authority_serial, 16):
+        raise UsageError(f"certificate {op.serial} {AUTHORITY_NOT_REVOCABLE}")
+    return await engine.services.access.revoke(op.serial, True)
 
 
 async def _start(engine: Engine, op: runs.Start) -> str:
@@ -350,5 +357,5 @@ def _build_table(engine: Engine) -> dict[type, Any]:
         cluster.Tokens.handled_by(lambda op: services.access.all()),
         cluster.CheckToken.handled_by(lambda op: services.access.check(op.digest)),
         cluster.RevokeToken.handled_by(lambda op: services.access.revoke(op.id, False)),
-        cluster.RevokeCertificate.handled_by(lambda op: services.access.revoke(op.serial, True)),
+        cluster.RevokeCertificate.handled_by(partial(_revoke_certificate, engine)),
     ])  # fmt: skip

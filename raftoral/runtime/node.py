@@ -69,6 +69,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.operations.base import Transport
     from raftoral.runtime.runs import Run
     from raftoral.runtime.views import DefinitionView, TokenView
+    from raftoral.security.api_certificate import ApiCertificate
     from raftoral.security.keys import Codec
     from raftoral.storage.folder import Claim
 
@@ -213,6 +214,7 @@ class Node(Calls):
         )
         self.config.checked()
         self._engine: Engine | None = None
+        self._api_certificate: ApiCertificate | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._process: int | None = None
@@ -370,9 +372,11 @@ class Node(Calls):
         return ""
 
     async def _create_engine(self, application: asyncio.AbstractEventLoop, http: str) -> Engine:
-        return Engine(
+        engine = Engine(
             replace(self.config, http=http), self.registry, application, claim=self._claim
         )
+        engine.api_certificate = self._api_certificate
+        return engine
 
     async def _stop_serving(self) -> None:
         """Stop the HTTP server."""

@@ -41,11 +41,16 @@ DEFAULT_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 @dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """A certificate's node name (None unless it names exactly one node), expiry time and serial number."""
+    """A certificate's node name (None unless it names exactly one node), expiry time and serial number.
+
+    ``hosts`` omits the node's own DNS name and `DEFAULT_HOSTS`. ``is_authority`` is set for the certificate of a CA.
+    """
 
     node: str | None
     until: datetime
     serial: str
+    hosts: tuple[str, ...] = ()
+    is_authority: bool = False
 
 
 def create_authority(
@@ -140,12 +145,34 @@ def inspect(path: str | Path) -> CertificateInfo:
     """Summarize the first certificate in a file. Raises `UsageError` if the file has none."""
     certificate = _load_certificate(Path(path))
     names: list[str] = []
+    addresses: list[str] = []
+    is_authority = False
     with suppress(x509.ExtensionNotFound):
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         names = extension.value.get_values_for_type(x509.DNSName)
-    return CertificateInfo(
-        node_of(names), certificate.not_valid_after_utc, f"{certificate.serial_number:x}"
+        addresses = [*map(str, extension.value.get_values_for_type(x509.IPAddress))]
+    with suppress(x509.ExtensionNotFound):
+        is_authority = certificate.extensions.get_extension_for_class(
+            x509.BasicConstraints
+        ).value.ca
+    hosts = (
+        each for each in (*names, *addresses) if each not in DEFAULT_HOSTS and not is_reserved(each)
     )
+    return CertificateInfo(
+        node_of(names),
+        certificate.not_valid_after_utc,
+        f"{certificate.serial_number:x}",
+        tuple(hosts),
+        is_authority,
+    )
+
+
+def hosts_of(folder: Path, node: str) -> tuple[str, ...]:
+    """Return the hosts of a node's certificate in the CA's folder; none if it is missing or damaged."""
+    try:
+        return inspect(folder / checked_name(node) / "node.crt").hosts
+    except UsageError:
+        return ()
 
 
 # ------------------------------------------------------------------ certificates

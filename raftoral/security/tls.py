@@ -28,8 +28,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator
     from datetime import datetime
 
+    from raftoral.security.certificates import CertificateInfo
+
 RECORD_BYTES: Final = 16 * 1024
 _HANDSHAKE, _ALERT = 0x16, 0x15  # TLS record types: the first byte of a record
+
+NEW_AUTHORITY: Final = (
+    "a new CA with `raftoral certs init --dir NEW`, issue each node a certificate from it, and restart all nodes "
+    "together"
+)
+AUTHORITY_NOT_REVOCABLE: Final = (
+    "is the certificate of a CA, which cannot be revoked. Revoke the node.crt of a node or a client; or create "
+    f"{NEW_AUTHORITY}"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,11 +105,48 @@ def client_context(folder: str | Path) -> ssl.SSLContext:
     return context
 
 
+def check_node_files(
+    files: TlsFiles, now: datetime, name: str
+) -> tuple[CertificateInfo, CertificateInfo]:
+    """Return a node's certificate and its CA's. ``name`` is the node's name, or empty if it has none yet.
+
+    Raises `UsageError` if a file is missing, has expired at ``now``, or is not for that node.
+    """
+    for path in (files.ca, files.cert, files.key):
+        if not Path(path).is_file():
+            raise UsageError(
+                f"there is no file {path}; create certificates with `raftoral certs init` and `raftoral certs "
+                "issue NAME`, then pass --tls DIR/NAME"
+            )
+    # Imported late, so that only nodes with certificates pay for it.
+    from raftoral.security.certificates import inspect
+
+    certificate, authority = inspect(files.cert), inspect(files.ca)
+    if certificate.node is None:
+        raise UsageError(
+            f"{files.cert} does not name exactly one node (such as {dns_name('n1')}); use one "
+            "from `raftoral certs issue NAME`"
+        )
+    if name not in ("", certificate.node):
+        raise UsageError(f"{files.cert} is for {certificate.node!r}, but this node is {name!r}")
+    if authority.until <= now:
+        raise UsageError(
+            f"{files.ca} expired on {authority.until:%Y-%m-%d}; create {NEW_AUTHORITY}"
+        )
+    if certificate.until <= now:
+        hosts = f" --host {','.join(certificate.hosts)}" * bool(certificate.hosts)
+        raise UsageError(
+            f"{files.cert} expired on {certificate.until:%Y-%m-%d}; issue a new certificate with "
+            f"`raftoral certs issue {certificate.node} --force{hosts}`"
+        )
+    return certificate, authority
+
+
 class Tls:
     """A node's loaded certificates. Creates a `Channel` for each connection.
 
     ``name`` is the node name in its certificate. ``until`` and ``authority_until`` are the expiry times of that
-    certificate and of the CA's.
+    certificate and of the CA's. ``refusal`` says why the files now on disk are not in use, or is empty.
     """
 
     def __init__(self, files: TlsFiles, now: datetime, mode: str = "require") -> None:
@@ -108,7 +156,7 @@ class Tls:
         plaintext with "accept", and with TLS otherwise.
         """
         self.mode = mode
-        self.name = ""
+        self.name = self.refusal = ""
         self.revoked: set[str] = set()
         """The serial numbers of the certificates that are refused."""
         self._files = files
@@ -118,44 +166,26 @@ class Tls:
     def renew(self, now: datetime) -> None:
         """Reload changed files for new connections. If they are invalid, keep the old ones and raise `UsageError`."""
         if self._watched.changed():
-            self._load(self._files, now)
+            try:
+                self._load(self._files, now)
+            except UsageError as error:
+                self.refusal = str(error)
+                raise
+            self.refusal = ""
 
     def _load(self, files: TlsFiles, now: datetime) -> None:
-        for path in (files.ca, files.cert, files.key):
-            if not Path(path).is_file():
-                raise UsageError(
-                    f"there is no file {path}; create certificates with `raftoral certs init` and `raftoral certs "
-                    "issue NAME`, then pass --tls DIR/NAME"
-                )
-        # Imported late, so that only nodes with certificates pay for it.
-        from raftoral.security.certificates import inspect
-
-        certificate, authority = inspect(files.cert), inspect(files.ca)
-        if certificate.node is None:
-            raise UsageError(
-                f"{files.cert} does not name exactly one node (such as {dns_name('n1')}); use one "
-                "from `raftoral certs issue NAME`"
-            )
-        for path, until in ((files.cert, certificate.until), (files.ca, authority.until)):
-            if until <= now:
-                raise UsageError(
-                    f"{path} expired on {until:%Y-%m-%d}; issue a new certificate with "
-                    f"`raftoral certs issue {certificate.node} --force`"
-                )
-        if self.name not in ("", certificate.node):
-            raise UsageError(
-                f"{files.cert} is for {certificate.node!r}, but this node is {self.name!r}"
-            )
+        certificate, authority = check_node_files(files, now, self.name)
         self._server, self._client = (
             _context(ssl.PROTOCOL_TLS_SERVER, files),
             _context(ssl.PROTOCOL_TLS_CLIENT, files),
         )
         self._server.num_tickets = 0  # No session resumption: every connection is authenticated.
         self.name, self.until, self.authority_until = (
-            certificate.node,
+            certificate.node or "",
             certificate.until,
             authority.until,
         )
+        self.authority_serial = authority.serial
         self.key_is_exposed = is_exposed(files.key)
         """Whether others on this machine can read the key."""
 

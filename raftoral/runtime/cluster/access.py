@@ -125,7 +125,8 @@ class Access:
         await self._require_recent(CUT_OFF_S)
         if serial in tokens.revoked_certificates(self._routing.topology):
             raise Unauthenticated(
-                f"certificate {serial} is revoked; issue a new one with `raftoral certs issue`"
+                f"certificate {serial} is revoked; issue a new one with `raftoral certs client`, or for a node "
+                "with `raftoral certs issue`"
             )
 
     def _view(self, token: tokens.Token) -> TokenView:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.machines import encryption_keys
 from raftoral.runtime.explanations import duration_text, with_verb
 from raftoral.runtime.views import WarningView
+from raftoral.security.tls import NEW_AUTHORITY
 from raftoral.storage.disk_space import FREE_SPACE_ADVICE, DiskSpace, Level, format_size
 from raftoral.values import instant_of, millis_of
 
@@ -335,8 +336,7 @@ def _check_certificates(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             "authority_expires",
             "error" if authority <= cluster.now else "warning",
             f"the CA certificate {_expiry(authority, cluster.now)}; nodes cannot connect to each other without it",
-            "Create a new CA with `raftoral certs init --dir NEW`, issue each node a certificate "
-            "from it, and restart all nodes together",
+            f"Create {NEW_AUTHORITY}",
         )
         return  # The nodes' certificates become invalid with the CA's.
     for node in cluster.nodes:
@@ -347,9 +347,20 @@ def _check_certificates(cluster: ClusterSnapshot) -> Iterator[WarningView]:
                 f"the certificate of {_name(node)} {_expiry(node.certificate_until, cluster.now)}; "
                 "other nodes refuse an expired certificate",
                 f"Issue a new one with `raftoral certs issue {node.name} --force` and its --host "
-                "options, copy it to the node, and restart the node",
+                "options, and copy it over the node's files; no restart is needed",
                 node=node.id,
             )
+
+
+def check_api_certificate(path: str, until: int, now: int) -> Iterator[WarningView]:
+    """Warn if the certificate in ``--https-cert`` expires soon. Only its own node knows that."""
+    if until < now + millis_of(EXPIRES_SOON):
+        yield WarningView(
+            "api_certificate_expires",
+            "error" if until <= now else "warning",
+            f"the API's certificate on this node {_expiry(until, now)}; clients refuse an expired certificate",
+            f"Renew it, and replace {path} and its key; no restart is needed",
+        )
 
 
 def _expiry(until: int, now: int) -> str:
@@ -373,6 +384,10 @@ _MERGE_KEYS_HINT: Final = (
     "On that node, run `raftoral keys merge FILE OTHER` with its key file and a copy of one that has the key. "
     "Do not replace its file: it may have keys that the other one lacks"
 )
+_RESTORE_KEYS_HINT: Final = (
+    "Check that the file exists and that the node's user may read it. If it is damaged or from another `raftoral keys "
+    "create`, move it aside and copy the key file of another node, or a backup, to its place; no restart is needed"
+)
 
 
 def _check_keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
@@ -389,6 +404,11 @@ def _check_keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     for node in cluster.nodes:
         report = reports.get(node.id)
         if report is not None and report.source != encryption_keys.FILE and not no_codec:
+            continue
+        if report is not None and report.source == encryption_keys.FILE and not report.ids:
+            # A usable key file has at least one key.
+            text = f"{_name(node)} cannot use its key file; encrypted runs cannot continue on that node"
+            yield WarningView("key_missing", "error", text, _RESTORE_KEYS_HINT, node=node.id)
             continue
         node_keys = [] if report is None else report.ids
         if report is not None and (

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.queues.queues import Queues
     from raftoral.runtime.views import WarningView
     from raftoral.runtime.visibility.counts import Counts
+    from raftoral.security.api_certificate import ApiCertificate
+    from raftoral.security.tls import Tls
 
 
 class ObservedServices(Protocol):
@@ -56,6 +58,8 @@ class Observed(Protocol):
     counters: Counters
     lanes: dict[str, Lane]
     warnings: list[WarningView]
+    tls: Tls | None
+    api_certificate: ApiCertificate | None
     symptoms: SymptomExchange
     is_running: bool
     phase: str

@@ -26,9 +26,15 @@ from raftoral.runtime.cluster.members import HEARD_WITHIN_S
 from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.execution import live_runs
 from raftoral.runtime.monitoring.handovers import handover_delays
-from raftoral.runtime.monitoring.health import ClusterSnapshot, survives, warnings_of
+from raftoral.runtime.monitoring.health import (
+    ClusterSnapshot,
+    check_api_certificate,
+    survives,
+    warnings_of,
+)
 from raftoral.runtime.peer_records import read_response
 from raftoral.runtime.views import ClusterView, GroupView, NodeView, WarningView
+from raftoral.values import millis_since_epoch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -322,18 +328,48 @@ def _snapshot(
 
 def current_warnings(engine: Observed) -> list[WarningView]:
     """Return the cluster's warnings from local data only, which is cheap."""
-    return warnings_of(_snapshot(engine, Groups(_local_views(engine), Counter())))
+    cluster = _snapshot(engine, Groups(_local_views(engine), Counter()))
+    return [*warnings_of(cluster), *_api_certificate_expiry(engine)]
+
+
+def _api_certificate_expiry(engine: Observed) -> list[WarningView]:
+    """Warn if the API has a certificate of its own that expires soon. The cluster's rules cover the node's."""
+    certificate = engine.api_certificate
+    if certificate is None or (until := certificate.current().until) is None or certificate.of_node:
+        return []
+    return [
+        *check_api_certificate(certificate.files.cert, millis_since_epoch(until), engine.wall())
+    ]
+
+
+def _refused_certificates(engine: Observed) -> list[WarningView]:
+    """Warn of certificate files that have changed, but are not in use."""
+    holders = (engine.tls, engine.api_certificate)
+    return [
+        WarningView(
+            "certificate_refused",
+            "warning",
+            f"this node keeps using its old certificate: {refusal}",
+            "Put the right files in place before the node restarts; it loads them by itself",
+        )
+        for refusal in dict.fromkeys(each.refusal for each in holders if each and each.refusal)
+    ]
 
 
 def local_warnings(engine: Observed) -> list[WarningView]:
-    """Return the warnings that only this node has: those from startup, and those about runs stuck here."""
+    """Return the warnings that only this node has: from startup, about its certificates, and about stuck runs."""
     stuck = [
         WarningView("run_stuck", "warning", f"run {run} is stuck on this node: {problem}", run=run)
         for executor in engine.executors.values()
         for run, cached in executor.cached.items()
         if (problem := cached.core.stuck or (cached.vault and cached.vault.problem))
     ]
-    return [*engine.warnings, *stuck[:10]]
+    return [
+        *engine.warnings,
+        *_api_certificate_expiry(engine),
+        *_refused_certificates(engine),
+        *stuck[:10],
+    ]
 
 
 async def all_warnings(engine: Observed, timeout_s: float) -> list[WarningView]:
