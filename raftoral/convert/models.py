@@ -1,8 +1,8 @@
 """Validate raw data for a Pydantic class so that it accepts its own JSON schema, and the JSON of its own results.
 
-Pydantic's Python mode differs from that JSON in three ways. It takes a string for ``bytes`` as text and not as base64,
-it prefers an alias to another field of that name, and in strict mode it parses no strings. Runs of earlier releases
-replay without these corrections (`raftoral.convert.plain_decode.read_model_as_is`).
+Pydantic's Python mode differs from that JSON in two ways. It prefers an alias to another field of that name, and in
+strict mode it parses no strings. Runs of earlier releases replay without these corrections
+(`raftoral.convert.plain_decode.read_model_as_is`).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import typing
 from collections import deque
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -21,14 +21,11 @@ from raftoral.convert.constraints import (
     adapter_of,
     cached_by_type,
     field_types,
-    is_validator,
-    metadata_of,
     pydantic_fields,
 )
 from raftoral.convert.hints import has_fields, hints_of, parts_of
 from raftoral.convert.layouts import REQUIRED, is_root, layout_of
 from raftoral.convert.plain_decode import (
-    PlainMismatch,
     from_pydantic_error,
     read_model_as_is,
     read_model_leniently,
@@ -51,7 +48,7 @@ def read_model(kind: Any, value: Any) -> Any:
     """Convert raw data to a Pydantic model, or to any class with ``model_validate``. Raises `PlainMismatch`."""
     if layout_of(kind) is None:
         return read_model_as_is(kind, value)
-    value, spellings = adapt(value, kind)
+    spellings = spellings_of(value, kind)
     options = {name: on for name, on in spellings.items() if name in validate_options(kind)}
     try:
         return kind.model_validate(value, **options)
@@ -68,14 +65,12 @@ def read_model(kind: Any, value: Any) -> Any:
     return read_model_leniently(kind, value, spellings, given)
 
 
-def adapt(value: Any, kind: Any) -> tuple[Any, dict[str, bool]]:
-    """Return raw data with its base64 decoded, and the options with which Pydantic reads each key as one field."""
-    if not _needs_walk(kind):
-        return value, {_NAMES: True, _ALIASES: True}
+def spellings_of(value: Any, kind: Any) -> dict[str, bool]:
+    """Return the options with which Pydantic reads each key of raw data as one field."""
     walk = _Walk(parses=False)
-    value = walk.visit(value, kind)
-    spellings = walk.spellings()
-    return value, {name: name in spellings for name in (_NAMES, _ALIASES)}
+    if _has_shared_keys(kind):
+        walk.visit(value, kind)
+    return {name: name in walk.spellings() for name in (_NAMES, _ALIASES)}
 
 
 def _parse_json_forms(value: Any, kind: Any) -> Any:
@@ -84,11 +79,10 @@ def _parse_json_forms(value: Any, kind: Any) -> Any:
 
 
 @cached_by_type
-def _needs_walk(kind: Any) -> bool:
-    """Return whether a type has ``bytes``, or an alias that is the name of another field, at any depth."""
+def _has_shared_keys(kind: Any) -> bool:
+    """Return whether a type has an alias that is the name of another field, at any depth."""
     return any(
-        part is bytes or (isinstance(part, type) and _shared_keys(part))
-        for part in parts_of(kind, _declared_types)
+        isinstance(part, type) and _shared_keys(part) for part in parts_of(kind, _declared_types)
     )
 
 
@@ -125,100 +119,68 @@ def _has_required(kind: Any, present: Callable[[str], bool]) -> bool:
 class _Walk:
     """One pass over raw data along its declared type.
 
-    It decodes base64 and notes how keys are spelt. With ``parses``, it instead converts the JSON forms of times, enums,
+    It notes how keys are spelt. With ``parses``, it also converts the JSON forms of times, enums,
     tuples and the like, which strict mode rejects.
     """
 
     def __init__(self, *, parses: bool) -> None:
         self._parses = parses
-        self._config: Mapping[str, Any] = {}
-        """The configuration of the innermost Pydantic class."""
         self._used: set[str] = set()
         """The spellings that some key belongs to exclusively."""
         self._incomplete: set[str] = set()
         """The spellings in which a required field is missing."""
-        self._conflict: tuple[str, str] | None = None
-        """The place and description of a key whose field depends on the spelling."""
+        self._has_conflict = False
+        """Whether the field of some key depends on the spelling."""
 
     def spellings(self) -> set[str]:
-        """Return the spellings in which to read the data. Raises `PlainMismatch` if a key is ambiguous."""
-        if self._conflict is None:
+        """Return the spellings in which to read the data. If its keys do not tell, Pydantic prefers the alias."""
+        if not self._has_conflict:
             return {_NAMES, _ALIASES}
         possible = self._used or {_NAMES, _ALIASES} - self._incomplete
-        if len(possible) > 1:
-            place, conflict = self._conflict
-            raise PlainMismatch(
-                f"{conflict}, and the other keys do not show which is meant. Send all fields by name or all by "
-                "alias; if both have the same keys, rename a field",
-                place,
-            )
         return possible or {_NAMES}
 
-    def visit(self, value: Any, kind: Any, place: str = "", *, decodes: bool = True) -> Any:
-        """Return the adapted value. ``decodes`` is false for data that a validator gets unconverted."""
+    def visit(self, value: Any, kind: Any) -> Any:
+        """Return the adapted value."""
         outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
-        if outer is Annotated and any(map(_gets_raw_data, metadata_of(kind))):
-            decodes = False
         if (underlying := unwrap_alias(kind)) is not kind:
-            return self.visit(value, underlying, place, decodes=decodes)
+            return self.visit(value, underlying)
         if outer in UNIONS:
-            return self.visit(value, _member_for(value, parts), place, decodes=decodes)
+            return self.visit(value, _member_for(value, parts))
         if outer is Any or outer is object or not isinstance(outer, type):
             return value
         if is_root(outer):
-            return self._visit_record({"root": value}, kind, place, decodes=decodes)["root"]
+            return self._visit_record({"root": value}, kind)["root"]
         if isinstance(value, dict):
             if layout_of(outer) is not None:
-                return self._visit_record(value, kind, place, decodes=decodes)
+                return self._visit_record(value, kind)
             key_kind = parts[0] if len(parts) == 2 and self._parses else Any
             return {
-                self.visit(key, key_kind): self.visit(
-                    item, _item_type(kind, key), f"{place}.{key}", decodes=decodes
-                )
+                self.visit(key, key_kind): self.visit(item, _item_type(kind, key))
                 for key, item in value.items()
             }
         if isinstance(value, list):
-            items = [
-                self.visit(item, _item_type(kind, index), f"{place}[{index}]", decodes=decodes)
-                for index, item in enumerate(value)
-            ]
+            items = [self.visit(item, _item_type(kind, index)) for index, item in enumerate(value)]
             if self._parses and outer in _COLLECTIONS:
                 with suppress(TypeError):  # Validation reports an unhashable member.
                     return outer(items)
             return items
-        if kind is bytes:
-            decodes = decodes and not self._parses and "val_json_bytes" not in self._config
-            return _decode_base64(value, place) if decodes and type(value) is str else value
         return _parse_json(value, kind) if self._parses else value
 
-    def _visit_record(self, value: dict[Any, Any], kind: Any, place: str, *, decodes: bool) -> Any:
+    def _visit_record(self, value: dict[Any, Any], kind: Any) -> Any:
         outer = typing.get_origin(kind) or kind
         aliases, kinds = _aliases_of(outer), field_types(kind)
         fields = {key: name for name, keys in aliases.items() for key in keys}
         names = {name: name for name in aliases}
-        is_by_alias = not self._note_spelling(value, outer, place) and any(
+        is_by_alias = not self._note_spelling(value, outer) and any(
             key in fields and key not in names for key in value
         )
         fields = names | fields if is_by_alias else fields | names
-        enclosing = self._config
-        self._config = getattr(
-            outer, "model_config", getattr(outer, "__pydantic_config__", enclosing)
-        )
-        adapted = {
-            key: self.visit(
-                item,
-                kinds[fields[key]],
-                place if is_root(outer) else f"{place}.{key}",
-                decodes=decodes and fields[key] not in _self_decoded_fields(outer),
-            )
-            if key in fields
-            else item
+        return {
+            key: self.visit(item, kinds[fields[key]]) if key in fields else item
             for key, item in value.items()
         }
-        self._config = enclosing
-        return adapted
 
-    def _note_spelling(self, value: dict[Any, Any], kind: Any, place: str) -> bool:
+    def _note_spelling(self, value: dict[Any, Any], kind: Any) -> bool:
         """Note how the keys of one object are spelt, and return whether one of them can only be a name."""
         aliases = _aliases_of(kind)
         all_aliases = {key for keys in aliases.values() for key in keys}
@@ -234,8 +196,7 @@ class _Walk:
         for name, key in read_from.items():
             # Pydantic would ignore this field's own name, or also fill the field that is named like its alias.
             if key != name and key in aliases and (name in value or read_from[key] is None):
-                conflict = f"`{key}` is a field of `{kind.__name__}` and the alias of `{name}`"
-                self._conflict = self._conflict or (place, conflict)
+                self._has_conflict = True
                 if not _has_required(kind, value.__contains__):
                     self._incomplete.add(_NAMES)
                 if not _has_required(kind, lambda each: read_from[each] is not None):
@@ -299,36 +260,6 @@ def _record_score(value: dict[Any, Any], kind: Any) -> int:
             given.add(name)
     is_complete = layout_of(outer) is None or _has_required(outer, given.__contains__)
     return (1 + len(given)) * is_complete
-
-
-def _gets_raw_data(item: Any) -> bool:
-    """Return whether an item of metadata converts a value itself, as that of ``Base64Bytes`` does."""
-    return is_validator(item) and type(item).__name__ != "AfterValidator"
-
-
-@cached
-def _self_decoded_fields(kind: Any) -> Collection[str]:
-    """Return the fields whose raw data goes to a validator of the class, which may decode it itself."""
-    decorators, names = getattr(kind, "__pydantic_decorators__", None), field_types(kind)
-    if decorators is None:
-        return ()
-    whole = (*decorators.model_validators.values(), *decorators.root_validators.values())
-    if any(each.info.mode != "after" for each in whole):
-        return names
-    fields = {
-        name
-        for each in (*decorators.field_validators.values(), *decorators.validators.values())
-        if each.info.mode != "after"
-        for name in each.info.fields
-    }
-    return names if "*" in fields else fields
-
-
-def _decode_base64(text: str, place: str) -> bytes:
-    try:
-        return msgspec.convert(text, bytes)
-    except ValueError:
-        raise PlainMismatch("Invalid base64 encoded string", place) from None
 
 
 def _parse_json(value: Any, kind: Any) -> Any:

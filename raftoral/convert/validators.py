@@ -31,9 +31,8 @@ from raftoral.convert.constraints import (
 )
 from raftoral.convert.hints import WITH_METADATA, has_fields, type_text
 from raftoral.convert.layouts import is_root, layout_of, map_leaf_types
-from raftoral.convert.models import adapt, read_model
+from raftoral.convert.models import read_model, spellings_of
 from raftoral.convert.places import ValueMismatch, path_segment
-from raftoral.convert.plain_decode import PlainMismatch
 from raftoral.convert.plain_encode import to_plain
 from raftoral.convert.raw import convert_key, convert_plain, unwrap_alias
 from raftoral.errors import UsageError
@@ -341,10 +340,7 @@ def _validate_record(value: Any, kind: Any) -> Any:
 def _build_pydantic_dataclass(value: dict[str, Any], kind: Any, kinds: Mapping[str, Any]) -> Any:
     foreign = {key: each.__origin__ for key, each in kinds.items() if _is_foreign_to_pydantic(each)}
     fields = _validate_fields(value, foreign, _validate_and_convert)
-    try:
-        fields, spellings = adapt(fields, kind)
-    except PlainMismatch as mismatch:
-        raise ValueMismatch(str(mismatch), mismatch.place) from None
+    spellings = spellings_of(fields, kind)
     supported = signature_of(adapter_of(kind).validate_python).parameters
     options = {name: on for name, on in spellings.items() if name in supported}
     if getattr(kind, "__pydantic_config__", {}).get("strict"):

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 Schema = dict[str, Any]
 
 _MONEY_AS_A_CLASS: Final = schema_of(Money, "{name}")[1].get("Money")
+_PYDANTIC_BYTES: Final = ("binary", "base64url")
+"""The formats of `bytes` in a model's schema. A response has standard base64 instead."""
 _MONEY: Final = {"type": "string", "examples": ["9.99EUR"]}
 
 
@@ -54,10 +56,10 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     def schema(kind: Any, *, is_result: bool = False) -> Schema:
         found, referenced = schema_of(with_schema_constraints(kind), template, is_result=is_result)
         referenced = {
-            name: _MONEY if each == _MONEY_AS_A_CLASS else _portable(each)
+            name: _MONEY if each == _MONEY_AS_A_CLASS else _portable(each, is_result)
             for name, each in referenced.items()
         }
-        return add_components(components, _portable(found), referenced, template)
+        return add_components(components, _portable(found, is_result), referenced, template)
 
     workflow = registry.workflows.get((definition.name, definition.version))
     if workflow is None:
@@ -90,23 +92,23 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     )
 
 
-def _portable(schema: Any) -> Any:
+def _portable(schema: Any, is_result: bool) -> Any:
     """Return a schema with Raftoral's forms of durations and bytes, and without what breaks client generators.
 
     That is ``"items": false`` in a tuple, and an enum with values of several types.
     """
     if isinstance(schema, list):
-        return [*map(_portable, schema)]
+        return [_portable(each, is_result) for each in schema]
     if not isinstance(schema, dict):
         return schema
-    schema = {key: _portable(each) for key, each in schema.items()}
+    schema = {key: _portable(each, is_result) for key, each in schema.items()}
     if schema.get("items") is False and "prefixItems" in schema:
         del schema["items"]
         schema["maxItems"] = len(schema["prefixItems"])
     if schema.get("type") == "string" and schema.get("format") == "duration":
         del schema["format"]  # It means ISO 8601, which responses do not use.
         schema = _SIMPLE["duration"] | schema
-    if schema.get("type") == "string" and schema.get("format") == "binary":
+    if is_result and schema.get("type") == "string" and schema.get("format") in _PYDANTIC_BYTES:
         for key in ("format", "maxLength"):  # The limit counts bytes, and their base64 is longer.
             schema.pop(key, None)
         schema |= _SIMPLE["bytes"]

@@ -1,7 +1,6 @@
 """JSON that follows a workflow's schema is read as it was meant, and results follow the schema too."""
 
 import json
-from base64 import b64decode
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
@@ -10,7 +9,7 @@ from typing import Annotated, Literal
 
 import pydantic
 import pytest
-from pydantic import AliasChoices, BaseModel, ConfigDict, Field, RootModel, create_model
+from pydantic import AliasChoices, BaseModel, ConfigDict, Field, create_model
 
 from raftoral import Flow, Registry, workflow
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, from_json, to_json
@@ -70,13 +69,12 @@ def test_each_key_fills_one_field(kind, data, event):
     assert echo({"v": {"k": data}}, holding(dict[str, kind])) == {"v": {"k": expected}}
 
 
-def test_an_ambiguous_key_is_refused():
-    """A fallback alias is not ambiguous."""
+def test_an_alias_wins_unless_the_keys_show_names():
+    """That is Pydantic's own rule, on which callers may rely."""
     swapped = create_model("Swapped", a=(int, Field(alias="b")), b=(int, Field(alias="a")))
-    with pytest.raises(InvalidInput, match="is a field of `Swapped` and the alias of"):
-        read({"a": 1, "b": 2}, swapped)
-    with pytest.raises(InvalidInput, match="all fields by name or all by alias"):
-        read({"eventId": "e", "id": "x", "tracking": "t"}, Scan)
+    assert echo({"a": 1, "b": 2}, swapped) == {"a": 2, "b": 1}
+    mixed = {"eventId": "e", "id": "x", "tracking": "t"}
+    assert echo(mixed, Scan) == {"id": "e", "tracking": "x"}
     shown = Field(validation_alias=AliasChoices("shown", "name"))
     user = create_model("User", name=(str, ...), shown=(str, shown))
     assert echo({"name": "n"}, user) == {"name": "n", "shown": "n"}
@@ -90,13 +88,6 @@ class Label(BaseModel):
     pdf: bytes
 
 
-class Note(BaseModel):
-    """The same field as text."""
-
-    kind: Literal["note"] = "note"
-    pdf: str
-
-
 @pytest.mark.parametrize(
     ("kind", "data"),
     [
@@ -106,35 +97,24 @@ class Note(BaseModel):
         (Annotated[bytes, Field(max_length=6)], BASE64),
         (dict[str, list[bytes]], {"k": [BASE64]}),
         (tuple[str, bytes], ["text", BASE64]),
-        (RootModel[list[bytes]], [BASE64]),
         (make_dataclass("Plain", [("pdf", bytes)]), {"pdf": BASE64}),
-        (list[Label | Note], [{"kind": "note", "pdf": "a b"}, {"kind": "label", "pdf": BASE64}]),
     ],
 )
-@pytest.mark.parametrize("config", [{}, {"val_json_bytes": "base64"}])
-def test_bytes_in_a_model_are_base64_both_ways(kind, data, config):
-    """They are decoded once, also if the model does it."""
-    assert echo({"v": data}, holding(kind, **config)) == {"v": data}
+def test_bytes_are_base64_both_ways_if_the_model_says_so(kind, data):
+    """They are decoded once."""
+    assert echo({"v": data}, holding(kind, val_json_bytes="base64")) == {"v": data}
 
 
-def test_text_is_no_bytes():
-    """The refusal names the place."""
-    assert read({"pdf": BASE64}, Label).pdf == PDF
-    assert (
-        read({"v": BASE64}, holding(Annotated[bytes, pydantic.AfterValidator(lambda data: data)])).v
-        == PDF
-    )
-    decoding = Annotated[bytes, pydantic.BeforeValidator(lambda text: b64decode(text))]
-    assert read({"v": BASE64}, holding(decoding)).v == PDF
+def test_a_model_takes_text_for_bytes_by_default():
+    """Text that happens to be valid base64 is not decoded either."""
+    assert read({"pdf": "a b"}, Label).pdf == b"a b"
+    assert read({"pdf": BASE64}, Label).pdf == BASE64.encode()
     assert read({"v": BASE64}, holding(pydantic.Base64Bytes)).v == PDF
-    with pytest.raises(InvalidInput, match=r"v\.v\[0\]\.pdf: Invalid base64"):
-        read({"v": [{"pdf": "a b"}]}, holding(list[Label]))
 
 
 @pytest.mark.parametrize("values", [RELEASE_0_4_VALUES, PLAIN_VALUES])
 def test_earlier_runs_read_as_they_were_recorded(values):
     """Their histories may hold raw data."""
-    assert read({"pdf": BASE64}, Label, values).pdf == BASE64.encode()
     assert read({"id": "e", "tracking": "t"}, Scan, values).tracking == "e"
 
 
@@ -153,7 +133,7 @@ NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
         (datetime, "2026-12-01T12:00:00.000Z", NOON),
         (pydantic.AwareDatetime | None, "2026-12-01T14:00:00+02:00", NOON),
         (time, "12:00", time(12)),
-        (tuple[Size, timedelta, bytes], [1, "P3D", BASE64], (Size.SMALL, timedelta(3), PDF)),
+        (tuple[Size, timedelta, bytes], [1, "P3D", PDF.decode()], (Size.SMALL, timedelta(3), PDF)),
         (dict[int, set[Decimal]], {"1": ["1.50"]}, {1: {Decimal("1.50")}}),
         (
             record := make_dataclass("R", [("at", datetime)]),
@@ -219,4 +199,5 @@ def test_a_schema_describes_the_json_of_a_result():
     assert (given["required"], result["required"]) == (["sla", "pdf", "cost"], ["sla", "pdf"])
     assert not any("format" in each for each in result["properties"].values())
     assert result["properties"]["pdf"]["contentEncoding"] == "base64"
+    assert "contentEncoding" not in given["properties"]["pdf"]
     assert published(timedelta)[1] == {"type": "string", "examples": ["1h30m"]}
