@@ -732,7 +732,10 @@ class ScheduleCalls(OperationCaller):
     async def pause_schedule(
         self, id: str, *, reason: str = "", request: str | None = None
     ) -> None:
-        """Pause a schedule. It starts no runs while paused, and does not make up for them later."""
+        """Pause a schedule. It starts no runs while paused, and does not make up for them later.
+
+        Missed and buffered runs that are waiting to start are skipped too; `backfill_schedule` starts them.
+        """
         await self._perform(ops.schedules.PauseSchedule(id, reason, request))
 
     async def resume_schedule(self, id: str, *, request: str | None = None) -> None:
@@ -758,7 +761,8 @@ class ScheduleCalls(OperationCaller):
         """Start the runs that a schedule would have started from ``start`` to ``end``, inclusive.
 
         Starts at most 1,000 runs, regardless of overlap, and returns all their ids. Existing runs are not
-        restarted, and future times are left to the schedule. Raises `UsageError` if ``start`` is in the future.
+        restarted, and future times are left to the schedule. Raises `UsageError` if ``start`` is in the future, or
+        if all times of the period are outside the schedule's own start and end.
         """
         return await self._perform(ops.schedules.BackfillSchedule(id, start, end))
 
