@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import lru_cache
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -31,13 +32,21 @@ TIMERS_NOTE: Final = (
 )
 
 
+class Sample(NamedTuple):
+    """A history that represents a number of ``runs``. ``run`` is the view of its run, if that is live."""
+
+    history: HistoryView
+    runs: int = 1
+    run: RunView | None = None
+
+
 class Shape(NamedTuple):
     """Runs of one version whose histories have the same sequence of steps, and their replay result.
 
     ``example`` is the id of one of the runs. ``divergence`` describes, as lines, where the code diverges from that
     run's history; it is empty if the code is compatible. ``changes_compensation`` means that the history
-    replays, but the code would compensate a completed step differently. ``has_timer`` means that the runs wait
-    for a timer that has started.
+    replays, but the code would compensate a completed step differently; ``divergence`` is empty if that is
+    allowed. ``has_timer`` means that the runs wait for a timer that has started.
     """
 
     version: int
@@ -93,10 +102,10 @@ def iter_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator
 
 def live_histories(
     http: Client, name: str, version: int | None = None, *, sample: bool = False
-) -> Iterator[tuple[HistoryView, int]]:
-    """Yield (history, number of runs it represents) for the live runs of a workflow.
+) -> Iterator[Sample]:
+    """Yield the histories of the live runs of a workflow.
 
-    The number is 1 unless ``sample`` is set. Then one history represents all runs that have the same version,
+    Each represents one run unless ``sample`` is set. Then one history represents all runs that have the same version,
     event count and ``waiting_for``.
     """
     from raftoral.cli import render
@@ -112,7 +121,7 @@ def live_histories(
     started = time.monotonic()
     for group in render.with_progress(batches, f"replaying the live runs of {name}", len(batches)):
         try:
-            yield http.history(group[0].id), len(group)
+            yield Sample(http.history(group[0].id), len(group), group[0])
         except (ResultExpired, UnknownRun):
             continue  # The run has finished and been deleted since it was listed.
     elapsed = time.monotonic() - started
@@ -124,7 +133,7 @@ def live_histories(
         print_error(f"{len(runs):,} live runs of {name} were replayed in {elapsed:.0f} s")
 
 
-def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]]:
+def ended_histories(http: Client, name: str) -> Iterator[Sample]:
     """Yield the histories of a workflow's latest completed and failed runs, skipping unreadable ones."""
     from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
 
@@ -133,7 +142,7 @@ def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]
         *http.list("failed", name, FINISHED_RUNS_MAX),
     ]:
         with suppress(CodecFailed, Forbidden, ResultExpired, UnknownRun):
-            yield http.history(run.id), 1
+            yield Sample(http.history(run.id))
 
 
 def has_pending_timer(events: Iterable[Event]) -> bool:
@@ -161,36 +170,66 @@ def has_pending_timer(events: Iterable[Event]) -> bool:
     return bool(pending)
 
 
+def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> str:
+    """Describe an unread signal of a `.rwf` run whose type ``code`` changes, or return "".
+
+    Only the run's node has the payload, so a migration can still accept such a run.
+    """
+    from raftoral.errors import ResultExpired, UnknownRun
+    from raftoral.registry.definition import Definition
+
+    if history.kind != "rwf" or not (isinstance(code, Definition) and code.kind == "rwf"):
+        return ""
+    for name in _changed_signals(history.ir, code.ir):
+        with suppress(ResultExpired, UnknownRun):
+            if any(
+                each.startswith(f"signal {name} (") for each in http.show(history.run_id).unread
+            ):
+                return f"its unread signal `{name}` may be set aside, because the new code changes its type"
+    return ""
+
+
+@lru_cache(maxsize=16)
+def _changed_signals(old: bytes, new: bytes) -> list[str]:
+    from raftoral.lang.differences import changed_signals
+    from raftoral.lang.verify import decode
+
+    return changed_signals(decode(old), decode(new))
+
+
 def replay_by_shape(
-    histories: Iterable[tuple[HistoryView, int]], code: Code, *, other_undo: bool = False
+    histories: Iterable[Sample], code: Code, *, other_undo: bool = False, http: Client | None = None
 ) -> list[Shape]:
     """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
 
     Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
+    With ``http``, so does code that changes the type of a live run's unread signal.
     """
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.watchdog import Watchdog
-    from raftoral.testing.histories import compensation_mismatch, replay_problems
+    from raftoral.testing.histories import problem_after_replay, replay_problems
 
     by_key: dict[Hashable, Shape] = {}
     watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
     watchdog.start()
     try:
-        for history, runs in histories:
+        for history, runs, run in histories:
             divergence = replay_problems(history, code, watchdog)
-            compensation_diff = (
-                "" if divergence or other_undo else compensation_mismatch(history, code)
-            )
+            problem = None if divergence else problem_after_replay(history, code, run, watchdog)
+            if problem and not (problem.is_compensation and other_undo):
+                divergence = [problem.reason]
+            if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
+                divergence, problem = [unread], None
             events = [*map(decode, history.events)]
             steps = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
-            key = history.version, steps, not divergence, compensation_diff
+            key = history.version, steps, not divergence, problem
             first = Shape(
                 history.version,
                 history.run_id,
                 0,
                 len(steps),
-                [compensation_diff] if compensation_diff else divergence,
-                bool(compensation_diff),
+                divergence,
+                bool(problem and problem.is_compensation),
                 bool(history.stored),
                 has_pending_timer(events),
             )

@@ -394,7 +394,6 @@ def _check_version(
     ``all_runs`` and ``sample`` correspond to --breaking, --require all and --sample.
     """
     from raftoral.cli.compatibility import ended_histories, live_histories, replay_by_shape
-    from raftoral.registry.contracts import is_mismatch
 
     definition, code = new
     report = Report(
@@ -403,15 +402,11 @@ def _check_version(
         0 if current is None else current.version,
         nodes=missing,
     )
-    if mismatched := [node for node, why in missing.items() if is_mismatch(why)]:
-        nodes = ", ".join(map(str, mismatched))
-        report.wrong.append(f"its declarations do not match the functions of node {nodes}")
-    elif definition.kind == "rwf" and missing and all(missing.values()):
-        report.wrong.append(f"no node can run it: {next(iter(missing.values()))}")
+    report.wrong.extend(node_problems(definition, missing))
     if current is None:
         return report
     if current.kind == definition.kind:
-        diffs = _interface_changes(http.definition(current.name, current.version), definition)
+        diffs = interface_changes(http.definition(current.name, current.version), definition)
         report.callers.extend(one.text for one in diffs)
         if any(one.breaks for one in diffs) and not breaking:
             report.wrong.append(
@@ -420,13 +415,13 @@ def _check_version(
     if code is None:
         return report
     live_shapes = replay_by_shape(
-        live_histories(http, definition.name, sample=sample), code, other_undo=breaking
+        live_histories(http, definition.name, sample=sample), code, other_undo=breaking, http=http
     )
     report.shapes.extend(live_shapes)
     report.ended.extend(
         replay_by_shape(ended_histories(http, definition.name), code, other_undo=True)
     )
-    if any(one.changes_compensation for one in live_shapes):
+    if not breaking and any(one.changes_compensation for one in live_shapes):
         report.wrong.append(
             "it would compensate completed steps of live runs differently; if that is intended, add --breaking"
         )
@@ -438,6 +433,17 @@ def _check_version(
             f"{with_verb(incompatible, 'live run', 'is', 'are')} incompatible, which --require all forbids"
         )
     return report
+
+
+def node_problems(definition: Definition, missing: Mapping[int, str]) -> Iterator[str]:
+    """Yield why the nodes' activities rule out a definition. ``missing`` is as in `_check_version`."""
+    from raftoral.registry.contracts import is_mismatch
+
+    if mismatched := [node for node, why in missing.items() if is_mismatch(why)]:
+        nodes = ", ".join(map(str, mismatched))
+        yield f"its declarations do not match the functions of node {nodes}"
+    elif definition.kind == "rwf" and missing and all(missing.values()):
+        yield f"no node can run it: {next(iter(missing.values()))}"
 
 
 def _deployed_warnings(
@@ -482,7 +488,7 @@ def _deployed_warnings(
         )
 
 
-def _interface_changes(old: Definition, new: Definition) -> list[Difference]:
+def interface_changes(old: Definition, new: Definition) -> list[Difference]:
     """Return the changes that affect callers. For a Python workflow, only the input names are compared."""
     from raftoral.lang.differences import Difference, differences
     from raftoral.lang.verify import decode
@@ -540,6 +546,8 @@ def _report_lines(report: Report) -> Iterator[str]:
             yield f"  live runs  {shape.line()}"
     if compatible := [shape for shape in report.shapes if not shape.divergence]:
         yield f"  live runs  {compatible_line(compatible)}"
+        if changed := sum(shape.runs for shape in compatible if shape.changes_compensation):
+            yield f"             to migrate {changed:,} of them, add --allow-changed-compensations"
         if any(shape.has_timer for shape in compatible):
             yield f"             if you migrate them, {TIMERS_NOTE}"
     if report.ended:

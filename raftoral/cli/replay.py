@@ -147,7 +147,7 @@ def replay_check(
     Exit code 1: a history does not replay, so its run could not migrate to the new code.
     """
     from raftoral.cli.candidates import load_candidates
-    from raftoral.cli.compatibility import replay_by_shape
+    from raftoral.cli.compatibility import Sample, replay_by_shape
     from raftoral.cli.deploy import shape_json
 
     *files, folder = paths
@@ -161,7 +161,7 @@ def replay_check(
     results = []
     for candidate in candidates:
         histories = [
-            (history, 1) for history in stored if history.name == candidate.definition.name
+            Sample(history) for history in stored if history.name == candidate.definition.name
         ]
         results.append(
             (
@@ -195,7 +195,7 @@ def _fetch(node: str, names: set[str], folder: Path) -> None:
 
     with client(node) as http:
         for name in sorted(names):
-            for view, _ in live_histories(http, name, sample=True):
+            for view, *_ in live_histories(http, name, sample=True):
                 file = folder / f"{name}@{view.version}-{view.sha256[:12]}.rhx"
                 with open_private(file) as out:
                     out.write(write_rhx(view))

@@ -1,4 +1,4 @@
-"""Compares the interfaces of two workflow versions: inputs, result, signals, updates, queries and their types.
+"""Compares the interfaces of two workflow versions: inputs, result, messages, callbacks, queries and their types.
 
 A change is breaking if something that a caller could do with the old version no longer works.
 
@@ -58,6 +58,12 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
         for name in new.raises
         if name not in old.raises
     ]
+    callbacks, new_callbacks = _callback_types(old), _callback_types(new)
+    changes += [
+        Difference(f"callback {name} changed from {kinds} to {new_callbacks[name]}", breaks=True)
+        for name, kinds in callbacks.items()
+        if new_callbacks.get(name, kinds) != kinds
+    ]
     records, new_rows = _by_name(old.records), _by_name(new.records)
     for name in records.keys() & new_rows.keys():
         changes += _compare_fields(f"record {name}", records[name][1], new_rows[name][1])
@@ -66,6 +72,45 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
         cases, cases_now = _by_name(enums[name][1]), _by_name(new_rows[name][1])
         changes += _compare_names(f"case of {name}", cases, cases_now)
     return sorted(changes, key=lambda difference: (not difference.breaks, difference.text))
+
+
+def changed_signals(old: Unit, new: Unit) -> list[str]:
+    """Return the signals of both versions that have a breaking change, also in a record or an enum inside them."""
+    breaking = {each.text for each in differences(old, new) if each.breaks}
+    tables = _by_name([*old.records, *old.enums])
+    names = []
+    for name, fields, *_ in old.signals:
+        prefixes, seen, todo = [f"signal {name}:"], set[str](), [fields]
+        while todo:
+            match todo.pop():
+                case ["record" | "enum", str(kind)] if kind in tables.keys() - seen:
+                    seen.add(kind)
+                    prefixes += [f"record {kind}:", f"case of {kind} "]
+                    todo.append(tables[kind][1])
+                case list(parts):
+                    todo += parts
+                case _:
+                    pass
+        if name in _by_name(new.signals) and any(
+            each.startswith((*prefixes,)) for each in breaking
+        ):
+            names.append(name)
+    return names
+
+
+def _callback_types(unit: Unit) -> dict[str, str]:
+    """Return the result type of each callback as text. Several blocks can declare one name."""
+    kinds: dict[str, set[str]] = {}
+    todo = [unit.body]
+    while todo:
+        match todo.pop():
+            case ["callback", int(), str(name), list(kind), _, _]:
+                kinds.setdefault(name, set()).add(show(kind))
+            case list(parts) if parts[:1] != ["const"]:
+                todo += parts
+            case _:
+                pass
+    return {name: " or ".join(sorted(each)) for name, each in kinds.items()}
 
 
 def _by_name(rows: Node) -> dict[str, Node]:

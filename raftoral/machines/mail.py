@@ -439,6 +439,14 @@ def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[
     return [text for _, text in sorted(islice(messages, limit), key=itemgetter(0))]
 
 
+def unread_signals(reader: Reader, run_id: RunId) -> Iterator[tuple[str, Value]]:
+    """Yield the name and the stored payload of each signal in a run's mailboxes."""
+    for _, seen in SIGNAL.pending(reader, run_id):
+        data = reader.get(SIGNAL.mail_key(run_id, seen.name, seen.number))
+        assert data is not None, "a pending message is in its mailbox"
+        yield seen.name, unpack(unpack_record(data)[1])
+
+
 def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     """Return whether a signal arrived after the workflow's last timer fired, but before its result was committed.
 

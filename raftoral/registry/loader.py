@@ -9,8 +9,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftoral.convert import PLAIN_VALUES, result_as
-from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery
+from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery, UsageError
 from raftoral.lang import compile as language
+from raftoral.lang.boundary import Payload
+from raftoral.lang.evaluate.program import load
 from raftoral.registry import calls
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 from raftoral.registry.python import (
@@ -23,10 +25,10 @@ from raftoral.registry.python import (
 )
 from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.failures import failure_of
-from raftoral.replay.rules import CURRENT, Rules
+from raftoral.replay.rules import CURRENT, Rules, for_language
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from raftoral.registry.app import Registry
     from raftoral.registry.screening import Screening
@@ -186,6 +188,39 @@ class Loader:
             noun
         )
         return name in kinds or not complete
+
+    def why_set_aside(
+        self,
+        old: Definition | None,
+        new: Definition,
+        signals: Iterable[tuple[str, Value]],
+        rules: Rules,
+    ) -> str:
+        """Describe one of the unread ``signals`` that is valid on ``old`` but not on ``new``, or return ""."""
+        for name, payload in signals:
+            reason = self._why_invalid(new, name, payload, rules)
+            if reason and not (old and self._why_invalid(old, name, payload, rules)):
+                return f"its unread signal `{name}` would be set aside: {reason}"
+        return ""
+
+    def _why_invalid(self, definition: Definition, name: str, payload: Value, rules: Rules) -> str:
+        """Return why a stored signal has none of the types that a workflow receives it as; "" if those are unknown."""
+        kinds: list[Any] = []
+        if definition.kind == "rwf" and language.declares_mail(definition.ir, "signal", name):
+            kinds = [Payload(load(definition.ir).unit, "signal", name)]
+            rules = for_language(rules)
+        elif definition.kind == "python" and not self.missing(definition):
+            mailboxes = self._registry.mailboxes[definition.name, definition.version]
+            kinds = mailboxes.accepted("signal").kinds.get(name, [])
+        reason = ""
+        for kind in kinds:
+            try:
+                rules.values.read_message(payload, kind)
+            except UsageError as error:
+                reason = str(error)
+            else:
+                return ""
+        return reason
 
     def evaluate_query(
         self, definition: Definition, query: str, cells: Mapping[str, Value], rules: Rules = CURRENT

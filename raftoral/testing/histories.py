@@ -9,7 +9,7 @@ a Python run does not.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -20,9 +20,10 @@ from raftoral.lang import compile as language
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition
 from raftoral.registry.python import check_started, start_python
+from raftoral.replay.code_changes import CodeChange, OldCode, Problem
 from raftoral.replay.divergence import Divergence, explain, render
 from raftoral.replay.history import RunStarted, check, decode
-from raftoral.replay.interpreter import Replay, changed_compensation
+from raftoral.replay.interpreter import Replay
 from raftoral.runtime.base.sealing import decrypt_history
 from raftoral.runtime.execution.watchdog import StepTooLong
 from raftoral.runtime.history.rhx import read_rhx
@@ -33,10 +34,11 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
     from raftoral.replay.history import Event
     from raftoral.replay.scheduler import Begin, Body
-    from raftoral.runtime.views import HistoryView
+    from raftoral.runtime.views import HistoryView, RunView
     from raftoral.security.keys import Codec
 
 _NO_WATCHDOG: Final = nullcontext()
+_TOO_LONG: Final = "the code runs too long between two steps; it may have an infinite loop"
 
 Code: TypeAlias = "Workflow[..., Any] | Registry | Definition | None"
 """The code to replay a history on. None means the `.rwf` code stored in the history."""
@@ -131,7 +133,7 @@ def replay_problems(
         first, *more = render(difference)
         return [f"{first} ({difference.line})" if difference.line else first, *more]
     except StepTooLong:
-        return ["the code runs too long between two steps; it may have an infinite loop"]
+        return [_TOO_LONG]
     except Exception as error:
         return [f"the replay fails: {type(error).__name__}: {error}"]
     finally:
@@ -148,21 +150,36 @@ def _check_input(code: Workflow[..., Any] | Definition, first: Event) -> None:
             check_started(code, first)
 
 
-def compensation_mismatch(view: HistoryView, code: Code) -> str:
-    """Describe a completed step that ``code`` would compensate differently from the run's own code.
+def problem_after_replay(
+    view: HistoryView, code: Code, run: RunView | None, watchdog: AbstractContextManager[None]
+) -> Problem | None:
+    """Return why a run could not continue on ``code``, which replays its history, or None.
 
-    Returns an empty string if there is none, or if the history does not contain its own code (as for Python).
+    The history of a Python run does not contain its own code. The view of the live ``run`` then shows where it is.
     """
-    if not view.ir or view.kind == "python":
-        return ""
-    run_id, replays = RunId(view.run_id), []
-    for candidate in (select_code(view, None), select_code(view, code)):
-        replays.append(Replay(run_id, begin_of(candidate), known=view.events))
-        replays[-1].feed_all(view.events)
-    change = changed_compensation(*replays)
-    for replay in replays:
-        replay.close()
-    return change
+    with ExitStack() as stack:
+
+        def replayed(begin: Begin) -> Replay:
+            replay = Replay(RunId(view.run_id), begin, known=view.events)
+            with watchdog:
+                stack.enter_context(closing(replay)).feed_all(view.events)
+            return replay
+
+        old, pending, is_broken = None, {}, False
+        if view.ir and view.kind != "python":
+            begin = begin_of(select_code(view, None))
+            with suppress(NonDeterminismError, StepTooLong):
+                old = OldCode(replayed(begin), begin)
+        if old is None and run is not None:
+            pending = {step.path: step.name if step.error else "" for step in run.standing}
+            is_broken = run.status == "parked"
+        try:
+            new = replayed(begin_of(select_code(view, code)))
+            with watchdog:
+                change = CodeChange(view.events, new, old, pending, is_broken)
+                return change.problem(other_undo=False)
+        except StepTooLong:
+            return Problem(_TOO_LONG)
 
 
 def begin_of(code: Workflow[..., Any] | Definition) -> Begin:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.cli.compatibility import replay_by_shape
+from raftoral.cli.compatibility import Sample, replay_by_shape
 from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
 from raftoral.lang.compile import Source, compile_source
@@ -98,7 +98,7 @@ def test_the_verdict_is_that_of_replaying_every_live_run() -> None:
                 continue
             live = live_runs(old, events, chance)
             able = {view.run_id for view in live if goes_on(view, new, watchdog)}
-            results = replay_by_shape(((view, 1) for view in live), new, other_undo=True)
+            results = replay_by_shape(map(Sample, live), new, other_undo=True)
             assert sum(shape.runs for shape in results if not shape.divergence) == len(able), seed
             assert {shape.example for shape in results if not shape.divergence} <= able, seed
             found[len(able) == len(live)] += 1

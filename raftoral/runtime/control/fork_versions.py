@@ -12,15 +12,17 @@ from typing import TYPE_CHECKING
 from raftoral.errors import CodecFailed, RunConflict, Unavailable, UnknownDefinition
 from raftoral.ids import RunId
 from raftoral.machines.generations import FORK_BYTES_MAX
+from raftoral.replay.code_changes import CodeChange
 from raftoral.replay.history import GenerationEnd, decode
 from raftoral.runtime.base.sealing import is_encrypted
 from raftoral.runtime.control.retry_versions import FEATURE
-from raftoral.runtime.execution.trial_replay import trial_replay
+from raftoral.runtime.execution.trial_replay import old_code, trial_replay, why_not
 
 if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.execution.watchdog import Watchdog
+    from raftoral.runtime.views import HistoryView
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +36,15 @@ class ForkVersions:
         self.starts.routing.serve("run.fork_on", self._check_here)
 
     async def check(
-        self, source_id: str, run_id: RunId, code: Definition, events: list[bytes]
+        self, source: HistoryView, run_id: RunId, code: Definition, events: list[bytes]
     ) -> None:
-        """Raise `RunConflict` unless the stored ``events`` of a source replay on ``code``, as the run ``run_id``."""
+        """Raise `RunConflict` unless the stored ``events`` of a source can continue on ``code``, as ``run_id``."""
         is_prefix = bool(events) and not isinstance(decode(events[-1]), GenerationEnd)
         if not is_prefix or sum(map(len, events)) > FORK_BYTES_MAX:
             return  # The group refuses these on any code.
         routing = self.starts.routing
-        body = source_id, run_id, code.name, code.version, code.meaning_hash
+        own = source.version, source.meaning_hash
+        body = source.run_id, run_id, code.name, code.version, code.meaning_hash, *own
         here = partial(self._check_here, *body, events)
         try:
             await here()
@@ -55,7 +58,7 @@ class ForkVersions:
                 routing.group_of(run_id), here, "run.fork_on", [*body, [*events]]
             )
         except UnknownDefinition as error:
-            refusal = RunConflict(f"run {source_id} cannot be forked onto {code}: {error}")
+            refusal = RunConflict(f"run {source.run_id} cannot be forked onto {code}: {error}")
             raise refusal.quoting("") from None
 
     async def _check_here(
@@ -65,6 +68,8 @@ class ForkVersions:
         name: str,
         version: int,
         meaning_hash: str,
+        old_version: int,
+        old_hash: str,
         events: list[bytes],
     ) -> None:
         """Replay the events on this node. Raises `UnknownDefinition` if it lacks the code."""
@@ -76,8 +81,16 @@ class ForkVersions:
         if is_encrypted(events):
             sealer = self.starts.routing.encryption.sealer()
             events = [await sealer.open_event(data) for data in events]
-        with trial_replay(RunId(run_id), code, events, loader, self.watchdog) as replay:
-            if isinstance(replay, str):
+        own = self.starts.definitions.find_revision(name, old_version, old_hash)
+        with (
+            trial_replay(RunId(run_id), code, events, loader, self.watchdog) as new,
+            old_code(RunId(run_id), own, events, loader, self.watchdog) as old,
+        ):
+            if reason := (
+                new
+                if isinstance(new, str)
+                else why_not(CodeChange(events, new, old), self.watchdog, other_undo=True)
+            ):
                 raise RunConflict(
                     f"run {source_id} cannot be forked onto {code} at position {len(events):,}"
-                ).quoting(replay)
+                ).quoting(reason)

@@ -386,7 +386,7 @@ class ForkService:
             whole.meaning_hash,
         )
         if not is_same_code and not await self._exists(checked_id):
-            await self.fork_versions.check(source.id, checked_id, definition, events)
+            await self.fork_versions.check(whole, checked_id, definition, events)
         routing = self.starts.routing
         routing.check_room(routing.group_of(checked_id))
         command = Adopt(

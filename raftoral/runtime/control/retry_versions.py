@@ -17,19 +17,23 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import CodecFailed, RunConflict, Unavailable, UnknownDefinition, UsageError
 from raftoral.formats import first_format, upgrade_required_message
 from raftoral.ids import GroupId, RunId
-from raftoral.machines import runs
+from raftoral.machines import mail, runs
 from raftoral.machines.retry import truncation
+from raftoral.replay.code_changes import CodeChange
 from raftoral.replay.effects.sagas import KEPT, UNDO
 from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptFailed,
     CompensationsRetried,
+    RunStarted,
     decode,
     encode,
 )
-from raftoral.replay.interpreter import changed_compensation
+from raftoral.replay.rules import rules_of
 from raftoral.replay.waits import ComputeWait
 from raftoral.runtime.control import refusals
 from raftoral.runtime.execution.reused_steps import histories_to_reuse, lasting_steps, why_repeated
-from raftoral.runtime.execution.trial_replay import trial_replay
+from raftoral.runtime.execution.trial_replay import old_code, trial_replay, why_not
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -226,6 +230,19 @@ class RetryVersions:
         plain = await self._decrypt(run, stored)
         if reason := self._incompatibility(run, definition, plain, events, cut, other_undo):
             raise refusal.quoting(reason)
+        if reason := await self._why_set_aside(run, definition, events[0]):
+            raise refusal.quoting(reason)
+
+    async def _why_set_aside(self, run: runs.Run, definition: Definition, started: Event) -> str:
+        """Describe an unread signal that ``definition`` would set aside, or return an empty string."""
+        assert isinstance(started, RunStarted), "every history starts with RunStarted"
+        routing = self.starts.routing
+        signals = [*mail.unread_signals(routing.state(routing.group_of(run.id)), run.id)]
+        if run.encrypted:
+            sealer = routing.encryption.sealer()
+            signals = [(name, await sealer.open(stored)) for name, stored in signals]
+        old = self.starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
+        return self.starts.loader.why_set_aside(old, definition, signals, rules_of(started.rules))
 
     def _incompatibility(
         self,
@@ -249,11 +266,18 @@ class RetryVersions:
                 return new
             if new.bugs:
                 return f"it would be parked at once: {next(iter(new.bugs.values()))[0]}"
-            old = self.starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
-            if not other_undo and old and not loader.missing(old):
-                with replay_on(old, kept) as current:
-                    if not isinstance(current, str) and (why := changed_compensation(current, new)):
-                        return why
+            own = self.starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
+            retried = {
+                event.path
+                for event in (events[at] for at in cut.dropped)
+                if isinstance(event, ActivityEnded | AttemptFailed)
+            } - {*cut.undone, *cut.cleanup}
+            with old_code(RunId(run.id), own, kept, loader, self.watchdog) as old:
+                # Without its code, a failure of the run's own making cannot be told from a new one.
+                is_unknown = old is None and truncation.is_code_failure(events, cut)
+                change = CodeChange(kept, new, old, is_broken=is_unknown, retried=retried)
+                if reason := why_not(change, self.watchdog, other_undo=other_undo):
+                    return reason
         if lasting := lasting_steps(events, cut):
             with replay_on(definition, plain[: lasting[-1] + 1]) as replay:
                 if isinstance(replay, str):

@@ -6,6 +6,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from raftoral.errors import InvalidInput, NonDeterminismError
+from raftoral.replay.code_changes import OldCode
 from raftoral.replay.history import RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution import replay_errors
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
+    from raftoral.replay.code_changes import CodeChange
     from raftoral.runtime.execution.watchdog import Watchdog
 
 
@@ -63,3 +65,31 @@ def trial_replay(
     finally:
         with suppress(BaseException), watchdog:
             replay.close()
+
+
+@contextmanager
+def old_code(
+    run_id: RunId,
+    definition: Definition | None,
+    events: Sequence[bytes],
+    loader: Loader,
+    watchdog: Watchdog,
+) -> Iterator[OldCode | None]:
+    """Yield the replay of ``events`` on the code that a run leaves; None if that is missing or does not replay."""
+    if definition is None or (definition.kind == "python" and loader.missing(definition)):
+        yield None
+        return
+    with trial_replay(run_id, definition, events, loader, watchdog) as replay:
+        yield None if isinstance(replay, str) else OldCode(replay, loader.start(definition))
+
+
+def why_not(
+    change: CodeChange, watchdog: Watchdog, *, other_undo: bool, may_park: bool = False
+) -> str:
+    """Return the reason of `CodeChange.problem`, or an empty string."""
+    try:
+        with watchdog:
+            problem = change.problem(other_undo=other_undo, may_park=may_park)
+    except BaseException as error:
+        return replay_errors.report_exception(change.new.run_id, error)
+    return "" if problem is None else problem.reason

@@ -9,16 +9,19 @@ identifies the code of one revision.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from raftoral.errors import RunConflict, Unavailable
+from raftoral.errors import RunConflict, Unavailable, UnknownDefinition
+from raftoral.machines import mail
+from raftoral.replay.code_changes import CodeChange, OldCode
 from raftoral.replay.history import RunStarted, decode
-from raftoral.replay.interpreter import changed_compensation
+from raftoral.replay.rules import rules_of
 from raftoral.runtime.execution.decryption import plain_history
 from raftoral.runtime.execution.reused_steps import histories_to_reuse, why_repeated
 from raftoral.runtime.execution.run_logs import log_fields
-from raftoral.runtime.execution.trial_replay import trial_replay
+from raftoral.runtime.execution.trial_replay import trial_replay, why_not
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
     from raftoral.ids import Index, NodeId
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
+    from raftoral.replay.history import Event
     from raftoral.runtime.execution.driver import CachedRun, Driver
     from raftoral.runtime.execution.port import Port
     from raftoral.runtime.execution.watchdog import Watchdog
@@ -73,10 +77,12 @@ class VersionChanges:
 
     def _accepts(self, cached: CachedRun, newest: Definition) -> bool:
         """Return whether a new generation can start on another version."""
-        if self._incompatibility(cached, newest):
+        if self._incompatibility(cached, newest, replay_only=True):
             return False
         started = decode(plain_history(self._port.reader, cached)[0])
         assert isinstance(started, RunStarted), "every history starts with RunStarted"
+        if self._why_set_aside(cached, newest, started):
+            return False
         return self._loader.accepts_new_input(newest, started)
 
     def move_to_amendment(self, cached: CachedRun) -> bool:
@@ -97,7 +103,11 @@ class VersionChanges:
             return False
         if not self._is_decrypted(cached):
             return True
-        if reason := self._loader.missing(revision) or self._incompatibility(cached, revision):
+        # A process has one function for a Python version, so there is no previous code to stay on.
+        replay_only = revision.kind == "python"
+        if reason := self._loader.missing(revision) or self._incompatibility(
+            cached, revision, replay_only=replay_only
+        ):
             message = "run %s stays on the previous code of %s: %s"
             log.warning(message, run.id, revision, reason, extra=log_fields(run))
             cached.incompatible_hash = revision.meaning_hash
@@ -139,23 +149,52 @@ class VersionChanges:
         return self._driver.migrate(cached, definition, index)
 
     def _is_decrypted(self, cached: CachedRun) -> bool:
-        """Return whether the histories with the steps that a retried run reuses are decrypted, or else start that."""
-        earlier = histories_to_reuse(self._port.reader, cached.core.run)
-        return cached.vault is None or cached.vault.ensure_decrypted(chain.from_iterable(earlier))
+        """Return whether the unread signals and the steps that a retry reuses are decrypted, or else start that."""
+        if cached.vault is None:
+            return True
+        reader = self._port.reader
+        signals: list[Any] = [payload for _, payload in mail.unread_signals(reader, cached.id)]
+        earlier = histories_to_reuse(reader, cached.core.run)
+        return cached.vault.ensure_decrypted(chain(signals, *earlier))
+
+    def _why_set_aside(self, cached: CachedRun, definition: Definition, started: Event) -> str:
+        """Describe an unread signal that ``definition`` would set aside, or return an empty string."""
+        assert isinstance(started, RunStarted), "every history starts with RunStarted"
+        signals = (
+            (name, stored if cached.vault is None else cached.vault.payload(stored))
+            for name, stored in mail.unread_signals(self._port.reader, cached.id)
+        )
+        rules = rules_of(started.rules)
+        return self._loader.why_set_aside(cached.definition, definition, signals, rules)
 
     def _incompatibility(
-        self, cached: CachedRun, definition: Definition, *, other_undo: bool = True
+        self,
+        cached: CachedRun,
+        definition: Definition,
+        *,
+        other_undo: bool = True,
+        replay_only: bool = False,
     ) -> str:
         """Return why a run cannot continue on ``definition``, or an empty string if it can.
 
-        This replays the whole history. Unless ``other_undo`` is set, a changed compensation is a reason too.
+        This replays the whole history. Unless ``other_undo`` is set, a changed compensation is a reason too. With
+        ``replay_only``, nothing that the code does after the history is a reason.
         """
         events, current = plain_history(self._port.reader, cached), cached.core.replay
+        old = None
+        if current and cached.definition:
+            with suppress(UnknownDefinition):
+                old = OldCode(current, self._loader.start(cached.definition))
         with trial_replay(cached.id, definition, events, self._loader, self._watchdog) as replay:
             if isinstance(replay, str):
                 return replay
-            if current and not other_undo and (reason := changed_compensation(current, replay)):
-                return reason
+            if not replay_only:
+                change = CodeChange(events, replay, old)
+                # Without its code a run is parked already, and it needs some code to be cancelled.
+                if reason := why_not(
+                    change, self._watchdog, other_undo=other_undo, may_park=old is None
+                ) or self._why_set_aside(cached, definition, decode(events[0])):
+                    return reason
         for stored in histories_to_reuse(self._port.reader, cached.core.run):
             plain = stored if cached.vault is None else [*map(cached.vault.event, stored)]
             if reason := why_repeated(cached.id, definition, plain, self._loader, self._watchdog):

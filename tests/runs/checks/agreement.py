@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import get_args
 
 from raftoral import QueryFailed, RaftoralError, ResultExpired, UnknownRun
-from raftoral.cli.compatibility import replay_by_shape
+from raftoral.cli.compatibility import Sample, replay_by_shape
 from raftoral.replay import history as h
 from raftoral.runtime.views import Status
 from raftoral.runtime.visibility.lookup import is_unstarted
@@ -319,7 +319,7 @@ def _check_exported(player, view):
     """The history that was exported before its run expired replays on the code."""
     if view.name == FLOW and view.version in player.workflows and not is_unstarted(view):
         history = player.archive.exports[view.id, view.generation]
-        (shape,) = replay_by_shape([(history, 1)], player.code(player.workflows[view.version]))
+        (shape,) = replay_by_shape([Sample(history)], player.code(player.workflows[view.version]))
         if shape.divergence:
             player.report("agreement/an exported history diverges", f"{view.id} {shape.divergence}")
 
