@@ -39,6 +39,9 @@ def amend(
         typer.Argument(metavar="FILE", help="FILE.rwf, or FILE.py:NAME of a workflow or registry."),
     ],
     other_undo: AllowChangedCompensations = False,
+    breaking: Annotated[
+        bool, typer.Option("--breaking", help="Accept changes that break callers.")
+    ] = False,
     sign: Sign = None,
     node: Url = DEFAULT_URL,
 ) -> None:
@@ -47,7 +50,7 @@ def amend(
     Its parked runs then continue. For `.rwf` workflows, live runs that do not replay on the new source keep the
     old source and are listed. A process can load only one implementation of a Python version, so every live run
     must replay on the new code, or nothing is changed. Restart the nodes with the new Python code, before or
-    after this command.
+    after this command. Callers and activities are checked as by `raftoral deploy`.
     """
     from raftoral.cli.compatibility import TIMERS_NOTE
     from raftoral.runtime.explanations import with_verb
@@ -64,6 +67,7 @@ def amend(
                 refuse(f"{definition} is not deployed, so there is nothing to amend")
             if deployed_hash == definition.meaning_hash:
                 continue
+            _check_dependents(http, definition, breaking=breaking)
             shapes = _compatible_shapes(http, code, definition, other_undo=other_undo)
             changed.append((definition, deployed_hash, shapes))
         # Amend only after all checks, so that one incompatible workflow leaves all of them unchanged.
@@ -80,6 +84,24 @@ def amend(
                 _print_failed(http, definition)
     if not changed:
         print("nothing to change: this code is already deployed")
+
+
+def _check_dependents(http: Client, definition: Definition, *, breaking: bool) -> None:
+    """Exit with 1 if the nodes' activities do not match the new code, or if it breaks callers without ``breaking``."""
+    from raftoral.cli.deploy import interface_changes, node_problems
+    from raftoral.registry.contracts import is_mismatch
+
+    (missing,) = http.missing([definition])
+    for problem in node_problems(definition, missing):
+        details = "".join(f"\n  node {n}: {why}" for n, why in missing.items() if is_mismatch(why))
+        fail(f"{definition} is not amended: {problem}{details}")
+    old = http.definition(definition.name, definition.version)
+    changes = interface_changes(old, definition) if old.kind == definition.kind else []
+    if not breaking and (broken := [each.text for each in changes if each.breaks]):
+        fail(
+            f"{definition} is not amended: the change may break its callers; if it is intended, add --breaking"
+            + "".join(f"\n  {text}" for text in broken)
+        )
 
 
 def _print_failed(http: Client, definition: Definition) -> None:
@@ -122,7 +144,7 @@ def _compatible_shapes(
     from raftoral.runtime.explanations import plural
 
     histories = live_histories(http, definition.name, definition.version)
-    results = replay_by_shape(histories, code, other_undo=other_undo)
+    results = replay_by_shape(histories, code, other_undo=other_undo, http=http)
     live = sum(shape.runs for shape in results)
     incompatible = [shape for shape in results if shape.divergence]
     can_keep_old_code = definition.kind == "rwf" and supports(http.status().format, "revisions")
