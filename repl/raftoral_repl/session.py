@@ -95,6 +95,8 @@ class Session:
         """The action that `yes` confirms."""
         self.allowed_activities: set[str] = set()
         """The activities that may be called without further confirmation."""
+        self.last_change = ""
+        """The command that changed the history and chose the current stop; empty once the user has moved."""
         self.last_new = ""
         self.may_deploy = False
         self._last_breakpoint = 0
@@ -308,6 +310,7 @@ class Session:
         """Go to a stop."""
         self.at = self.focus = at
         self.hit = []
+        self.last_change = ""
 
     def move(self, how: Move, direction: int, line: int = 0) -> None:
         """Move forwards (1) or backwards (-1) until the move completes, a breakpoint hits, or the history ends.

@@ -37,3 +37,19 @@ def test_a_race_takes_the_oldest_waiting_message(order, generations):
     session = opened("gather.py", f"new gather({generations})")
     typed(session, *map(MESSAGES.get, order), "signal go(0)")
     assert session.run.root.newest.trace.events[-1] == h.RunEnded("completed", [*order])
+
+
+@pytest.mark.usefixtures("_folder")
+@pytest.mark.parametrize(("command", "status"), [("advance", "completed"), ("cancel", "cancelled")])
+def test_a_command_after_a_signal_keeps_that_signal(command, status):
+    """The fork shows the event before the signal, but its hints describe its end."""
+    Path("hire.rwf").write_text(
+        "workflow hire version 1 () -> int {\nsignal signed()\nsignal desk()\n"
+        "await signed timeout 30d else { return 0 }\nawait desk timeout 5d else { return 1 }\nreturn 2\n}\n"
+        'test "nobody signs" for hire {\nexpect result == 0\n}\n'
+    )
+    session = opened("hire.rwf")
+    typed(session, "goto 2", "signal signed()", command)
+    events = session.run.root.trace.events
+    assert any(isinstance(event, h.SignalReceived) for event in events)
+    assert events[-1].status == status

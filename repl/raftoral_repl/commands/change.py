@@ -94,6 +94,7 @@ def _apply_change(
         trace = dict(new.tree()).get(route, new).trace
         at = [*trace.event_stops, len(trace.stops) - 1][min(cut, len(trace.event_stops))]
         session.switch(new, at, route)
+        session.last_change = change.partition(" ")[0]
     return not extends
 
 
@@ -240,14 +241,18 @@ def _drop(session: Session, selector: str) -> Output:
     )
 
 
-def _change_point(session: Session) -> tuple[Route, int]:
+def _change_point(session: Session, *, is_message: bool = False) -> tuple[Route, int]:
     """Return the route and position at which a change applies.
 
     This is the current position, unless the user is at the end of a finished run and another run of the tree is
-    still waiting. Then it is the end of that run.
+    still waiting. Then it is the end of that run. Directly after another change it is the end too, which the hints
+    describe. A message after an `edit` is the exception: the edited result still applies, so it is sent from there.
     """
     run, cut = session.run, session.stop.position
-    if cut == len(run.current.times) and run.current.has_ended:
+    follows_change = session.last_change not in ("", "edit" if is_message else "")
+    if follows_change and not run.current.has_ended:
+        return run.route, session.trace.stops[-1].position
+    if follows_change or (cut == len(run.current.times) and run.current.has_ended):
         for step in _pending_steps(session):
             return step.route, len(step.history.times)
     return run.route, cut
@@ -270,7 +275,7 @@ def _send(session: Session, kind: Literal["signal", "update"], rest: str) -> Out
     match = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?(\s+with\s+start)?", rest, re.DOTALL)
     if match is None or (match[3] and kind != "signal"):
         raise UsageError(f"usage: {kind} NAME(ARGUMENTS){' [with start]' * (kind == 'signal')}")
-    name, (route, cut), top = match[1], _change_point(session), session.run.root
+    name, (route, cut), top = match[1], _change_point(session, is_message=True), session.run.root
     if match[3]:
         route, cut = _start_point(session)
     elif cut == len(top.at(route).times):
