@@ -248,11 +248,12 @@ def migrate(
 ) -> None:
     """Migrate live runs to a compatible version.
 
-    A version is compatible with a run if the run's history replays on it. Migrated runs keep their ids,
-    checkpoints, timers and pending messages: a sleep or timeout that has started keeps its end, even if the
-    version gives it another. Incompatible runs stay on their version and are listed. You can migrate back in the
-    same way, as long as the older version is compatible. Failed runs move with `retry --version` instead. Exit
-    code 1: at least one run was not migrated.
+    A version is compatible with a run if the run's history replays on it, the run would not park or fail at
+    once, and its pending steps and unread signals remain valid. Migrated runs keep their ids, checkpoints,
+    timers and pending messages: a sleep or timeout that has started keeps its end, even if the version gives it
+    another. Incompatible runs stay on their version and are listed. You can migrate back in the same way, as
+    long as the older version is compatible. Failed runs move with `retry --version` instead. Exit code 1: at
+    least one run was not migrated.
     """
     from raftoral.cli import render
     from raftoral.cli.compatibility import LIVE_STATUSES, TIMERS_NOTE, iter_runs

@@ -43,6 +43,9 @@ def live_runs(definition: Definition, events: list[bytes], chance: Random) -> li
     ]  # fmt: skip
 
 
+AFTER_REPLAY = re.compile(r"^$|at once: |has attempted|has started, and")
+"""The verdicts on a history that replays."""
+
 NEW_LINES = ("checkpoint new1 = 1", "compute new2 = a.b(1)", "sleep 1s", 'log "new"')
 
 
@@ -99,7 +102,8 @@ def test_the_verdict_is_that_of_replaying_every_live_run() -> None:
             live = live_runs(old, events, chance)
             able = {view.run_id for view in live if goes_on(view, new, watchdog)}
             results = replay_by_shape(map(Sample, live), new, other_undo=True)
-            assert sum(shape.runs for shape in results if not shape.divergence) == len(able), seed
+            replayed = [each for each in results if AFTER_REPLAY.search("".join(each.divergence))]
+            assert sum(shape.runs for shape in replayed) == len(able), seed
             assert {shape.example for shape in results if not shape.divergence} <= able, seed
             found[len(able) == len(live)] += 1
     watchdog.stop()

@@ -87,6 +87,33 @@ def test_a_version_is_checked_against_all_that_depends_on_it(
         assert [view.name for view in node.definitions()] == ["order"]
 
 
+def test_an_amendment_is_checked_against_callers_and_activities(node, tmp_path, capsys):
+    """Only the change for callers can be accepted."""
+    file = tmp_path / "order.rwf"
+    file.write_text(ORDER.replace("payments.charge", "payments.pay"))
+    assert main(["amend", str(file), "--breaking"]) == 1
+    assert "needs the activity payments.pay" in capsys.readouterr().err
+    text = ORDER.replace("signal go()\n  compute", "signal go(by: string)\n  compute")
+    file.write_text(text.replace("1s signal go()", '1s signal go(by: "mo")'))
+    assert main(["amend", str(file)]) == 1
+    assert "signal go: by (string) is new and required" in capsys.readouterr().err
+    assert main(["amend", str(file), "--breaking"]) == 0
+
+
+def test_deploy_finds_an_unread_signal_whose_type_changes(node, tmp_path, capsys):
+    """The other runs are compatible."""
+    text = "workflow hire version 1 () {\nsignal go()\nsignal ok()\nawait go\nawait ok\n}"
+    node.deploy(text)
+    for each in ("signed", "unsigned"):
+        node.start_run("hire", [], id=each)
+    node.signal("signed", "ok", {})
+    new = text.replace("version 1", "version 2").replace("ok()", "ok(pages: int)")
+    assert deployed(tmp_path, new, options=("--breaking", "--require", "all")) == 1
+    shown = capsys.readouterr().out
+    assert "is incompatible: its unread signal `ok` may be set aside" in shown
+    assert "(unsigned) is compatible" in shown
+
+
 def test_live_runs_are_replayed_on_a_new_version(
     node: BlockingNode,
     tmp_path: Path,
@@ -338,6 +365,7 @@ workflow pay version 1 (id: string) -> string {
     shown = capsys.readouterr().out
     assert "step `payment` is done, and the new code would no longer compensate it" in shown
     assert deployed(tmp_path, new, options=("--breaking",)) == 0
+    assert "to migrate 1 of them, add --allow-changed-compensations" in capsys.readouterr().out
     move = ["migrate", "pay", "--from", "1", "--to", "2"]
     assert main(move) == 1
     assert "would no longer compensate it" in capsys.readouterr().out
