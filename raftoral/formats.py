@@ -163,6 +163,7 @@ FEATURES: Final = {
     "run_family": 4,  # The peer methods of `raftoral.runtime.control.family`.
     "fork_origins": 4,  # The peer method `run.copied`.
     "steps_at_risk": 4,  # The peer method `run.at_risk`.
+    "cutoffs": 4,  # The peer method `run.cutoff`.
     "receipts": 4,  # The peer methods of `raftoral.runtime.control.receipts`.
     "screening": 4,  # The last argument of the peer methods `run.check` and `run.input`.
     "fences": 4,  # Transactional steps bar late commits: `raftoral.replay.transactional`.

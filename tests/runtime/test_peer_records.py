@@ -178,7 +178,7 @@ WITHOUT_FIELDS = """
     access.confirm backup.chunk backup.digest backup.drop backup.read backup.renew backup.take cluster.id
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
-    topics.open run.retry_on run.repeats run.compensating run.at_risk run.receipt group.restores
+    topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     run.has_signal
 """

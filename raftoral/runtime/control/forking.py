@@ -38,7 +38,7 @@ from raftoral.replay.history import (
 )
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.base.sealing import is_encrypted
-from raftoral.runtime.control import refusals, retry_versions
+from raftoral.runtime.control import cutoffs, refusals, retry_versions
 from raftoral.runtime.control.expired_children import ExpiredChildren
 from raftoral.runtime.visibility.lookup import is_unstarted
 
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 UNSTARTED: Final = (
     "its start was refused. Correct the cause, then start the workflow yourself, or use "
-    "`raftoral schedule backfill` for a scheduled run"
+    "`raftoral schedules backfill` for a scheduled run"
 )
 
 
@@ -288,6 +288,9 @@ class ForkService:
             return ""
         if not cut.dropped or (cut.cleanup and not cut.causes):
             return refusals.explain_own_failure(run.id, events, is_upgraded=self._is_thorough())
+        timers = sorted(cut.causes)
+        if cutoffs.may_be_cutoff(events, cut) and await self.versions.is_cutoff(run, timers):
+            return refusals.explain_passed_cutoff(run.id, getattr(events[timers[-1]], "path", ""))
         children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
         inherited = _inherited_children(run, events)  # The retry starts new ones in their place.
         reason = ""

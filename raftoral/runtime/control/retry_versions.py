@@ -31,7 +31,7 @@ from raftoral.replay.history import (
 )
 from raftoral.replay.rules import rules_of
 from raftoral.replay.waits import ComputeWait
-from raftoral.runtime.control import refusals
+from raftoral.runtime.control import cutoffs, refusals
 from raftoral.runtime.execution.reused_steps import histories_to_reuse, lasting_steps, why_repeated
 from raftoral.runtime.execution.trial_replay import old_code, trial_replay, why_not
 
@@ -60,6 +60,7 @@ class RetryVersions:
         self.starts.routing.serve("run.retry_on", self._check_here)
         self.starts.routing.serve("run.compensating", self._compensating_here)
         self.starts.routing.serve("run.at_risk", self._at_risk_here)
+        self.starts.routing.serve("run.cutoff", self._is_cutoff_here)
         self.starts.routing.serve("run.repeats", self._repeats_here)
 
     async def why_amendment_repeats(self, run: RunView) -> str:
@@ -125,6 +126,35 @@ class RetryVersions:
         with trial_replay(run.id, code, events, self.starts.loader, self.watchdog) as replay:
             waits = () if isinstance(replay, str) else replay.waits
             return [path for path in waits if path.startswith(UNDO)]
+
+    async def is_cutoff(self, run: RunView, timers: Sequence[int]) -> bool:
+        """Return whether the timers that fired at these positions of an ended run would fire at once in a retry.
+
+        The result is False if no member can replay the run.
+        """
+        routing = self.starts.routing
+        if not routing.supports("cutoffs"):
+            return False
+        here = partial(self._is_cutoff_here, run.id, run.generation, timers)
+        try:
+            return await routing.call_with_code(
+                GroupId(run.group), here, "run.cutoff", [run.id, run.generation, [*timers]]
+            )
+        except (UnknownDefinition, CodecFailed):
+            return False
+
+    async def _is_cutoff_here(self, run_id: str, generation: int, timers: Sequence[int]) -> bool:
+        run, stored = await self._read_ended(run_id, generation)
+        routing, loader = self.starts.routing, self.starts.loader
+        await self.starts.definitions.find(run.name, run.version)  # This node's catalog may lag.
+        code = self.starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
+        if code is None or loader.missing(code):
+            raise UnknownDefinition(f"this node lacks the code of run {run.id}")
+        events = await self._decrypt(run, stored[: min(timers)])
+        paths = [getattr(decode(stored[at]), "path", "") for at in timers]
+        state = routing.state(routing.group_of(run.id))
+        with trial_replay(run.id, code, events, loader, self.watchdog) as replay:
+            return not isinstance(replay, str) and cutoffs.is_cutoff(state, run.id, replay, paths)
 
     async def steps_at_risk(self, run: RunView) -> list[str]:
         """Return the completed steps that a live run may compensate next, because it is handling an error or a cancel.
