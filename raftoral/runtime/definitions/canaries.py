@@ -14,7 +14,6 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
-from math import inf
 from statistics import median_low
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,6 +34,8 @@ from raftoral.runtime.canary_views import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from raftoral.groups.host import Host
     from raftoral.ids import GroupId, NodeId
     from raftoral.kv import Reader
@@ -45,6 +46,9 @@ log = logging.getLogger("raftoral.node")
 
 BATCH_SIZE: Final = 200
 """The number of runs to read before yielding to the event loop."""
+
+OLDER_MAX: Final = 1_000
+"""How many runs per group are read, whatever their status, that started before the share and the canary's runs."""
 
 SAMPLE_SIZE: Final = 200
 """Durations and errors are sampled from this many of the newest runs per group, version and status."""
@@ -114,12 +118,15 @@ class _RunStats:
         )
 
 
-def _stored_runs(reader: Reader, name: str, version: int) -> float:
-    """Return how many runs of a version a group stores; infinity until it has counted them."""
+def _stored_runs(reader: Reader, name: str, versions: list[int]) -> dict[int, Counter[str]] | None:
+    """Return how many runs a group stores, by version and status; None until it has counted them."""
     if reader.get(counters.CURSOR) != counters.ALL:
-        return inf
-    totals = counters.counts(reader)
-    return sum(totals.get((status, name, version), 0) for status in (*runs.LIVE, *runs.ENDED))
+        return None
+    totals, statuses = counters.counts(reader), (*runs.LIVE, *runs.ENDED)
+    return {
+        version: Counter({status: totals.get((status, name, version), 0) for status in statuses})
+        for version in versions
+    }
 
 
 def _has_joined(reader: Reader, run: runs.Run, since: int) -> bool:
@@ -221,6 +228,7 @@ class Canaries:
         """Return one row per group and version. The canary is the last of ``versions``."""
         rows = []
         for group in groups:
+            await asyncio.sleep(0)
             stats = await self._group_stats(group, name, versions, since)
             rows.append([stats[version].to_row() for version in versions])
         return rows
@@ -230,29 +238,56 @@ class Canaries:
     ) -> dict[int, _RunStats]:
         """Count the runs of a local group, newest first.
 
-        Runs that started before ``since`` are read only back to the canary's oldest run.
+        Before ``since``, it reads back to the canary's oldest run, and at most `OLDER_MAX` runs further. Of still
+        older runs it reads only those that have not completed, since the others may be millions.
         """
         stats = {version: _RunStats() for version in versions}
-        run_filter = listing.Filter(name=name)
-        before: tuple[Millis, RunId] | None = None
-        unseen = inf
+        self._routing.check_here([group])
+        unseen = _stored_runs(self._routing.state(group), name, versions)
+        seen: set[RunId] = set()
+
+        def count(state: Reader, run: runs.Run) -> None:
+            if run.name != name or run.version not in stats or run.id in seen:
+                return
+            if unseen is not None:
+                unseen[run.version][run.status] -= 1
+            if run.started_at >= since:
+                stats[run.version].count(state, run)
+            elif _has_joined(state, run, since):
+                seen.add(run.id)  # Its status may change between two scans.
+                stats[run.version].count(state, run)
+
+        older, before = 0, None
+        async for state, run in self._newest_first(group, listing.Filter(name=name)):
+            if unseen is not None and run.started_at < since and unseen[versions[-1]].total() <= 0:
+                older += 1
+                if older > OLDER_MAX or all(each.total() <= 0 for each in unseen.values()):
+                    break
+            before = run.started_at, run.id
+            count(state, run)
+        if unseen is None or older <= OLDER_MAX:
+            return stats
+        for status in (*runs.LIVE, runs.FAILED, runs.CANCELLED, runs.TERMINATED):
+            async for state, run in self._newest_first(group, listing.Filter(status), before):
+                if all(each[status] <= 0 for each in unseen.values()):
+                    break
+                count(state, run)
+        return stats
+
+    async def _newest_first(
+        self, group: GroupId, wanted: listing.Filter, before: tuple[Millis, RunId] | None = None
+    ) -> AsyncIterator[tuple[Reader, runs.Run]]:
+        """Yield the group's state with each run of `listing.newest_first`, letting other tasks run between batches."""
         while True:
-            await asyncio.sleep(0)
             self._routing.check_here([group])
             state = self._routing.state(group)
-            if before is None:
-                unseen = _stored_runs(state, name, versions[-1])
-            read = 0
-            for run in islice(listing.newest_first(state, run_filter, before), BATCH_SIZE):
-                if run.started_at < since and unseen <= 0:
-                    return stats
-                read, before = read + 1, (run.started_at, run.id)
-                if run.name == name and run.version in stats:
-                    unseen -= run.version == versions[-1]
-                    if run.started_at >= since or _has_joined(state, run, since):
-                        stats[run.version].count(state, run)
-            if read < BATCH_SIZE:
-                return stats
+            batch = [*islice(listing.newest_first(state, wanted, before), BATCH_SIZE)]
+            for run in batch:
+                yield state, run
+            if len(batch) < BATCH_SIZE:
+                return
+            before = batch[-1].started_at, batch[-1].id
+            await asyncio.sleep(0)
 
     # -------------------------------------------------------------- the leader of group 0
     def tick(self) -> None:

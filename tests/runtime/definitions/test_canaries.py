@@ -6,6 +6,7 @@ import pytest
 
 from raftoral import Registry
 from raftoral.runtime.canary_views import verdict_line
+from raftoral.runtime.definitions import canaries
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -86,3 +87,21 @@ async def test_the_verdict_stays_after_the_failed_runs_have_moved_on():
         assert (view.verdict, view.canary.failed <= 1) == ("beyond", True)
         assert verdict_line(view).startswith("rolled back at 2027-01-15 08:00:")
         assert verdict_line(view).endswith("runs failed or parked, and its limit is 5 %")
+
+
+@pytest.mark.parametrize("older_max", [3, 1_000])
+@run
+async def test_runs_of_the_baseline_count_if_they_are_older_than_all_of_the_canary(
+    older_max, monkeypatch
+):
+    """Here the canary has no run at all."""
+    monkeypatch.setattr(canaries, "OLDER_MAX", older_max)
+    monkeypatch.setattr(canaries, "BATCH_SIZE", 7)
+    async with virtual_node(Registry()) as node:
+        await node.deploy(GOOD.replace(" on newest", ""))
+        await start_all(node)
+        await node.deploy(FINE, percent=10)
+        await next_month(node)
+        await node.terminate(IDS[1])
+        view = await node.compare_versions("plan")
+        assert (view.baseline.started, view.baseline.live, view.canary.started) == (39, 38, 0)
