@@ -47,6 +47,7 @@ from raftoral.replay.history import (
     RunStarted,
     encode,
 )
+from raftoral.replay.rules import rules_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -65,14 +66,14 @@ FORK_BYTES_MAX: Final = 384 * 1024
 def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, rules: int) -> Run:
     """Start the next generation of a run with a new input.
 
-    The run keeps its owner, its mailboxes and the message ids that it has seen. Timers, callbacks and searchable
-    checkpoints are deleted, and children are closed according to their policy.
+    The run keeps its owner, its mailboxes and the message ids that it has seen. Timers and callbacks are deleted,
+    and children are closed according to their policy. Searchable checkpoints stay until `search.drop_inherited`.
     """
     started = history.decode(runs.event(context.txn, run, Position(0)))
     assert isinstance(started, RunStarted), "every history starts with RunStarted"
     rules = max(started.rules, starting.check_rules(rules))
     children.close_all(context, run)
-    clear_derived_state(context, run)
+    clear_derived_state(context, run, keeps_search=rules_of(rules).stays_searchable)
     clear_retry_records(context.txn, run)
     parent = children.parent_of(run.parent)
     next_run = run._replace(
@@ -103,9 +104,10 @@ def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, ru
     return store_history(context, run, next_run, events, [context.now] * len(events))
 
 
-def clear_derived_state(context: CommandContext, run: Run) -> None:
+def clear_derived_state(context: CommandContext, run: Run, *, keeps_search: bool = False) -> None:
     """Delete the state that was derived from a run's history. Mailboxes are kept."""
-    search.clear(context.txn, run)
+    if not keeps_search:
+        search.clear(context.txn, run)
     # Timers, callbacks, and events stored outside the history.
     for section in (b"t/", b"k/", b"p/"):
         keyspace.clear(context.txn, keyspace.run_prefix(run.id) + section)

@@ -73,6 +73,16 @@ def clear(txn: Transaction, run: Run) -> None:
         _drop(txn, run, path)
 
 
+def drop_inherited(txn: Transaction, run: Run) -> None:
+    """Remove from the index the checkpoints of the previous generation that the current one has not set."""
+    if indexed := cells(txn, run):
+        sets = (data for data in runs.history(txn, run.id) if is_kind(data, CellSet))
+        own = {cast("CellSet", decode(data)).path for data in sets}
+        for path in indexed:
+            if path not in own:
+                _drop(txn, run, path)
+
+
 def _drop(txn: Transaction, run: Run, path: str) -> None:
     key = keyspace.cell_key(run.id, path)
     data = txn.get(key)

@@ -19,6 +19,7 @@ from raftoral.machines import (
     generations,
     mail,
     runs,
+    search,
     signal_starts,
 )
 from raftoral.machines.appends import append_events, end_if_too_long, end_run, is_short, mark_ended
@@ -101,11 +102,20 @@ def settle(context: CommandContext, command: commands.Settle) -> Result:
         )
         updated = mark_ended(context, updated, last, keeps_mail=keeps_mail)
     updated = append_events(context, run, updated, command.events)
+    if run.behind == "" and _has_first_checkpoints(updated, last):
+        search.drop_inherited(context.txn, updated)
     if isinstance(last, history.ContinuedAsNew):
         updated = generations.continue_as_new(context, updated, last, command.rules)
     elif updated.restartable and updated.status == runs.COMPLETED:
         updated = signal_starts.restart_if_signalled(context, updated, run.paused)
     return ["ok", updated.length]
+
+
+def _has_first_checkpoints(run: Run, last: history.Event | None) -> bool:
+    """Return whether a new generation has reached its first wait or its end, without being stopped before that."""
+    if isinstance(last, RunEnded):
+        return last.status == runs.COMPLETED
+    return isinstance(last, history.ContinuedAsNew) or (run.behind != "" and not run.cancel_asked)
 
 
 def _decode_events(command: commands.Settle) -> list[history.Event]:

@@ -90,6 +90,10 @@ class Rules:
     """Whether `.rwf` rejects a timestamp whose UTC offset has more than 59 minutes. Otherwise they carry over."""
     matches_classes_exactly: bool = True
     """Whether a class in ``only`` or ``never`` excludes nested classes of its name, and those of submodules."""
+    stays_searchable: bool = True
+    """Whether filters find a new generation by the previous one's checkpoints until it has set its first ones."""
+    counts_started_attempts: bool = True
+    """Whether a step that misses its deadline before an attempt has started says so, and does not count that one."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -97,6 +101,8 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    stays_searchable=False,
+    counts_started_attempts=False,
     checks_offsets=False,
     counts_later_claims=False,
     marks_partial_results=False,
