@@ -214,7 +214,8 @@ class _Spans:
             for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
                 unknown = ["Interrupted", "the history does not record how this attempt ended", {}]
                 yield self._span(name, path, lost, self._id(path), start, at, unknown)
-            yield self._span(name, path, number, self._id(path), start, at, failure)
+            if number != last_number:
+                yield self._span(name, path, number, self._id(path), start, at, failure)
             last_number, start = number, getattr(event, "next_at", at)
 
     def _span(

@@ -24,6 +24,7 @@ from raftoral.replay.context import PART_REFUSED, PARTS_USED, PROGRESS
 from raftoral.replay.effects import Effect, HistoryIsLong, Now, Random, Uuid
 from raftoral.replay.effects.sagas import DONE, UNDO
 from raftoral.replay.failures import (
+    UNSTARTED_AT_DEADLINE,
     failure_of,
     finalize_failure,
     keep_outcome_unknown,
@@ -257,10 +258,7 @@ def _decide_compute(wait: ComputeWait, state: RunState) -> Decision:
         if wait.due is None:
             return _decide_timer(wait.path, due_after(options.deadline, now))
         if now >= wait.due:
-            unsure = under_way or wait.unsure or _has_lost_claim(wait, state)
-            return Settle(
-                _failed_event(wait, "DeadlineExceeded", "no result within the deadline", unsure)
-            )
+            return Settle(_deadline_event(wait, state))
     if under_way:
         return Later(wait.due)
     if wait.not_before is not None and state.now() < wait.not_before:
@@ -280,6 +278,21 @@ def _decide_compute(wait: ComputeWait, state: RunState) -> Decision:
         reason = "its owner was lost while it ran, and it may be attempted once only"
         return Settle(attempt_event(wait, WorkflowFailed("Interrupted", reason), state))
     return BEGIN if wait.due is None else Begin(wait.due)
+
+
+def _deadline_event(wait: ComputeWait, state: RunState) -> ActivityEnded:
+    """Return the event that ends a step whose deadline has passed."""
+    is_in_flight = state.is_in_flight(wait.path)
+    may_have_started = is_in_flight or _has_lost_claim(wait, state)
+    is_queued = state.is_limited(wait) and not state.is_permitted(wait.path)
+    # The test world queues an attempt after its owner has started it.
+    is_unstarted = not may_have_started or (is_in_flight and is_queued)
+    if not (is_unstarted and wait.rules.counts_started_attempts):
+        failure: Failure = ["DeadlineExceeded", "no result within the deadline", {}]
+        return _ended_event(wait, failure, may_have_started or wait.unsure)
+    why = "was still waiting in its queue" if is_queued else "had not started"
+    failure = ["DeadlineExceeded", f"{UNSTARTED_AT_DEADLINE} {wait.attempt} {why}", {}]
+    return _ended_event(wait, failure, wait.unsure)._replace(attempts=wait.attempt - 1)
 
 
 def _has_lost_claim(wait: ComputeWait, state: RunState) -> bool:
@@ -471,12 +484,6 @@ def cancelled_event(wait: ComputeWait, *, unsure: bool = False) -> ActivityEnded
     ``unsure`` marks its outcome as unknown, even if the wait knows of no attempt that may have taken effect.
     """
     return _ended_event(wait, STOPPED, unsure or wait.unsure)
-
-
-def _failed_event(
-    wait: ComputeWait, name: str, message: str, unsure: bool = False
-) -> ActivityEnded:
-    return _ended_event(wait, [name, message, {}], unsure)
 
 
 def _ended_event(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:

@@ -139,12 +139,23 @@ def _propagated_failure(error: BaseException, rules: Rules) -> Failure:
     return _with_origin(failure, error.where, error.classes, error.traceback)
 
 
+UNSTARTED_AT_DEADLINE: Final = "no result within the deadline: attempt"
+"""The start of the message of a step whose deadline passed while it had no attempt in flight."""
+
+
+def is_of_activity(error: WorkflowFailed) -> bool:
+    """Return whether an error is that of an activity's step. Only a deadline fails one without any attempt."""
+    return bool(error.attempts) or (
+        error.name == "DeadlineExceeded" and error.message.startswith(UNSTARTED_AT_DEADLINE)
+    )
+
+
 def run_failure(error: BaseException, rules: Rules) -> Failure:
     """Return the failure that ends a run. If the workflow's own code raised it, it includes that traceback.
 
     A replay compares this failure by its name only, so line numbers may change.
     """
-    is_propagated = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
+    is_propagated = isinstance(error, WorkflowFailed) and (is_of_activity(error) or error.traceback)
     if is_propagated or not rules.explains_failures or isinstance(error, Cancelled):
         return _propagated_failure(error, rules)
     where = _sanitize(error.where, WHERE_MAX) if isinstance(error, WorkflowFailed) else ""

@@ -7,15 +7,16 @@ from dataclasses import replace
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.ids import NO_NODE
+from raftoral.ids import NO_NODE, RunId
 from raftoral.machines import children, queues, runs
 from raftoral.machines.commands import AskPermits, PutQueue, TendQueues
+from raftoral.machines.queue_declarations import CALLER
 from raftoral.replay.effects.queues import Limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftoral.ids import Millis, RunId
+    from raftoral.ids import Millis
     from raftoral.kv import Reader
     from raftoral.machines.command_codec import Command
     from raftoral.machines.commands import StartRun
@@ -37,34 +38,46 @@ class QueuedAttempt(NamedTuple):
 class WorldQueues:
     """Declares the queues of a world, and requests and releases the permits of its attempts.
 
-    ``registered`` are the queues of the registry. A queue that nothing declares has no limits.
+    ``registered`` are the queues of the registry. A queue that nothing declares has no limits. ``newest`` returns the
+    version of a workflow that new runs take.
     """
 
     def __init__(
-        self, reader: Reader, propose: Callable[[Command], object], registered: Mapping[str, Queue]
+        self,
+        reader: Reader,
+        propose: Callable[[Command], object],
+        registered: Mapping[str, Queue],
+        newest: Callable[[str], int],
     ) -> None:
         self._reader = reader
         self._propose = propose
         self._registered = registered
-        self._declared: set[tuple[str, Limits]] = set()
+        self._newest = newest
+        self._declared: set[tuple[str, Limits, str]] = set()
         self._turns, self._numbers = count(1), count(1)
         self._waiting: dict[int, QueuedAttempt] = {}
         """The attempts that have not been admitted, by their number in the session."""
+        self._waiting_steps: set[int] = set()
+        """The identities of their waits."""
         self._unsent: list[int] = []
         self._granted: deque[int] = deque()
         self._admitted: dict[int, QueuedAttempt] = {}
         self._releases: list[int] = []
 
-    def _declare(self, name: str, limits: Limits | None) -> None:
-        """Give a queue the ``limits`` that the code states, or else those of the registry."""
+    def _declare(self, name: str, limits: Limits | None, run_id: str = "") -> None:
+        """Give a queue the ``limits`` that a caller or the run ``run_id`` states, or else those of the registry."""
+        run = runs.find(self._reader, RunId(run_id)) if run_id and limits is not None else None
+        source = CALLER if run is None else f"{run.name}@{run.version}"
         if limits is None:
             if queues.find(self._reader, name) is not None:
                 return
             limits = self._registered[name].limits if name in self._registered else Limits()
-        elif (name, limits) in self._declared:
+        elif (name, limits, source) in self._declared:
             return
-        self._declared.add((name, limits))
-        self._propose(PutQueue(name, *limits[:4], declared=True, fair=limits.fair))
+        self._declared.add((name, limits, source))
+        defers = run is not None and run.version != self._newest(run.name)
+        command = PutQueue(name, *limits[:4], declared=True, fair=limits.fair)
+        self._propose(replace(command, source=source, defers=defers))
 
     # -------------------------------------------------------------- whole runs
     def run_in_queue(self, start: StartRun, place: Place) -> StartRun:
@@ -80,12 +93,20 @@ class WorldQueues:
                 raise children.held_queue_error(begin, run_id)
             run_id = children.awaiting_run(run.parent)
         limits = Limits.parse(begin.limits) if begin.limits else None
-        return self._in_queue(start, begin.queue, begin.key, begin.priority, limits)
+        parent = children.parent_of(begin.parent)
+        parent_id = "" if parent is None else parent.id
+        return self._in_queue(start, begin.queue, begin.key, begin.priority, limits, parent_id)
 
     def _in_queue(
-        self, start: StartRun, queue: str, key: str, priority: int, limits: Limits | None
+        self,
+        start: StartRun,
+        queue: str,
+        key: str,
+        priority: int,
+        limits: Limits | None,
+        parent_id: str = "",
     ) -> StartRun:
-        self._declare(queue, None if queue in self._registered else limits)
+        self._declare(queue, None if queue in self._registered else limits, parent_id)
         return replace(start, queue=queue, key=key, priority=priority)
 
     # -------------------------------------------------------------- attempts
@@ -98,13 +119,19 @@ class WorldQueues:
         """Queue an attempt."""
         number = next(self._numbers)
         self._waiting[number] = queued
+        self._waiting_steps.add(id(queued.wait))
         self._unsent.append(number)
+
+    def is_waiting(self, wait: ComputeWait) -> bool:
+        """Return whether the attempt of a step has yet to be admitted."""
+        return id(wait) in self._waiting_steps
 
     def remove(self, run_id: RunId, path: str | None = None) -> None:
         """Withdraw the waiting attempt of one step, or those of a run."""
         for number, each in [*self._waiting.items()]:
             if each.run_id == run_id and path in (None, each.wait.path):
                 del self._waiting[number]
+                self._waiting_steps.discard(id(each.wait))
                 self._releases.append(number)
 
     def on_granted(self, number: int) -> None:
@@ -124,8 +151,9 @@ class WorldQueues:
                 self._propose(TendQueues([], []))
             return is_due
         places = [self._waiting[each].place for each in asks]
-        for queue, _, _, declared in places:
-            self._declare(queue, None if declared is None else declared.limits)
+        for ask, (queue, _, _, declared) in zip(asks, places, strict=True):
+            limits = None if declared is None else declared.limits
+            self._declare(queue, limits, self._waiting[ask].run_id)
         turn = AskPermits(
             NO_NODE,
             _SESSION,
@@ -145,6 +173,7 @@ class WorldQueues:
         while self._granted:
             if (number := self._granted.popleft()) in self._waiting:
                 self._admitted[number] = self._waiting.pop(number)
+                self._waiting_steps.discard(id(self._admitted[number].wait))
                 return self._admitted[number]
         return None
 

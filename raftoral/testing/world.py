@@ -222,7 +222,12 @@ class World:
         """The parts that were settled or refused: (path, part name, refusal or None)."""
         self._lost_attempts: dict[tuple[RunId, str], Millis] = {}
         """The start times of the attempts lost in a crash with ``rejoin``, by run id and path."""
-        self._queue = WorldQueues(self._store, self.propose, self.registry.queues)
+        self._queue = WorldQueues(
+            self._store,
+            self.propose,
+            self.registry.queues,
+            lambda name: self._definition(name).version,
+        )
         self._rejoins = False
         self._crashes = 0
         self.refused_starts: dict[str, RaftoralError] = {}
@@ -848,9 +853,9 @@ class World:
         """An alias of `random_below`: its name in 0.4.0."""
         return self._rng.randrange(below)
 
-    def is_limited(self, _wait: ComputeWait) -> bool:
-        """Return False: the world enforces queue limits itself, so owners need no permits."""
-        return False
+    def is_limited(self, wait: ComputeWait) -> bool:
+        """Return whether a started attempt waits in a queue. Owners need no permits: the world admits attempts."""
+        return self._queue.is_waiting(wait)
 
     def paced(self, events: Sequence[bytes]) -> Sequence[bytes]:
         """Return the events unchanged: replays in a test are not paced."""

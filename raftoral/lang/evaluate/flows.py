@@ -29,7 +29,7 @@ from raftoral.lang.evaluate.pure import loop_limit_error
 from raftoral.replay.effects import current_scopes, scope
 from raftoral.replay.effects.base import KEY_LENGTH_MAX
 from raftoral.replay.effects.sagas import CancellationPoint
-from raftoral.replay.failures import WHERE_MAX
+from raftoral.replay.failures import WHERE_MAX, is_of_activity
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -49,7 +49,7 @@ class Lines(NamedTuple):
 
     def mark(self, error: WorkflowFailed, number: int) -> None:
         """Record on an error the innermost statement that raised it. An activity's error keeps its own origin."""
-        if self.lines and self.path and not error.where and not error.attempts:
+        if self.lines and self.path and not error.where and not is_of_activity(error):
             error.where = f"{self.path}:{self.lines[number]}{self.inside}"[-WHERE_MAX:]
 
 
