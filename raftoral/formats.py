@@ -128,6 +128,7 @@ NEEDS: Final = {
     "reschedule": 4,
     "fired.recorded": 4,
     "adopt.ahead": 4,
+    "adopt.restored": 4,
     "seat": 4,
     "notbegun.cause": 4,
     "event:renew.capacity": 4,

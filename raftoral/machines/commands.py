@@ -231,7 +231,11 @@ class Pause(Command):
 
 @command
 class Resume(Command):
-    """Resume a paused run. Deduplicated by ``request``."""
+    """Resume a paused run. Deduplicated by ``request``.
+
+    Every resume since format 4 sets ``compared``, so that also enables `restored_runs.is_confirmed_by_resume`'s
+    ``pause_first``.
+    """
 
     tag = "resume"
     run_id: RunId
@@ -293,6 +297,7 @@ class Adopt(Command):
     created.
 
     The source's time is ``ahead`` of its group's by that many milliseconds (`raftoral.machines.group_time`).
+    ``restored`` is the source's mark (`raftoral.machines.restored_runs`).
     """
 
     tag = "adopt"
@@ -311,6 +316,7 @@ class Adopt(Command):
     id_retention: Millis = ID_RETENTION_MS
     renews: bool = False
     ahead: int = 0
+    restored: bool = False
 
 
 @command

@@ -495,6 +495,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         encrypted=bool(history.sealed_in(started.input)),
         retention=command.retention,
         id_retention=command.id_retention,
+        restored=command.restored,
         clock_offset=context.offset - command.ahead,
     )
     run = owners.with_new_owner(context, run)

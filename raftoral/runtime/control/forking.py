@@ -93,6 +93,7 @@ class ForkService:
     def __post_init__(self) -> None:
         self.starts.routing.serve("run.copied", self._serve_copied)
         self.starts.routing.serve("run.ahead", self._serve_clock_ahead)
+        self.starts.routing.serve("run.restored", self._serve_restored)
         self.starts.routing.serve("run.retried_on", self._serve_retried_on)
         self.starts.routing.serve("run.needs", self._expired_children.serve_needs)
 
@@ -407,6 +408,7 @@ class ForkService:
             *self.starts.retention(definition),
             renews=self._is_thorough(),
             ahead=await self._clock_ahead(source),
+            restored=await self._is_restored(source),
         )
         await routing.propose(routing.group_of(checked_id), command.encode())
         return checked_id
@@ -426,6 +428,21 @@ class ForkService:
         routing.check_here([group])
         run = await self.lookup.find_latest(group, checked_id)
         return runs.clock_ahead(routing.state(group), run)
+
+    async def _is_restored(self, run: RunView) -> bool:
+        """Return whether a run has the mark of a restore, for a fork to inherit."""
+        routing, group = self.starts.routing, GroupId(run.group)
+        if not routing.supports("adopt.restored"):
+            return False
+        if routing.is_here(group):
+            return await self._serve_restored(run.id)
+        return cast("bool", await routing.call_group(group, "run.restored", [run.id]))
+
+    async def _serve_restored(self, run_id: str) -> bool:
+        checked_id, routing = runs.check_known_id(run_id), self.starts.routing
+        group = routing.group_of(checked_id)
+        routing.check_here([group])
+        return (await self.lookup.find_latest(group, checked_id)).restored
 
     async def _exists(self, run_id: RunId) -> bool:
         try:

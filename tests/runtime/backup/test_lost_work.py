@@ -136,6 +136,43 @@ def test_a_retry_that_was_lost_parks_when_it_is_repeated(tmp_path, end):
     across_a_restore(tmp_path, before, lost, after)
 
 
+@pytest.mark.parametrize("way", ["retry_failed", "fork"])
+def test_other_ways_to_continue_a_failed_run_park_too(tmp_path, way):
+    """So does a run that is paused once it has parked, and then resumed."""
+    run_id = "copy" if way == "fork" else "r"
+
+    async def before(node):
+        DECLINED.add("book")
+        assert await order(node, "r", "book") == "failed"
+        DECLINED.clear()
+
+    async def again(node):
+        if way == "fork":
+            await node.fork("r", 1, new_id=run_id)
+        else:
+            await node.start_run(till, id="r", policy="retry_failed")
+        await node.signal(run_id, "order", "book", id="again")
+
+    async def lost(node):
+        await again(node)
+        assert (await node.wait(run_id, 30)).status == "completed"
+
+    async def after(node):
+        async def is_parked():
+            return "may have been done already" in (await node.show(run_id)).reason
+
+        await again(node)
+        await until_async(is_parked)
+        await node.pause(run_id)
+        await node.resume(run_id)
+        await until_async(is_parked)
+        assert PAID == ["book"]
+        await node.resume(run_id)
+        assert (await node.wait(run_id, 30)).status == "completed"
+
+    across_a_restore(tmp_path, before, lost, after)
+
+
 def test_runs_that_were_not_live_repeat_everything_when_they_are_asked_again(tmp_path):
     """A lost start, and a lost restart by a signal. A lost deletion is undone."""
 
