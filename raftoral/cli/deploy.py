@@ -13,7 +13,7 @@ import shlex
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from itertools import chain, groupby
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -41,9 +41,6 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.registry.models import ModelChange
     from raftoral.runtime.views import DefinitionView
-
-DIVERGENCE_CHARS_MAX: Final = 300
-"""The maximum number of characters stored for the reason why runs are incompatible."""
 
 
 class Require(Enum):
@@ -77,14 +74,10 @@ class Report:
         """Serialize the replay results for storage in the cluster.
 
         They are structured if ``as_fields``, and plain text for a cluster that does not support that yet. The
-        divergence reason of an encrypted run is omitted, because it may quote values.
+        reason for a divergence is omitted: it may quote a run's values, which must not outlive the run.
         """
         views = [
-            replace(
-                view, misfit="encrypted" if shape.encrypted else view.misfit[:DIVERGENCE_CHARS_MAX]
-            )
-            if not (view := shape.view(kind)).fits
-            else view
+            replace(shape.view(kind), misfit="")
             for kind, shapes in (("live", self.shapes), ("ended", self.ended))
             for shape in shapes[:5]
         ]

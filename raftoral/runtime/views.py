@@ -413,7 +413,8 @@ class CheckView:
     """The result of replaying a number of ``runs`` with equivalent histories on a version before deploying it.
 
     ``kind`` says whether the runs were live or had ended, and ``example`` is the id of one of them. ``fits``
-    means that the code is compatible; otherwise ``misfit`` says where it diverges from their history.
+    means that the code is compatible; otherwise ``misfit`` may say where it diverges from their history. `raftoral
+    deploy` prints that and does not store it.
     """
 
     kind: Public[str]

@@ -136,6 +136,9 @@ def test_live_runs_are_replayed_on_a_new_version(
     assert len(node.definitions()) == 1
     assert deployed(tmp_path, before, options=("--note", "shows a status")) == 0
     assert "order version 2 deployed" in capsys.readouterr().out
+    # The reason may quote values, which a deletion of the run would not reach.
+    stored = node.definitions()[-1].replays
+    assert {each.misfit for each in stored if not each.fits} == {""}
     assert deployed(tmp_path, after, options=("--dry-run",)) == 1
     assert "order version 2 is already deployed with different code" in capsys.readouterr().err
     assert deployed(tmp_path, before) == 0
