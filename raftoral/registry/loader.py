@@ -289,7 +289,8 @@ class Loader:
         try:
             self.check_started(definition, started)
             if definition.kind != "rwf" and workflow is not None:
-                check_limits(workflow, started)
+                current = self.local_workflow(started.name, started.version)
+                check_limits(workflow, started, current)
         except InvalidInput:
             return False
         return True

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.convert.hints import WITH_METADATA, has_fields, parts_of
 from raftoral.convert.messages import clarify_error
+from raftoral.convert.screening import check_objects
 from raftoral.errors import Cancelled, InvalidInput, UsageError, WorkflowFailed
 from raftoral.registry.guard import guard_function
 from raftoral.replay.failures import failure_of
@@ -159,11 +160,19 @@ def check_started(workflow: Workflow[Any, Any], started: RunStarted) -> None:
     python_arguments(workflow, started.input, rules_of(started.rules))
 
 
-def check_limits(workflow: Workflow[Any, Any], started: RunStarted) -> None:
-    """Raise `InvalidInput` if a stored input breaks a limit that a parameter declares. A replay does not check that."""
-    rules = rules_of(started.rules)
+def check_limits(
+    workflow: Workflow[Any, Any], started: RunStarted, current: Workflow[Any, Any] | None
+) -> None:
+    """Raise `InvalidInput` if a stored input breaks a limit of a parameter or a field. A replay does not check that.
+
+    The fields of a parameter are skipped if it has the same type in ``current``, the code that the run is on.
+    """
+    rules, kinds = rules_of(started.rules), WITH_METADATA.of(workflow.function)
+    current_kinds = {} if current is None else WITH_METADATA.of(current.function)
     for name, value in python_arguments(workflow, started.input, rules).items():
         rules.values.validate_annotated(value, workflow.function, name, f"input.{name}")
+        if name in kinds and kinds[name] != current_kinds.get(name):
+            check_objects(value, kinds[name], f"input.{name}")
 
 
 def _bind_input(workflow: Workflow[Any, Any], given: object, rules: Rules) -> BoundArguments:
