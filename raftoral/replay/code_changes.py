@@ -1,6 +1,6 @@
 """Find out whether a run can continue on new code that replays its history.
 
-A history records too little to tell. It has no event for an error that the code has just raised, and the events of a
+A history does not record enough. It has no event for an error that the code has just raised, and the events of a
 pending step hold its path but not its call. So these checks compare the state in which the old and the new code are
 after the last event, and *look ahead*: they feed invented results to a replay that is discarded afterwards.
 

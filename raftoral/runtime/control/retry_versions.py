@@ -303,7 +303,7 @@ class RetryVersions:
                 if isinstance(event, ActivityEnded | AttemptFailed)
             } - {*cut.undone, *cut.cleanup}
             with old_code(RunId(run.id), own, kept, loader, self.watchdog) as old:
-                # Without its code, a failure of the run's own making cannot be told from a new one.
+                # Without the old code, its failure cannot be distinguished from a new one.
                 is_unknown = old is None and truncation.is_code_failure(events, cut)
                 change = CodeChange(kept, new, old, is_broken=is_unknown, retried=retried)
                 if reason := why_not(change, self.watchdog, other_undo=other_undo):
