@@ -136,7 +136,7 @@ def test_an_expired_ca_needs_a_new_one(certs):
 
 
 def test_the_certificate_of_a_ca_is_not_revoked(certs, tmp_path, capsys):
-    """No node is asked."""
+    """The command sends no request."""
     assert (
         main(["certs", "revoke", str(certs / "ca.crt"), "--node", str(tmp_path / "no-node")]) == 2
     )
