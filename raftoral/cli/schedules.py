@@ -109,10 +109,15 @@ def put(
     ] = "skip",
     start: Annotated[
         str | None,
-        typer.Option("--start", metavar="TIME", help="Start no runs before this time."),
+        typer.Option(
+            "--start", metavar="TIME", help="Do not fire before this time. A backfill ignores it."
+        ),
     ] = None,
     end: Annotated[
-        str | None, typer.Option("--end", metavar="TIME", help="Start no runs after this time.")
+        str | None,
+        typer.Option(
+            "--end", metavar="TIME", help="Do not fire after this time. A backfill ignores it."
+        ),
     ] = None,
     catch_up: Annotated[
         str | None,
@@ -253,7 +258,7 @@ def backfill(
 ) -> None:
     """Start the runs that were scheduled in a past period.
 
-    Prints their ids. Times outside the schedule's own start and end are omitted. Runs that already exist are not
+    Prints their ids. The schedule's own --start and --end do not apply. Runs that already exist are not
     started again; a warning names those that have failed or expired.
     """
     first, last = parse_time(start, "--from"), parse_time(end, "--to")

@@ -758,11 +758,11 @@ class ScheduleCalls(OperationCaller):
         return await self._perform(ops.schedules.TriggerSchedule(id, at))
 
     async def backfill_schedule(self, id: str, start: datetime, end: datetime) -> list[str]:
-        """Start the runs that a schedule would have started from ``start`` to ``end``, inclusive.
+        """Start a run for each of a schedule's times from ``start`` to ``end``, inclusive.
 
         Starts at most 1,000 runs, regardless of overlap, and returns all their ids. Existing runs are not
-        restarted, and future times are left to the schedule. Raises `UsageError` if ``start`` is in the future, or
-        if all times of the period are outside the schedule's own start and end.
+        restarted, and future times are left to the schedule. The schedule's own start and end do not apply.
+        Raises `UsageError` if ``start`` is in the future.
         """
         return await self._perform(ops.schedules.BackfillSchedule(id, start, end))
 

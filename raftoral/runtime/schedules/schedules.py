@@ -355,8 +355,8 @@ class Schedules:
     async def backfill(self, schedule: str, start: int, end: int) -> list[RunId]:
         """Start a run for each of a schedule's times from ``start`` to ``end``, and return their ids.
 
-        Times that already have a run start no new one. Future times are left to the schedule, and those outside
-        its own start and end are omitted. Raises `LimitExceeded` for more than 1,000 times.
+        Times that already have a run start no new one. Future times are left to the schedule. Raises
+        `LimitExceeded` for more than 1,000 times.
         """
         if start > self._now() + SKEW_MS:
             raise UsageError(
@@ -368,11 +368,7 @@ class Schedules:
         def times(view: ScheduleView) -> list[Millis]:
             limit = schedules.BACKFILL_MAX
             calendar = Calendar(view.spec.when, view.spec.zone)
-            first = max(start, view.spec.start_at or start)
-            last = min(end, view.spec.end_at or end)
-            due_times = calendar.between(Millis(first), Millis(last), limit + 1)
-            if not due_times and calendar.between(Millis(start), Millis(end), 1):
-                raise UsageError(_outside_bounds_message(view))
+            due_times = calendar.between(Millis(start), Millis(end), limit + 1)
             if len(due_times) > limit:
                 raise LimitExceeded(
                     f"this would start more than {limit:,} runs; use shorter periods"
@@ -449,15 +445,6 @@ def _view(record: schedules.Schedule, current: str) -> ScheduleView:
         left_out=record.left_out,
         missed=len(record.backlog),
         warning=warning_of(spec.when, spec.zone),
-    )
-
-
-def _outside_bounds_message(view: ScheduleView) -> str:
-    bounds = ("before", view.spec.start_at), ("after", view.spec.end_at)
-    outside = " or ".join(f"{word} {instant_of(at).isoformat()}" for word, at in bounds if at)
-    return (
-        f"schedule {view.id} starts no runs {outside}, which excludes all times of this period; "
-        "to backfill them, put the schedule again with another start or end"
     )
 
 

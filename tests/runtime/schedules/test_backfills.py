@@ -1,7 +1,7 @@
 """Which times a backfill starts, and what it does with those that have had a run."""
 
 import asyncio
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import pytest
 
@@ -11,7 +11,6 @@ from raftoral import (
     ResultExpired,
     Sleep,
     UnknownRun,
-    UsageError,
     WorkflowFailed,
     workflow,
 )
@@ -78,18 +77,13 @@ def test_a_time_whose_id_is_free_gets_a_new_lineage(overlap):
     on_node(test)
 
 
-def test_a_backfill_stays_between_the_start_and_the_end():
-    """Both are inclusive. A period whose times are all outside is refused."""
+def test_a_backfill_ignores_the_start_and_the_end():
+    """They bound only the schedule's own firings."""
 
     async def test(node):
-        await node.put_schedule("s", lasting, when="0 0 * * *", start=june(10), end=june(12))
-        started = await node.backfill_schedule("s", june(1) - timedelta(days=2_000), june(20))
-        assert started == [f"s@2020-06-{day}T00:00:00Z" for day in (10, 11, 12)]
-        for first, last in ((1, 9), (13, 20)):
-            with pytest.raises(UsageError, match=r"before 2020-06-10T.* or after 2020-06-12T"):
-                await node.backfill_schedule("s", june(first), june(last))
-        noon = june(10) + timedelta(hours=12)
-        assert await node.backfill_schedule("s", noon, noon) == []
+        await node.put_schedule("s", lasting, when="0 0 * * *", start=june(10), end=june(11))
+        started = await node.backfill_schedule("s", june(9), june(12))
+        assert started == [f"s@2020-06-{day:02}T00:00:00Z" for day in (9, 10, 11, 12)]
 
     on_node(test)
 
