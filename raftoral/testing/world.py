@@ -853,9 +853,9 @@ class World:
         """An alias of `random_below`: its name in 0.4.0."""
         return self._rng.randrange(below)
 
-    def is_limited(self, wait: ComputeWait) -> bool:
+    def is_limited(self, _wait: ComputeWait) -> bool:
         """Return whether a started attempt waits in a queue. Owners need no permits: the world admits attempts."""
-        return self._queue.is_waiting(wait)
+        return self._queue.is_waiting(_wait)  # The parameter has the name that 0.4.0 gave it.
 
     def paced(self, events: Sequence[bytes]) -> Sequence[bytes]:
         """Return the events unchanged: replays in a test are not paced."""

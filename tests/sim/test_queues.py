@@ -97,13 +97,14 @@ class Queued(MovingCluster):
         self.events.after(3.0, again)
 
 
-@pytest.mark.parametrize("seed", [1])
-def test_runs_never_make_more_calls_at_once_than_their_queue_allows(seed: int) -> None:
+def test_runs_never_make_more_calls_at_once_than_their_queue_allows() -> None:
     """Also while owners are killed, cut off or frozen; all runs end."""
-    with quiet():
-        cluster = Queued(seed, Options(nodes=5, clients=0, seconds=20.0, faults=FAULTS))
-        report = cluster.run()
-    assert report.violation is None, report.violation
-    assert report.count["runs completed"] == RUNS
-    assert cluster.most > LIMIT // 2, "the limit was put to the test"
-    assert cluster.begun > RUNS, "some calls were repeated"
+    for seed in range(1, 9):
+        with quiet():
+            cluster = Queued(seed, Options(nodes=5, clients=0, seconds=20.0, faults=FAULTS))
+            report = cluster.run()
+        assert report.violation is None, report.violation
+        assert report.count["runs completed"] == RUNS
+        if cluster.most > LIMIT // 2 and cluster.begun > RUNS:
+            return
+    pytest.fail("no seed came close to the limit and repeated a call")

@@ -19,7 +19,7 @@ workflow written version 1 (fails: bool, once: bool) {
 
 @activity("poll")
 async def poll(fails: bool) -> None:
-    """Fail if asked to."""
+    """Raise if ``fails`` is set."""
     if fails:
         raise ValueError
 
