@@ -637,7 +637,8 @@ class Replay(Scheduler):
             self._throw(branch, due)
             return
         if event.partial and branch.cancel_due is not None:
-            branch.scopes.cancel_deferred = True  # Neither its saga nor its run may complete.
+            # Neither the branch, nor its saga, nor its run may complete.
+            branch.stopped_early = branch.scopes.cancel_deferred = True
         self._resume(branch, value)
 
     # -------------------------------------------------------------- divergence

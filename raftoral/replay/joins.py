@@ -52,6 +52,7 @@ class Branch:
       and value to assign then.
     - ``cancelling``: its cancellation was requested.
     - ``cancel_due``: the exception to raise at its next blocking effect.
+    - ``stopped_early``: it has received the partial result of an activity that saw this cancellation.
     - ``compensation``, ``caller``: the compensation that it runs, and the branch that requested it.
     - ``variables``: the `contextvars` context in which its code runs.
 
@@ -72,6 +73,7 @@ class Branch:
     unset: tuple[Cell[Any], object] | None = None
     cancelling: bool = False
     cancel_due: Cancelled | WorkflowFailed | None = None
+    stopped_early: bool = False
     ended: bool = False
     blocked_since: int = 0
     compensation: Compensate | None = None

@@ -332,6 +332,8 @@ class Scheduler:
         branch.ended = True
         join = branch.join
         if join is not None:
+            if error is None and branch.stopped_early and branch.cancel_due is not None:
+                value, error = None, branch.cancel_due
             self._branch_ended(join, branch, value, error)
             return
         if branch.compensation is not None:
