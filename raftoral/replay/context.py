@@ -138,7 +138,7 @@ class ActivityContext:
     - ``attempt`` counts from 1, and includes attempts that were interrupted by the loss of their owner.
     - ``epoch`` increases when another node takes the run over, so it can serve as a fencing token.
     - ``last_heartbeat`` holds the last details that an earlier attempt reported, or None. If the owner was lost,
-      they can be up to 2 seconds old.
+      they can be up to 2 seconds old. A step that a ``retry`` of the whole run repeats starts without them.
     - ``part`` names the part of the work in progress (see `remember`), and is empty outside any part.
 
     ``path`` names the step within its run, and ``key`` is its explicit idempotency key, if any. ``memory`` holds

@@ -456,15 +456,22 @@ class Driver:
     def _queue_heartbeats(self, cached: CachedRun) -> bool:
         """Queue the new heartbeats of a run's attempts for settlement. Return whether there were any."""
         has_new = False
-        for path, attempt in cached.attempts.items():
-            details = attempt.context.pulse.details
-            if details != attempt.proposed_heartbeat:
-                attempt.proposed_heartbeat, has_new = details, True
-                try:
-                    cached.core.step(HeartbeatReported(path, unpack(details)))
-                except Exception as error:
-                    self.isolate(cached, error)
+        for attempt in cached.attempts.values():
+            has_new |= self._queue_heartbeat(attempt)
         return has_new
+
+    def _queue_heartbeat(self, attempt: Attempt) -> bool:
+        """Queue the last heartbeat of an attempt for settlement if it is new. Return whether it was."""
+        cached, path = attempt.token
+        details = attempt.context.pulse.details
+        if details == attempt.proposed_heartbeat:
+            return False
+        attempt.proposed_heartbeat = details
+        try:
+            cached.core.step(HeartbeatReported(path, unpack(details)))
+        except Exception as error:
+            self.isolate(cached, error)
+        return True
 
     def _on_parts_done(self, done: Sequence[tuple[Attempt, str, Value]]) -> None:
         """Pass the results of parts to their runs for settlement."""
@@ -478,8 +485,15 @@ class Driver:
 
     def _on_attempts_ended(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
         """Pass the outcomes of attempts to their runs. Abandoned attempts are never reported here."""
+        progressed: list[RunId] = []
         for attempt, outcome in ended:
             cached, path = attempt.token
+            # Without an outcome, no other event takes the last heartbeat to the next owner.
+            has_heartbeat = (
+                outcome is None and self._evacuation.is_leaving and self._queue_heartbeat(attempt)
+            )
+            if outcome or attempt.refusal or attempt.is_withdrawn or has_heartbeat:
+                progressed.append(cached.id)
             assert cached.attempts.pop(path) is attempt, "one attempt of a step at a time"
             cached.permits.pop(path, None)
             try:
@@ -487,13 +501,7 @@ class Driver:
             except Exception as error:
                 cached.lost_attempt = True
                 self.isolate(cached, error)
-        self._on_progress(
-            [
-                each.token[0].id
-                for each, outcome in ended
-                if outcome or each.refusal or each.is_withdrawn
-            ]
-        )
+        self._on_progress(progressed)
 
     def _attempt_ended(self, cached: CachedRun, attempt: Attempt, outcome: Outcome | None) -> None:
         """Report an attempt's outcome or refusal to its run. If it has neither, schedule another attempt."""
