@@ -286,6 +286,9 @@ def _compare(op: str, value: Any, literal: Any) -> bool | None:
         case [str(case), dict()], str():
             # An enum case with fields differs from every other case, but does not equal its bare name.
             return False if op == "==" and case != literal else None
+        case "inf" | "-inf" | "nan", _ if type(literal) in (int, Decimal):
+            # The index stores these floats as strings. They compare alike with every finite number.
+            return _OPERATORS[op](float(value), 0)
         case _ if {type(value), type(literal)} <= {int, float, Decimal}:
             return _OPERATORS[op](Decimal(repr(value)) if type(value) is float else value, literal)
         case _:
