@@ -27,7 +27,8 @@ RANDOMNESS: Final = Rule(
     "RPY11",
     "is random",
     "draw the number with an effect, which records it: `n = yield from Random(100)`; "
-    "if you need many, seed your own generator with it",
+    "if you need many, seed a generator with it: "
+    "`rng = random.Random(n)  # raftoral: allow RPY11 because its seed is recorded`",
 )
 UUID: Final = Rule(
     "RPY11",
