@@ -7,12 +7,15 @@ exception as the job's failure.
 
 from __future__ import annotations
 
+import fcntl
 import importlib
 import importlib.util
+import os
 import queue
 import signal
 import socket
 import sys
+import tempfile
 import threading
 from functools import partial
 from time import monotonic
@@ -57,10 +60,12 @@ class _Refused(Exception):
 class RemotePulse(Pulse):
     """Forwards a job's heartbeats to the node."""
 
-    __slots__ = ("_send", "is_notified")
+    __slots__ = ("_send", "is_notified", "job")
 
-    def __init__(self, send: Callable[[Pulse, bytes], bool]) -> None:
+    def __init__(self, job: int, send: Callable[..., bool]) -> None:
         super().__init__(monotonic)
+        self.job = job
+        """The number of the job in this worker, from 1."""
         self._send = send
         self.is_notified = False
         """Whether the step is cancelled. Unless ``cancelled`` is set too, it may still commit its transactions."""
@@ -68,7 +73,7 @@ class RemotePulse(Pulse):
     def beat(self, packed: bytes) -> None:
         """Send the heartbeat to the node."""
         super().beat(packed)
-        self._send(self, encode_frame("beat", packed))
+        self._send(self, "beat", packed)
 
     def heed(self) -> bool:
         """Return whether the activity's code should stop, and record if it has seen that."""
@@ -83,9 +88,16 @@ class Worker:
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._sending = threading.Lock()
+        self._lock_file = _open_lock_file()
+        """Is locked while this process or one of its forks sends. A process that dies releases its lock."""
+        self._jobs_started = 0
         self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._pulse: RemotePulse | None = None
         self._results: RemoteResults | None = None
+        after_fork(self._reset_thread_lock)
+
+    def _reset_thread_lock(self) -> None:
+        self._sending = threading.Lock()  # A thread that the fork lacks may hold the old one.
 
     def serve(self) -> None:
         """Run jobs until the node closes the connection, which exits the process."""
@@ -116,16 +128,17 @@ class Worker:
                 self._results.receive(*fields)
         else:
             info, *job = fields
-            self._pulse = RemotePulse(self._send_for_job)
+            self._jobs_started += 1
+            self._pulse = RemotePulse(self._jobs_started, self._send_for_job)
             self._pulse.sink = self._send_item
             if info is not None:
                 request = partial(self._request, self._pulse)
                 self._pulse.results = self._results = RemoteResults(StepInfo(*info), request)
             self._work.put(partial(self._run_job, self._pulse, *job))
 
-    def _request(self, pulse: Pulse, data: bytes, function: str | None) -> None:
+    def _request(self, pulse: RemotePulse, data: bytes, function: str | None) -> None:
         """Ask the node to convert a result to or from its stored form, for `RemoteResults`."""
-        if not self._send_for_job(pulse, encode_frame("result", data, function)):
+        if not self._send_for_job(pulse, "result", data, function):
             raise Cancelled("this attempt has ended")
 
     def _read_message(self) -> list[Any]:
@@ -142,19 +155,29 @@ class Worker:
         return bytes(data)
 
     def _send(self, message: bytes) -> None:
+        """Send a message whole, although threads and forks share the connection."""
         with self._sending:
-            self._connection.sendall(message)
+            # `multiprocessing` ends its processes with this signal, which must not truncate a message.
+            blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+            try:
+                fcntl.lockf(self._lock_file, fcntl.LOCK_EX)
+                self._connection.sendall(message)
+            finally:
+                fcntl.lockf(self._lock_file, fcntl.LOCK_UN)
+                signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
-    def _send_for_job(self, pulse: Pulse, message: bytes) -> bool:
-        """Send a job's message. Return False if the job has ended: the node would give it to the next job."""
-        with self._sending:
-            if pulse.sink is None:
-                return False
-            self._connection.sendall(message)
-            return True
+    def _send_for_job(self, pulse: RemotePulse, *record: object) -> bool:
+        """Send a job's message, or return False if the job has ended.
+
+        A fork does not learn of that end, so the message has the job's number for the node to check.
+        """
+        if pulse.sink is None:
+            return False
+        self._send(encode_frame("job", pulse.job, *record))
+        return True
 
     def _send_item(self, context: ActivityContext, data: bytes) -> None:
-        self._send_for_job(context.pulse, encode_frame("item", data))
+        self._send_for_job(cast("RemotePulse", context.pulse), "item", data)
 
     def _import(self, location: Sequence[str]) -> None:
         """Import a function for the jobs that follow, and tell the node whether that worked."""
@@ -231,6 +254,14 @@ class Worker:
         else:
             leaves_programs = (is_heeded or not ok) and has_other_members()
             self._send(encode_frame("done", ok, data, is_heeded, leaves_programs))
+
+
+def _open_lock_file() -> int:
+    """Return the descriptor of a file without a name. On Linux, that needs no writable directory."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("raftoral-worker")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
 
 
 def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:

@@ -18,6 +18,7 @@ again in each process, and cannot kill a single job.
 from __future__ import annotations
 
 import asyncio
+import logging
 import signal
 import socket
 import sys
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.effects import Invocation
     from raftoral.values import Value
+
+log = logging.getLogger("raftoral.activities")
 
 IDLE_S: Final = 60.0
 """How long an idle worker is kept."""
@@ -251,6 +254,8 @@ class _Worker(asyncio.Protocol):
         self._workers = workers
         self._loop = loop
         self._job: Job | None = None
+        self._jobs_started = 0
+        """The number of the latest job. The process counts them too."""
         self._abandoned: Job | None = None
         """A cancelled job whose code runs until this worker's processes have ended."""
         self._is_killed = False
@@ -286,6 +291,7 @@ class _Worker(asyncio.Protocol):
         self._job, job.worker = job, self
         if job.location in self.imported:
             job.has_started = True
+            self._jobs_started += 1
             job.on_start()
             self.send(job.request)
         else:
@@ -369,7 +375,7 @@ class _Worker(asyncio.Protocol):
             (length,) = LENGTH.unpack_from(self._buffer)
             end = LENGTH.size + length
             if length > MESSAGE_BYTES_MAX:
-                self.kill()
+                self._on_invalid_message()
                 return
             if len(self._buffer) < end:
                 return
@@ -378,17 +384,26 @@ class _Worker(asyncio.Protocol):
             try:
                 idle_s = self._handle(*unpack_record(message))
             except (CorruptionError, TypeError, ValueError):
-                self.kill()
+                self._on_invalid_message()
                 return
             if idle_s is not None and not has_exited:
                 self._timer.cancel()
                 self._timer = self._loop.call_later(idle_s, self.kill)
                 self._workers.free(self)
 
+    def _on_invalid_message(self) -> None:
+        log.error(
+            "killing a worker process that sent an invalid message; "
+            "one of its forks may have been killed during `emit` or `heartbeat`"
+        )
+        self.kill()
+
     def _handle(self, kind: str, *fields: Any) -> float | None:
         """Handle a message from the process. If that frees the worker, return how long it may stay idle."""
         job = self._job
         match kind:
+            case "job" if job is not None and job.has_started and fields[0] == self._jobs_started:
+                return self._handle(*fields[1:])
             case "beat" if job is not None:
                 job.context.pulse.beat(fields[0])
             case "item" if job is not None:
@@ -427,7 +442,7 @@ class _Worker(asyncio.Protocol):
                     0.1  # It keeps its imported code, whereas a new worker reads the files again.
                 )
             case _:
-                pass  # It is about a job that was abandoned.
+                pass  # It is about a job that was abandoned, or from a fork that has outlived its job.
         return None
 
     async def _respond(self, job: Job, data: bytes, function: str | None) -> None:
