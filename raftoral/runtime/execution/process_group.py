@@ -10,16 +10,18 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import tempfile
 import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftoral.at_fork import close_in_forks
+from raftoral.system import after_fork
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
 EXIT_WAIT_S: Final = 1.0
 EXIT_POLL_S: Final = 0.005
@@ -83,6 +85,36 @@ class ProcessGroup:
                     pass
             has_members = _signal_group(group, 0)
         on_exit(code)
+
+
+class GroupLock:
+    """A lock for the threads of this process and of its forks. A process that dies releases it."""
+
+    def __init__(self) -> None:
+        if create := getattr(os, "memfd_create", None):  # It needs no writable directory.
+            self._file: int = create("raftoral-lock")
+        else:
+            with tempfile.TemporaryFile() as file:
+                self._file = os.dup(file.fileno())
+        self._thread_lock = threading.Lock()
+        after_fork(self._reset_thread_lock)
+
+    def _reset_thread_lock(self) -> None:
+        self._thread_lock = threading.Lock()  # A thread that the fork lacks may hold the old one.
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Hold the lock. This thread defers ``SIGTERM`` meanwhile, with which `multiprocessing` ends a fork."""
+        import fcntl
+
+        with self._thread_lock:
+            blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+            try:
+                fcntl.lockf(self._file, fcntl.LOCK_EX)
+                yield
+            finally:
+                fcntl.lockf(self._file, fcntl.LOCK_UN)
+                signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
 def exit_with_group() -> None:

@@ -7,15 +7,12 @@ exception as the job's failure.
 
 from __future__ import annotations
 
-import fcntl
 import importlib
 import importlib.util
-import os
 import queue
 import signal
 import socket
 import sys
-import tempfile
 import threading
 from functools import partial
 from time import monotonic
@@ -37,7 +34,7 @@ from raftoral.replay.rules import Rules, for_language, rules_of
 from raftoral.replay.text import visible
 from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.execution import django_support
-from raftoral.runtime.execution.process_group import exit_with_group, has_other_members
+from raftoral.runtime.execution.process_group import GroupLock, exit_with_group, has_other_members
 from raftoral.runtime.execution.results import RemoteResults
 from raftoral.runtime.execution.workers import LENGTH, MAIN, encode_frame
 from raftoral.system import after_fork
@@ -87,17 +84,11 @@ class Worker:
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
-        self._sending = threading.Lock()
-        self._lock_file = _open_lock_file()
-        """Is locked while this process or one of its forks sends. A process that dies releases its lock."""
+        self._sending = GroupLock()
         self._jobs_started = 0
         self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._pulse: RemotePulse | None = None
         self._results: RemoteResults | None = None
-        after_fork(self._reset_thread_lock)
-
-    def _reset_thread_lock(self) -> None:
-        self._sending = threading.Lock()  # A thread that the fork lacks may hold the old one.
 
     def serve(self) -> None:
         """Run jobs until the node closes the connection, which exits the process."""
@@ -156,15 +147,8 @@ class Worker:
 
     def _send(self, message: bytes) -> None:
         """Send a message whole, although threads and forks share the connection."""
-        with self._sending:
-            # `multiprocessing` ends its processes with this signal, which must not truncate a message.
-            blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-            try:
-                fcntl.lockf(self._lock_file, fcntl.LOCK_EX)
-                self._connection.sendall(message)
-            finally:
-                fcntl.lockf(self._lock_file, fcntl.LOCK_UN)
-                signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        with self._sending.held():
+            self._connection.sendall(message)
 
     def _send_for_job(self, pulse: RemotePulse, *record: object) -> bool:
         """Send a job's message, or return False if the job has ended.
@@ -254,14 +238,6 @@ class Worker:
         else:
             leaves_programs = (is_heeded or not ok) and has_other_members()
             self._send(encode_frame("done", ok, data, is_heeded, leaves_programs))
-
-
-def _open_lock_file() -> int:
-    """Return the descriptor of a file without a name. On Linux, that needs no writable directory."""
-    if hasattr(os, "memfd_create"):
-        return os.memfd_create("raftoral-worker")
-    with tempfile.TemporaryFile() as file:
-        return os.dup(file.fileno())
 
 
 def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:

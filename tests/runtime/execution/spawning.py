@@ -1,6 +1,7 @@
 """Activities that start programs. A worker imports this module, so it imports little."""
 
 import ctypes
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -9,6 +10,7 @@ import time
 from pathlib import Path
 
 from raftoral.replay.context import current
+from raftoral.replay.streams import emit
 
 
 def note(file, *pids):
@@ -108,3 +110,39 @@ def interrupt_program():
     with subprocess.Popen(["sleep", "300"]) as program:
         program.send_signal(signal.SIGINT)
     return program.returncode
+
+
+_helpers = []
+
+
+def _report_on_request(connection):
+    connection.recv()
+    emit("earlier")
+    current().heartbeat("earlier")
+    connection.send(None)
+
+
+def keep_fork():
+    """Start a fork that outlives this attempt."""
+    mine, theirs = multiprocessing.Pipe()
+    multiprocessing.get_context("fork").Process(target=_report_on_request, args=(theirs,)).start()
+    _helpers.append(mine)
+
+
+def report_beside_earlier_fork():
+    """Emit and send a heartbeat, and then have the fork of `keep_fork` do so."""
+    emit("own")
+    current().heartbeat("own")
+    _helpers[0].send(None)
+    _helpers[0].recv()
+
+
+def _emit_large_items(letter):
+    for _ in range(20):
+        emit(letter * 60_000)
+
+
+def emit_from_forks():
+    """Emit more than the connection buffers, from three forks at once."""
+    with multiprocessing.get_context("fork").Pool(3) as pool:
+        pool.map(_emit_large_items, "abc")

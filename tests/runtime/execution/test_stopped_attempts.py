@@ -9,7 +9,7 @@ from itertools import product
 
 import pytest
 
-from raftoral import Compute, Saga, WorkflowFailed, activity, workflow
+from raftoral import Compute, ForEach, Saga, WorkflowFailed, activity, current_attempt, workflow
 from raftoral.cli.runs import _attempt_line
 from raftoral.codec import pack
 from raftoral.machines import runs
@@ -297,5 +297,70 @@ def test_a_step_that_returns_because_its_node_stops_is_attempted_again(tmp_path,
             member.attempts.interrupt(*member.executor.attempts_in_flight())
             await until_async(member.executor.is_free)
             assert (received, results(made), made.find("r").status) == ([], [], runs.RUNNING)
+
+    on_real_loop(story)
+
+
+@pytest.mark.parametrize("shape", ["step", "flow", "nested"])
+def test_a_branch_whose_step_stopped_early_is_no_success(tmp_path, monkeypatch, shape):
+    """The branch has no further effect at which the cancellation could be raised."""
+    monkeypatch.setattr("raftoral.runtime.execution.attempts.GRACE_S", 3_600)
+    file = tmp_path / "loser"
+    work, name = Activity("work", spawning.work_until_cancelled), str(file)
+
+    @activity("win")
+    async def win():
+        await until_async(file.exists)
+        return "whole"
+
+    def lose(_=None):
+        return Compute("step", work, name, "return")
+
+    def flow():
+        return (yield from ForEach("inner", [0], lose) if shape == "nested" else lose())
+
+    def branch(index):
+        return Compute("step", win) if index else lose() if shape == "step" else flow()
+
+    @workflow("w", version=1)
+    def w():
+        found = yield from ForEach("all", [0, 1], branch).enough(1)
+        return [found.values(), [each.status for each in found.outcomes]]
+
+    async def story():
+        async with cluster(registry(w)) as made:
+            start(made, "r")
+            assert (await ended(made)).value == [["whole"], ["cancelled", "done"]]
+            assert [each.partial for each in results(made)] == [False, True]
+
+    on_real_loop(story)
+
+
+def test_a_stop_stores_the_last_heartbeat(tmp_path):
+    """That includes one that the activity sends after it was interrupted."""
+
+    @activity("train")
+    async def train():
+        try:
+            (tmp_path / "started").touch()
+            await asyncio.Event().wait()
+        finally:
+            current_attempt().heartbeat("saved")
+
+    @workflow("w", version=1)
+    def w():
+        yield from Compute("step", train)
+
+    async def story():
+        async with cluster(registry(w)) as made:
+            start(made, "r")
+            await until_async((tmp_path / "started").exists)
+            (member,) = made.members
+            member.executor.stop()
+            member.attempts.interrupt(*member.executor.attempts_in_flight())
+            await until_async(member.executor.is_free)
+            member.executor.load()
+            ((wait, _),) = member.executor.attempted_steps("r")
+            assert wait.last_heartbeat == "saved"
 
     on_real_loop(story)

@@ -44,6 +44,8 @@ class Call:
     def __init__(self, attempts, function, *args, timeout=None, on_exit=lambda: None):
         effect = Compute("step", Activity("work", function, process=True), *args)
         context = ActivityContext("r", 0, "step", 1, 1, None, None, Pulse(attempts.clock))
+        self.items = []
+        context.pulse.sink = lambda _, data: self.items.append(unpack(data))
         loop = asyncio.get_running_loop()
         self.outcome, self.exited, self.started = (loop.create_future() for _ in range(3))
         self.attempt = attempts.start(
@@ -281,6 +283,31 @@ def test_a_late_heartbeat_does_not_reach_the_next_call():
             call = Call(attempts, spawning.beat_for_earlier_attempt)
             assert (await call.outcome).value is True
             assert call.attempt.context.pulse.details == b""
+
+    asyncio.run(main())
+
+
+def test_a_fork_that_outlives_its_attempt_reports_nothing_for_the_next():
+    """It still has the worker's connection."""
+
+    async def main():
+        async with pool() as attempts:
+            await Call(attempts, spawning.keep_fork).outcome
+            call = Call(attempts, spawning.report_beside_earlier_fork)
+            assert (await call.outcome).ok
+            assert (call.items, unpack(call.attempt.context.pulse.details)) == (["own"], "own")
+
+    asyncio.run(main())
+
+
+def test_forks_emit_at_the_same_time():
+    """Their messages do not interleave."""
+
+    async def main():
+        async with pool() as attempts:
+            call = Call(attempts, spawning.emit_from_forks)
+            assert (await call.outcome).ok
+            assert sorted(call.items) == [each * 60_000 for each in sorted("abc" * 20)]
 
     asyncio.run(main())
 

@@ -32,6 +32,7 @@ LITERALS = {
 }
 STORED = [
     *(("number", kind(2 + order), order) for kind in (int, float, Decimal) for order in (-1, 0, 1)),
+    *(("number", text, float(text)) for text in ("inf", "-inf", "nan")),
     *(("string", "abc"[1 + order], order) for order in (-1, 0, 1)),
     *(("duration", timedelta(hours=2 + order), order) for order in (-1, 0, 1)),
     *(("money", Money(Decimal(2 + order), "EUR"), order) for order in (-1, 0, 1)),
@@ -60,6 +61,8 @@ def test_a_checkpoint_is_compared_only_with_a_literal_of_its_type(literal):
         assert not selects(where)
         assert not selects(f"not ({where})")
         for kind, value, order in STORED:
+            if kind == "number" and type(value) is str and LITERALS[literal] == "string":
+                continue  # The index has these floats as strings, so they compare as those too.
             is_defined = kind == LITERALS[literal]
             assert selects(where, value) == (is_defined and holds(order, 0)), (where, value)
             assert selects(f"not ({where})", value) == (is_defined and not holds(order, 0))
