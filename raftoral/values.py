@@ -42,6 +42,11 @@ class Money:
     currency: str
 
     def __post_init__(self) -> None:
+        amount: object = self.amount
+        if not isinstance(amount, Decimal):
+            raise TypeError(
+                f'the amount of Money is a Decimal such as Decimal("9.99"), not {type(amount).__name__}'
+            )
         if not _CURRENCY.match(self.currency):
             raise ValueError(f"a currency is three capitals such as EUR, not {self.currency!r}")
         if not self.amount.is_finite():

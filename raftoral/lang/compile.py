@@ -17,6 +17,7 @@ from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.evaluate.run import Evaluation, queries_of, start
 from raftoral.lang.source import Source
+from raftoral.replay.rules import CURRENT, Rules
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -176,9 +177,9 @@ def interface(ir: bytes) -> WorkflowUnit:
     return _workflow_unit(load(ir).unit, ir, "", "")
 
 
-def queries(ir: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]:
+def queries(ir: bytes, rules: Rules = CURRENT) -> dict[str, Callable[[Mapping[str, Value]], Value]]:
     """Return the queries by name. Each is a pure function of a run's committed checkpoints, keyed by path."""
-    return queries_of(ir)
+    return queries_of(ir, rules)
 
 
 def decode_input(ir: bytes, given: object) -> dict[str, Value]:

@@ -94,6 +94,8 @@ class Rules:
     """Whether filters find a new generation by the previous one's checkpoints until it has set its first ones."""
     counts_started_attempts: bool = True
     """Whether a step that misses its deadline before an attempt has started says so, and does not count that one."""
+    normalizes_amounts: bool = True
+    """Whether `.rwf` splits and hashes equal amounts alike, never rounds to -0, and gives CLF and UYW four decimals."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -101,6 +103,7 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    normalizes_amounts=False,
     stays_searchable=False,
     counts_started_attempts=False,
     checks_offsets=False,

@@ -6,7 +6,7 @@ operations between two effects.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import CorruptionError, WorkflowFailed
@@ -24,10 +24,11 @@ from raftoral.lang.evaluate.frames import (
 )
 from raftoral.lang.evaluate.patterns import compile_pattern
 from raftoral.lang.ir import Node, decode_value
-from raftoral.lang.primitives import BULK, PRIMITIVES
+from raftoral.lang.primitives import BULK, NORMALIZING, PRIMITIVES
+from raftoral.replay.rules import CURRENT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from raftoral.values import Value
 
@@ -61,11 +62,15 @@ class ExpressionContext:
     functions: list[Function] = field(default_factory=list)
 
 
+_CONSTANT_RULES: Final = replace(CURRENT, normalizes_amounts=False)
+"""Constants are part of the stored program, so a source that is deployed again has to give the same ones."""
+
+
 def constant_value(node: Node, slots: int) -> Value:
     """Evaluate a constant expression. ``slots`` is the number of variables that it binds itself."""
     context = ExpressionContext(Decoder({}, {}, strict=False))
     try:
-        frame = [Meter(100_000, Shared({})), *[None] * slots]
+        frame = [Meter(100_000, Shared({}, _CONSTANT_RULES)), *[None] * slots]
         value: Value = expression(node, context)(frame)
         check_size(value)
     except Exhausted:
@@ -152,7 +157,14 @@ def expression(node: Node, context: ExpressionContext) -> Pure:
 
 def primitive(name: str, args: list[Pure]) -> Pure:
     """Return the closure of a primitive. Those in `BULK` cost fuel in proportion to the size of their values."""
-    function = PRIMITIVES[name][1]
+    closure = _apply(name, PRIMITIVES[name][1], args)
+    if name not in NORMALIZING:
+        return closure
+    current = _apply(name, NORMALIZING[name][1], args)
+    return lambda frame: (current if frame[0].shared.rules.normalizes_amounts else closure)(frame)
+
+
+def _apply(name: str, function: Callable[..., Any], args: list[Pure]) -> Pure:
     if name in BULK:
 
         def bulk(frame: Frame) -> Any:

@@ -159,13 +159,15 @@ def begin(program: Program, values: Value, started: RunStarted | None = None) ->
     return Evaluation(program, values, own, CURRENT if started is None else rules_of(started.rules))
 
 
-def queries_of(data: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]:
+def queries_of(
+    data: bytes, rules: Rules = CURRENT
+) -> dict[str, Callable[[Mapping[str, Value]], Value]]:
     """Return a stored program's queries by name. Each is a pure function of a run's committed checkpoints."""
     program = load(data)
-    return {name: partial(_run_query, program, name) for name in program.queries}
+    return {name: partial(_run_query, program, name, rules) for name in program.queries}
 
 
-def _run_query(program: Program, query: str, cells: Mapping[str, Value]) -> Value:
+def _run_query(program: Program, query: str, rules: Rules, cells: Mapping[str, Value]) -> Value:
     """Evaluate a query on ``cells``: the run's checkpoint values by name, and its input under `INPUT`."""
     names, slots, expr = program.queries[query]
     if any(name.startswith(INPUT) for name in names):
@@ -174,7 +176,7 @@ def _run_query(program: Program, query: str, cells: Mapping[str, Value]) -> Valu
     for name in names:
         if name not in cells:
             raise InvalidInput(f"it reads {name}, which has no value yet")
-    meter = Meter(program.unit.fuel, Shared({}))
+    meter = Meter(program.unit.fuel, Shared({}, rules))
     with ErrorBoundary(meter):
         frame = [meter, *(cells[name] for name in names)]
         value: Value = expr(frame + [None] * (slots + 1 - len(frame)))

@@ -17,7 +17,7 @@ from raftoral.lang.primitives.texts import text
 if TYPE_CHECKING:
     from raftoral.lang.primitives.bounds import Table
 
-__all__ = ["BULK", "ITEMS_MAX", "PRIMITIVES", "STRING_MAX", "same", "text"]
+__all__ = ["BULK", "ITEMS_MAX", "NORMALIZING", "PRIMITIVES", "STRING_MAX", "same", "text"]
 
 PRIMITIVES: Final[Table] = (
     numbers.PRIMITIVES
@@ -27,6 +27,9 @@ PRIMITIVES: Final[Table] = (
     | containers.PRIMITIVES
     | texts.PRIMITIVES
 )
+
+NORMALIZING: Final[Table] = numbers.NORMALIZING | money.NORMALIZING | comparing.NORMALIZING
+"""The replacements for some of `PRIMITIVES` in runs whose rules have ``normalizes_amounts``."""
 
 BULK: Final = frozenset(
     {

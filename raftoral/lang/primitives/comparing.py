@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from decimal import Decimal
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
@@ -95,48 +96,53 @@ def _in_list(item: Any, items: list[Any]) -> bool:
     return any(same(item, other) for other in items)
 
 
-def _distinct(items: list[Any]) -> list[Any]:
+def _distinct(items: list[Any], *, signed_zero: bool = False) -> list[Any]:
     kept: list[Any] = []
     seen: set[Any] = set()
     for item in items:
-        token = _hashable_key(item)
+        token = _hashable_key(item, signed_zero=signed_zero)
         if token not in seen:
             seen.add(token)
             kept.append(item)
     return kept
 
 
-def _hashable_key(value: Any) -> Any:
+def _hashable_key(value: Any, *, signed_zero: bool) -> Any:
     """Return a hashable key that is equal for exactly those values that are the `same`."""
     if type(value) is list or type(value) is dict:
-        return _digest(value)
+        return _digest(value, signed_zero=signed_zero)
     return (type(value), value)
 
 
-def _digest(value: Any) -> str:
-    """Return the hex SHA-256 of a value's canonical bytes. Equal values have the same digest."""
+def _digest(value: Any, *, signed_zero: bool = False) -> str:
+    """Return the hex SHA-256 of a value's canonical bytes. Equal values have the same digest.
+
+    With ``signed_zero``, as under older replay rules, -0 and 0 differ.
+    """
     from raftoral.codec import pack  # Imported lazily: checking a program does not need it.
 
     try:
-        return sha256(pack(_normalize(value, 0))).hexdigest()
+        return sha256(pack(_normalize(value, 0, signed_zero=signed_zero))).hexdigest()
     except (LimitExceeded, InvalidInput) as error:
         raise WorkflowFailed("TooLarge", f"the value has no hash: {error}") from None
 
 
-def _normalize(value: Any, depth: int) -> Any:
+def _normalize(value: Any, depth: int, *, signed_zero: bool) -> Any:
     """Return an equal value whose decimals have no trailing zeros, so that 1.0 and 1.00 hash alike."""
     kind = type(value)
     if kind is Decimal:
-        return value.normalize(EXACT)
+        return value.normalize(EXACT) if value or signed_zero else Decimal(0)
     if kind is Money:
-        return Money(value.amount.normalize(EXACT), value.currency)
+        return Money(_normalize(value.amount, depth, signed_zero=signed_zero), value.currency)
     if kind is not list and kind is not dict:
         return value
     if depth >= DEPTH_MAX:
         raise WorkflowFailed("TooLarge", f"a value may be nested {DEPTH_MAX} levels deep")
     if kind is list:
-        return [_normalize(item, depth + 1) for item in value]
-    return {key: _normalize(item, depth + 1) for key, item in value.items()}
+        return [_normalize(item, depth + 1, signed_zero=signed_zero) for item in value]
+    return {
+        key: _normalize(item, depth + 1, signed_zero=signed_zero) for key, item in value.items()
+    }
 
 
 PRIMITIVES: Final[Table] = {
@@ -153,6 +159,7 @@ PRIMITIVES: Final[Table] = {
     "max": (1, _largest),
     "sort": (2, _sort),
     "sort.by": (3, _sort_by),
-    "distinct": (1, _distinct),
-    "hash": (1, _digest),
+    "distinct": (1, partial(_distinct, signed_zero=True)),
+    "hash": (1, partial(_digest, signed_zero=True)),
 }
+NORMALIZING: Final[Table] = {"distinct": (1, _distinct), "hash": (1, _digest)}

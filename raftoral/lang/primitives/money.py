@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import WorkflowFailed
 from raftoral.lang.primitives.bounds import ITEMS_MAX, exact
-from raftoral.lang.primitives.numbers import round_to
+from raftoral.lang.primitives.numbers import round_normalized, round_to
 from raftoral.values import EXACT, Money
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.primitives.bounds import Table
 
-# ISO 4217 currencies with no minor unit, and with three decimals. All others have two.
+# ISO 4217 currencies with no minor unit, with three decimals, and with four. All others have two.
 _NO_MINOR: Final = frozenset(
     [
         "BIF", "CLP", "DJF", "GNF", "ISK", "JPY", "KMF", "KRW", "PYG", "RWF", "UGX", "UYI", "VND",
@@ -24,6 +24,7 @@ _NO_MINOR: Final = frozenset(
     ]
 )  # fmt: skip
 _THOUSANDTHS: Final = frozenset(["BHD", "IQD", "JOD", "KWD", "LYD", "OMR", "TND"])
+_TEN_THOUSANDTHS: Final = frozenset(["CLF", "UYW"])
 
 
 def same_currency_amounts(a: Money, b: Money) -> tuple[Decimal, Decimal]:
@@ -58,18 +59,36 @@ def _ratio_money(a: Money, b: Money) -> Decimal:
 
 def minor_digits(currency: str) -> int:
     """Return how many decimals the minor unit of a currency has."""
+    return 4 if currency in _TEN_THOUSANDTHS else _legacy_minor_digits(currency)
+
+
+def _legacy_minor_digits(currency: str) -> int:
     return 0 if currency in _NO_MINOR else 3 if currency in _THOUSANDTHS else 2
 
 
 def _round_money(money: Money) -> Money:
-    return Money(round_to(money.amount, minor_digits(money.currency)), money.currency)
+    return Money(round_normalized(money.amount, minor_digits(money.currency)), money.currency)
+
+
+def _legacy_round_money(money: Money) -> Money:
+    return Money(round_to(money.amount, _legacy_minor_digits(money.currency)), money.currency)
 
 
 def _split_money(money: Money, parts: int) -> list[Money]:
+    """Split an amount into whole minor units, or into finer ones if it has a fraction of a minor unit."""
+    normalized = Money(money.amount.normalize(EXACT), money.currency)
+    return _split(normalized, parts, minor_digits(money.currency))
+
+
+def _legacy_split_money(money: Money, parts: int) -> list[Money]:
+    return _split(money, parts, _legacy_minor_digits(money.currency))
+
+
+def _split(money: Money, parts: int, digits: int) -> list[Money]:
     """Split an amount into parts that add up to it exactly. The first parts each get one unit of the remainder."""
     if not 1 <= parts <= ITEMS_MAX:
         raise WorkflowFailed("OutOfRange", f"an amount is split into 1 to {ITEMS_MAX:,} parts")
-    exponent = min(int(money.amount.as_tuple().exponent), -minor_digits(money.currency))
+    exponent = min(int(money.amount.as_tuple().exponent), -digits)
     units = int(money.amount.scaleb(-exponent, EXACT))
     share, rest = divmod(abs(units), parts)
     sign = -1 if units < 0 else 1
@@ -94,10 +113,11 @@ PRIMITIVES: Final[Table] = {
     "ratio.money": (2, _ratio_money),
     "neg.money": (1, lambda a: Money(exact(EXACT.minus, a.amount), a.currency)),
     "abs.money": (1, lambda a: Money(exact(EXACT.abs, a.amount), a.currency)),
-    "round.money": (1, _round_money),
-    "split.money": (2, _split_money),
+    "round.money": (1, _legacy_round_money),
+    "split.money": (2, _legacy_split_money),
     "lt.money": (2, _compare_money(operator.lt)),
     "le.money": (2, _compare_money(operator.le)),
     "gt.money": (2, _compare_money(operator.gt)),
     "ge.money": (2, _compare_money(operator.ge)),
 }
+NORMALIZING: Final[Table] = {"round.money": (1, _round_money), "split.money": (2, _split_money)}

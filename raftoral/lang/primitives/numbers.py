@@ -51,6 +51,12 @@ def round_to(number: Decimal, places: int) -> Decimal:
     return exact(EXACT.quantize, number, Decimal((0, (1,), -places)))
 
 
+def round_normalized(number: Decimal, places: int) -> Decimal:
+    """Round like `round_to`, but never to a negative zero."""
+    rounded = round_to(number, places)
+    return rounded if rounded else rounded.copy_abs()
+
+
 def _number(value: str) -> Decimal | None:
     """Parse a decimal. Returns None if the string is not a number of at most 34 digits."""
     if not _NUMBER.match(value):
@@ -84,3 +90,4 @@ PRIMITIVES: Final[Table] = {
     "number": (1, _number),
     "whole": (1, _round_to_int),
 }
+NORMALIZING: Final[Table] = {"round.decimal": (2, round_normalized)}
