@@ -12,6 +12,7 @@ from raftoral.convert import PLAIN_VALUES, result_as
 from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery, UsageError
 from raftoral.lang import compile as language
 from raftoral.lang.boundary import Payload
+from raftoral.lang.callbacks import check_callback
 from raftoral.lang.evaluate.program import load
 from raftoral.registry import calls
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
@@ -171,11 +172,13 @@ class Loader:
         """
         if definition.kind == "rwf":
             plain = PLAIN_VALUES.encode(payload)
-            return (
-                plain
-                if noun == "callback"
-                else language.decode_mail(definition.ir, noun, name, plain)
-            )
+            if noun != "callback":
+                return language.decode_mail(definition.ir, noun, name, plain)
+            unit = load(definition.ir).unit
+            unknown = check_callback(unit, name, plain, checks_offsets=rules.checks_offsets)
+            if screening is not None:
+                screening.report_unknown(unknown)
+            return plain
         workflow = self._python_workflow(definition)
         mailboxes = self._registry.mailboxes[workflow.name, workflow.version]
         return mailboxes.validate(noun, name, payload, rules.values, screening)
@@ -230,7 +233,7 @@ class Loader:
         Raises `UnknownQuery`, listing the available queries, or `QueryFailed` if the query raises.
         """
         if definition.kind == "rwf":
-            queries: Mapping[str, Any] = language.queries(definition.ir)
+            queries: Mapping[str, Any] = language.queries(definition.ir, rules)
         else:
             queries = self._python_workflow(definition).queries
         if query not in queries:

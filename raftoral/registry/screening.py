@@ -50,13 +50,16 @@ class Screening:
             return
         from raftoral.convert import holds_objects, screening  # Lazy: clients do not need it.
 
-        unknown = [*islice(screening.unknown_fields(given, kinds, at), WARNINGS_MAX)]
-        if unknown and self.rejects_unknown:
-            raise InvalidInput(unknown[0])
-        self.warn(f"an unknown field is ignored in {each}" for each in unknown)
+        self.report_unknown([*islice(screening.unknown_fields(given, kinds, at), WARNINGS_MAX)])
         if self.checks_objects and values.is_exact and holds_objects(given):
             kind = typing.Union[tuple(kinds)]  # type: ignore[valid-type]  # noqa: UP007
             screening.check_objects(values.read(stored, kind, at), kind, at)
+
+    def report_unknown(self, unknown: Sequence[str]) -> None:
+        """Refuse the unknown fields that these messages describe, or warn of them."""
+        if unknown and self.rejects_unknown:
+            raise InvalidInput(unknown[0])
+        self.warn(f"an unknown field is ignored in {each}" for each in unknown)
 
     def warn(self, messages: Iterable[str]) -> None:
         """Pass warnings on to the caller."""

@@ -27,9 +27,10 @@ from raftoral.lang.primitives import same, text
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.registry.notation import notation_of
 from raftoral.replay.context import current
-from raftoral.replay.describe import error_line
+from raftoral.replay.describe import error_line, last_key
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
+    CallbackEnded,
     CallbackOpened,
     CellSet,
     ChildRequested,
@@ -435,12 +436,19 @@ class _TrialRunner:
         return {name: self.value(node) for name, node in event.given}
 
     def complete(self, test_event: TestEvent, run_id: str) -> None:
-        """Complete or fail the latest callback with the name that ``test_event`` gives."""
+        """Complete or fail the latest open callback with the name that ``test_event`` gives."""
+        events = self.world.events(run_id)
+        ended = {event.path for event in events if isinstance(event, CallbackEnded)}
+        named = [
+            event
+            for event in events
+            if isinstance(event, CallbackOpened) and last_key(event.path) == test_event.name
+        ]
         tokens = [
             event.token
-            for event in self.world.events(run_id)
-            if isinstance(event, CallbackOpened) and event.path.split("/")[-1] == test_event.name
-        ]
+            for event in named
+            if event.path not in ended and not self.world.is_abandoned(event.token)
+        ] or [event.token for event in named]
         if not tokens and self.fault is not None:
             self.deferred_events.append(test_event)
             return

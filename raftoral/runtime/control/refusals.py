@@ -15,6 +15,7 @@ from raftoral.machines.retry import causes, truncation
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import (
     ActivityEnded,
+    CallbackEnded,
     ChildRequested,
     ExternalOpened,
     HeartbeatNoted,
@@ -53,6 +54,8 @@ def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bo
 
     ``is_upgraded`` is whether the cluster's format already allows the newer retry rules.
     """
+    if mistyped := _explain_mistyped_callback(run_id, events):
+        return mistyped
     failures = [each for each in events if causes.is_failure(each)]
     if not failures:
         return (
@@ -69,6 +72,24 @@ def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bo
         f"{_fork_command(run_id, events, first)} starts another run that attempts this step again; "
         f"{_restart_advice(run_id)}. {_correction_advice(run_id)}.{upgrade}"
     )
+
+
+def _explain_mistyped_callback(run_id: str, events: Sequence[Event]) -> str:
+    """Explain that a `.rwf` run failed on the recorded value of a callback. Return "" if it did not."""
+    paths = [each.path for each in events if isinstance(each, CallbackEnded) and each.ok]
+    match events[-1]:
+        case RunEnded(_, ["BadResult", str(message), *_]) if paths and message.startswith(
+            "callback: "
+        ):
+            position = next(
+                at for at, each in enumerate(events) if getattr(each, "path", None) == paths[-1]
+            )
+            return (
+                "a callback was completed with a value of another type, which a retry would read again. "
+                f"{_fork_command(run_id, events, position)} starts another run that opens the last completed "
+                f"callback, `{paths[-1]}`, again; {_restart_advice(run_id)}"
+            )
+    return ""
 
 
 def explain_passed_cutoff(run_id: str, path: str) -> str:

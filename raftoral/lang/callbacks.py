@@ -1,0 +1,89 @@
+"""Checks the value of a callback when it is sent, while its holder can still correct it.
+
+The run decodes the value again when it awaits the callback, so no replay depends on this check.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import InvalidInput
+from raftoral.lang.boundary import Decoder, TypeMismatch, show
+from raftoral.lang.diagnostics import closest_match
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftoral.lang.ir import Node, Unit
+    from raftoral.values import Value
+
+
+def check_callback(unit: Unit, name: str, given: object, *, checks_offsets: bool) -> list[str]:
+    """Validate the value for a callback, and describe a field of it that the run will ignore, if there is one.
+
+    Raises `InvalidInput` if the value has another type, unless the workflow handles the resulting ``BadResult``.
+    Callbacks in different blocks may share a name; then the value needs one of their types.
+    """
+    awaits = [each[1:] for each in _awaits(unit.body, {}, is_handled=False) if each[0] == name]
+    matches, problem = [], ""
+    for kind, _ in awaits:
+        decoder = _Screen(unit, name, checks_offsets=checks_offsets)
+        try:
+            decoder.value(given, kind, f"callback {name}")
+        except TypeMismatch as mismatch:
+            problem = f"{mismatch}; workflow {unit.name} takes {show(kind)}"
+        else:
+            matches.append(decoder.unknown)
+    if problem and not matches and not any(is_handled for _, is_handled in awaits):
+        raise InvalidInput(problem)
+    return min(matches, key=len, default=[])
+
+
+class _Screen(Decoder):
+    """Decodes as the run does, and describes the first undeclared field.
+
+    The description has no path, since the keys of maps may be secret.
+    """
+
+    def __init__(self, unit: Unit, name: str, *, checks_offsets: bool) -> None:
+        super().__init__(dict(unit.records), dict(unit.enums), strict=False)
+        self.checks_offsets = checks_offsets
+        self.unknown: list[str] = []
+        self._name = name
+
+    def fields(self, given: Mapping[Any, object], fields: Node, where: str) -> dict[str, Value]:
+        decoded = super().fields(given, fields, where)
+        extra = next((str(key) for key in given if key not in decoded), None)
+        if extra is not None and not self.unknown:
+            suggestion = closest_match(extra, decoded)
+            hint = f"; did you mean {suggestion}?" if suggestion else ""
+            self.unknown.append(f"callback {self._name}: {extra!r:.60} is not declared{hint}")
+        return decoded
+
+
+def _awaits(
+    node: Node, opened: dict[int, tuple[str, Node]], *, is_handled: bool
+) -> Iterator[tuple[str, Node, bool]]:
+    """Yield the name and type of each awaited callback, and whether the code around it handles ``BadResult``.
+
+    ``opened`` collects the name and type of each callback by its slot.
+    """
+    parts = node
+    match node:
+        case ["const", _]:
+            return
+        case ["callback", int(slot), str(name), list(kind), _, _]:
+            opened[slot] = name, kind
+        case ["callback", int(slot), _] if slot in opened:
+            yield *opened[slot], is_handled
+        case ["try", list(block), list(catches), final]:
+            is_caught = any(not names or "BadResult" in names for names, _, _ in catches)
+            yield from _awaits(block, opened, is_handled=is_handled or is_caught)
+            parts = [catches, final]
+        case ["parallel" | "fan", *_, [_, least, tolerated, *outcomes], list()]:
+            is_handled = is_handled or bool(least or tolerated or outcomes)
+        case _:
+            pass
+    for part in parts:
+        if isinstance(part, list):
+            yield from _awaits(part, opened, is_handled=is_handled)
