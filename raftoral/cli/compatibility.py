@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from functools import lru_cache
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.cli.options import print_error
 
@@ -133,6 +133,33 @@ def live_histories(
         print_error(f"{len(runs):,} live runs of {name} were replayed in {elapsed:.0f} s")
 
 
+def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
+    """Yield one history for each group of runs that have the same version, took the same steps and await the same."""
+    from raftoral.codec import unpack
+    from raftoral.replay.history import ActivityEnded, ChildRequested, decode
+
+    seen: set[Hashable] = set()
+    for history, _, run in samples:
+        events = [*map(decode, history.events)]
+        # The rest has the arguments of an activity, or the id of a child.
+        waiting_for = run.waiting_for.partition(" = ")[0] if run else ""
+        calls: list[Hashable] = []
+        for event in events:
+            if isinstance(event, ActivityEnded):
+                calls.append((str(cast("list[Any]", unpack(event.call))[0]), event.ok))
+            elif isinstance(event, ChildRequested):
+                calls.append(event.name)
+        key = history.version, _steps_of(events), tuple(calls), waiting_for
+        if key not in seen:
+            seen.add(key)
+            yield history
+
+
+def _steps_of(events: Iterable[Event]) -> tuple[tuple[str, str], ...]:
+    """Return the kind and the path of each event."""
+    return tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
+
+
 def ended_histories(http: Client, name: str) -> Iterator[Sample]:
     """Yield the histories of a workflow's latest completed and failed runs, skipping unreadable ones."""
     from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
@@ -221,7 +248,7 @@ def replay_by_shape(
             if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
                 divergence, problem = [unread], None
             events = [*map(decode, history.events)]
-            steps = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
+            steps = _steps_of(events)
             key = history.version, steps, not divergence, problem
             first = Shape(
                 history.version,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, refuse
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, print_error, refuse
 
 if TYPE_CHECKING:
     from raftoral.replay.divergence import Divergence
@@ -149,10 +149,14 @@ def replay_check(
     from raftoral.cli.candidates import load_candidates
     from raftoral.cli.compatibility import Sample, replay_by_shape
     from raftoral.cli.deploy import shape_json
+    from raftoral.testing.histories import earlier_generations
 
     *files, folder = paths
-    if not files or not Path(folder).is_dir():
+    is_missing = not Path(folder).is_dir()
+    if not files or (is_missing and _names_code(folder)):
         refuse("give the files first, then the folder of histories")
+    if is_missing and not fetch:
+        refuse(f"the folder {folder} does not exist; --fetch creates it and saves some histories")
     candidates = load_candidates(files)
     names = {candidate.definition.name for candidate in candidates}
     if fetch:
@@ -161,8 +165,16 @@ def replay_check(
     results = []
     for candidate in candidates:
         histories = [
-            Sample(history) for history in stored if history.name == candidate.definition.name
+            Sample(generation)
+            for history in stored
+            if history.name == candidate.definition.name
+            for generation in (*earlier_generations(history, candidate.definition), history)
         ]
+        if histories and not candidate.code:
+            print_error(
+                f"warning: {candidate.definition} is not checked, because a bundle has no Python code; "
+                "give its registry"
+            )
         results.append(
             (
                 str(candidate.definition),
@@ -188,14 +200,25 @@ def replay_check(
         raise typer.Exit(1)
 
 
+def _names_code(path: str) -> bool:
+    """Return whether an argument is a file or a registry rather than a folder to create."""
+    from raftoral.registry.bundles import SUFFIX
+
+    return Path(path).exists() or ":" in Path(path).name or path.endswith((".py", ".rwf", SUFFIX))
+
+
 def _fetch(node: str, names: set[str], folder: Path) -> None:
-    """Save a sample of the live runs' histories: one for each point that runs have reached."""
-    from raftoral.cli.compatibility import live_histories
+    """Save the history of one live run of each shape."""
+    from raftoral.cli.compatibility import live_histories, one_of_each_shape
     from raftoral.runtime.history.rhx import open_private, write_rhx
 
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        refuse(f"cannot create {folder}: {error.strerror}")
     with client(node) as http:
         for name in sorted(names):
-            for view, *_ in live_histories(http, name, sample=True):
+            for view in one_of_each_shape(live_histories(http, name)):
                 file = folder / f"{name}@{view.version}-{view.sha256[:12]}.rhx"
                 with open_private(file) as out:
                     out.write(write_rhx(view))
@@ -212,4 +235,9 @@ def _load_histories(folder: Path, names: set[str]) -> list[HistoryView]:
         refuse(str(error))
     if not views:
         refuse(f"{folder} has no histories; --fetch saves some from a cluster")
+    for name in sorted({view.name for view in views} - names):
+        print_error(
+            f"warning: the histories of {name} are not checked, because the files have no workflow of that "
+            "name; if it was renamed or removed, its live runs still need its code"
+        )
     return [view for view in views if view.name in names]

@@ -82,16 +82,21 @@ def find_divergence(view: HistoryView, code: Code = None) -> Divergence | None:
     registry with that version, unless they replay on their own code.
     """
     selected = select_code(view, code)
-    for earlier in getattr(view, "below", ()):
-        if earlier.run_id != view.run_id:
-            continue
-        is_same = earlier.version == view.version
-        if is_same or _has_code_for(earlier, code):
-            found = find_divergence(earlier, selected if is_same else code)
-            if found is not None:
-                words = f"in generation {generation_of(earlier)}, {found.words}"
-                return replace(found, words=words)
+    for earlier in earlier_generations(view, code):
+        found = find_divergence(earlier, selected if earlier.version == view.version else code)
+        if found is not None:
+            return replace(found, words=f"in generation {generation_of(earlier)}, {found.words}")
     return explain(RunId(view.run_id), begin_of(selected), view.events)
+
+
+def earlier_generations(view: HistoryView, code: Code) -> list[HistoryView]:
+    """Return the earlier generations in a file that have the last one's version, or one that ``code`` selects."""
+    return [
+        each
+        for each in getattr(view, "below", ())
+        if each.run_id == view.run_id
+        and (each.version == view.version or _has_code_for(each, code))
+    ]
 
 
 def _has_code_for(view: HistoryView, code: Code) -> bool:
