@@ -60,11 +60,18 @@ _YIELDED_VALUES: Final[dict[type, str]] = {
 class UnreadableValue(NonDeterminismError):
     """A recorded value cannot be read as the type that the code declares, so this code cannot replay the run."""
 
-    def __init__(self, run_id: RunId, position: Position, what: str, why: str) -> None:
+    def __init__(
+        self, run_id: RunId, position: Position, what: str, why: str, *, is_child: bool = False
+    ) -> None:
         super().__init__(run_id, position, what, why)
+        other_cause = (
+            ". If no class has changed, the child returned a value that its annotation does not allow: "
+            "declare the type that it returned, such as `Flow[int | None]`"
+        )
         self.args = (
             f"run {run_id}: {what} cannot be read: {why}. Restore the class, or give a new field a "
-            "constant default; any other change needs a new class and a new version",
+            "constant default; any other change needs a new class and a new version"
+            f"{other_cause if is_child else ''}",
         )
 
 

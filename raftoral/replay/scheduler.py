@@ -254,7 +254,10 @@ class Scheduler:
             return self.rules.values.read(event.value, kind)
         except Unreadable as error:
             what = f"the stored value of step `{event.path}`"
-            raise UnreadableValue(self.run_id, self._pending.position, what, str(error)) from None
+            position, is_child = self._pending.position, type(event) is ChildEnded
+            raise UnreadableValue(
+                self.run_id, position, what, str(error), is_child=is_child
+            ) from None
 
     def _resume_with_value(self, branch: Branch, event: Any, kind: Any) -> None:
         """Resume a branch with an event's value as the type ``kind``, or throw the conversion error into it."""
