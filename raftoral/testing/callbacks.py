@@ -12,7 +12,7 @@ from raftoral.ids import Millis
 from raftoral.machines.callbacks import overdue
 from raftoral.replay.effects import as_span
 from raftoral.replay.failures import failure_of
-from raftoral.testing.mocks import Takes
+from raftoral.testing.mocks import Takes, as_takes
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 def schedule_callback(world: World, opened: CallbackOpened, outcome: Any) -> None:
     """Schedule the heartbeats and the ``outcome`` of a callback that has just opened, until it times out."""
-    takes = outcome if isinstance(outcome, Takes) else Takes("0s", outcome)
+    takes = as_takes(Takes("0s", outcome))
     span = millis_of(as_span(takes.span))
     beats = sorted(millis_of(as_span(each)) for each in takes.beats)
     actions = [(at, partial(_beat, world, opened.token)) for at in beats if at < span]

@@ -25,6 +25,7 @@ from raftoral.replay.history import (
     Event,
     Remembered,
     RunEnded,
+    decode,
     encode,
 )
 from raftoral.replay.steps import recorded_steps
@@ -101,7 +102,8 @@ def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
             if times[0] == times[1]
             else "  the run takes {} without the crash, {} with it".format(*times)
         )
-    if _is_expected_difference(baseline.events, crashed.events):
+    settled = ([event for _, event in each.settled] for each in (baseline, crashed))
+    if _was_interrupted(*settled) or _has_checked_lost_outcome(baseline.events, crashed.events):
         return ""
     return _describe_difference(baseline.events, crashed.events)
 
@@ -209,11 +211,6 @@ def _strip_unknown_marks(part: Value) -> Value:
     return part
 
 
-def _is_expected_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
-    """Return whether the histories differ in a way that the engine documents for a crash."""
-    return _was_interrupted(baseline, crashed) or _has_checked_lost_outcome(baseline, crashed)
-
-
 def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same way."""
 
@@ -227,7 +224,7 @@ def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event
 
 
 def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
-    """Return whether the crash interrupted an at-most-once step."""
+    """Return whether the crash interrupted an at-most-once step, given the events of all runs."""
     once = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
         isinstance(event, ActivityEnded)
@@ -239,9 +236,16 @@ def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> boo
     )
 
 
+def _all_events(tested: Tested[Any]) -> list[Event]:
+    """Return the events of all generations of the run and of its descendants."""
+    return [decode(data) for history in tested.histories for data in history.events]
+
+
 def _require_same(baseline: Tested[Any], crashed: Tested[Any], where: str) -> None:
     same = encode_for_comparison(baseline.events) == encode_for_comparison(crashed.events)
-    if same or _is_expected_difference(baseline.events, crashed.events):
+    if same or _has_checked_lost_outcome(baseline.events, crashed.events):
+        return
+    if _was_interrupted(_all_events(baseline), _all_events(crashed)):
         return
     difference = _describe_difference(baseline.events, crashed.events)
     raise AssertionError(

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import inspect
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
+from raftoral.errors import UsageError
 from raftoral.owner.decisions import timeout_failure
-from raftoral.replay.effects import Span, as_span
+from raftoral.replay.effects import Span, as_span, invocation_of
+from raftoral.runtime.execution import django_support
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from raftoral.replay.history import Failure
     from raftoral.replay.waits import ComputeWait
@@ -29,18 +34,117 @@ class Takes:
     beats: tuple[Span, ...] = ()
 
 
+class InTurn:
+    """A mock that produces its outcomes in order, then repeats the last one.
+
+    Each outcome can be any kind of mock: a value, an exception, a function, or `Takes`.
+    """
+
+    def __init__(self, *outcomes: Any) -> None:
+        if not outcomes:
+            raise UsageError("InTurn needs at least one outcome")
+        self.outcomes = outcomes
+
+
+class Outcomes:
+    """The current position of each `InTurn` among the mocks of one world."""
+
+    def __init__(self) -> None:
+        self._positions: dict[tuple[Any, ...], int] = {}
+        self._by_attempt: dict[int, Any] = {}
+
+    def take(self, mock: Any, *place: Any) -> Any:
+        """Return the next outcome of a mock, which has no `InTurn`. ``place`` identifies the mock."""
+        if isinstance(mock, Takes):
+            return replace(mock, result=self.take(mock.result, *place))
+        if not isinstance(mock, InTurn):
+            return mock
+        position = min(self._positions.get(place, 0), len(mock.outcomes) - 1)
+        self._positions[place] = position + 1
+        return self.take(mock.outcomes[position], *place, position)
+
+    def function_for(self, attempt: int, name: str, mock: Any) -> Callable[..., Any]:
+        """Return the function for an attempt of the activity ``name``. A repeated attempt keeps its outcome."""
+        if not isinstance(mock, InTurn | Takes):
+            return to_mock_function(mock)
+        if attempt not in self._by_attempt:
+            self._by_attempt[attempt] = self.take(mock, name)
+        return to_mock_function(self._by_attempt[attempt])
+
+
+def by_activity_name(mocks: Mapping[Any, Any]) -> dict[str, Any]:
+    """Return mocks by the names of their activities. A key is an activity, its function, or its name."""
+    return {invocation_of(key, (), {}).activity: mock for key, mock in mocks.items()}
+
+
+def check_mocks(mocks: Iterable[Any]) -> None:
+    """Raise `UsageError` if a mock has an exception class that needs arguments."""
+    for mock in mocks:
+        if isinstance(mock, InTurn | Takes):
+            check_mocks(mock.outcomes if isinstance(mock, InTurn) else [mock.result])
+        else:
+            _instantiated(mock)
+
+
+def _instantiated(mock: Any) -> Any:
+    """Return an instance for an exception class, and any other mock unchanged."""
+    if not (isinstance(mock, type) and issubclass(mock, BaseException)):
+        return mock
+    try:
+        return mock()
+    except TypeError:
+        name = mock.__name__
+        raise UsageError(f"the mock {name} needs arguments: write {name}(...)") from None
+
+
+def as_takes(outcome: Any) -> Takes:
+    """Return an outcome as one `Takes` of a value or an exception. Nested durations add up."""
+    if not isinstance(outcome, Takes):
+        return Takes("0s", outcome)
+    if not isinstance(outcome.result, Takes):
+        return replace(outcome, result=_instantiated(outcome.result))
+    inner = as_takes(outcome.result)
+
+    def delayed(span: Span) -> timedelta:
+        return timedelta(milliseconds=millis_of(as_span(outcome.span)) + millis_of(as_span(span)))
+
+    return Takes(delayed(inner.span), inner.result, (*outcome.beats, *map(delayed, inner.beats)))
+
+
 def to_mock_function(mock: Any) -> Callable[..., Any]:
     """Turn a mock into a function. A function is used as is, an exception is raised, and a value is returned."""
-    if callable(mock) and not isinstance(mock, type):
+    if _is_function(mock):
         function: Callable[..., Any] = mock
         return function
+    if isinstance(mock, Takes) and _is_function((takes := as_takes(mock)).result):
+        return _with_duration(takes)
 
     def mock_function(*_args: Any, **_kwargs: Any) -> Any:
-        if isinstance(mock, BaseException):
-            raise mock
-        return mock
+        if isinstance(outcome := _instantiated(mock), BaseException):
+            raise outcome
+        return outcome
 
     return mock_function
+
+
+def _is_function(mock: Any) -> bool:
+    return callable(mock) and not isinstance(mock, type)
+
+
+def _with_duration(takes: Takes) -> Callable[..., Any]:
+    """Wrap the function in ``takes``, so that its result or its exception has that duration."""
+
+    def call(*args: Any, **kwargs: Any) -> Takes:
+        try:
+            outcome = takes.result(*args, **kwargs)
+            if inspect.iscoroutine(outcome):
+                outcome = django_support.run_coroutine(outcome)
+        except Exception as error:
+            outcome = error
+        return replace(takes, result=outcome)
+
+    # The annotations of a mock decide whether it gets plain data.
+    return wraps(takes.result)(call) if inspect.isroutine(takes.result) else call
 
 
 def attempt_timeouts(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int, Failure]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -34,7 +35,7 @@ from raftoral.machines.retry.truncation import failed_attempts
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.registry.files import import_loader
-from raftoral.replay.effects import Flow, Span, Workflow, as_span, invocation_of
+from raftoral.replay.effects import Flow, Span, Workflow, as_span
 from raftoral.replay.failures import as_application_error
 from raftoral.replay.history import (
     CallbackOpened,
@@ -52,7 +53,8 @@ from raftoral.testing.calls import Call
 from raftoral.testing.descendants import Descendants
 from raftoral.testing.failed import RECENT_RUNS
 from raftoral.testing.generations import Generations
-from raftoral.testing.mocks import to_mock_function
+from raftoral.testing.mocks import InTurn as InTurn  # Release 0.4 defined it here.
+from raftoral.testing.mocks import Outcomes, by_activity_name, check_mocks
 from raftoral.testing.world import START_TIME, World
 from raftoral.values import format_span, instant_of, millis_since_epoch
 
@@ -104,18 +106,6 @@ class Request:
     payload: Any = None
     after: Span = "0s"
     child: str | tuple[str, ...] = ()
-
-
-class InTurn:
-    """A mock that produces its outcomes in order, then repeats the last one.
-
-    Each outcome can be any kind of mock: a value, an exception, a function, or `Takes`.
-    """
-
-    def __init__(self, *outcomes: Any) -> None:
-        if not outcomes:
-            raise UsageError("InTurn needs at least one outcome")
-        self.outcomes = outcomes
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,6 +256,12 @@ def run(workflow: Any, /, *args: Any, **options: Unpack[Options]) -> Tested[Any]
 
 def build_plan(workflow: Testable[R], args: tuple[Any, ...], options: Options) -> Plan[R]:
     """Build the `Plan` for the arguments of `run`. Raises `UsageError` for invalid options."""
+    if unknown := sorted(options.keys() - Options.__optional_keys__):
+        raise UsageError(
+            f"unknown option `{unknown[0]}`; the options are {', '.join(Options.__annotations__)}. "
+            f"To pass an argument of the workflow by name, write input={{{unknown[0]!r}: ...}}"
+        )
+    check_mocks([*options.get("mocks", {}).values(), *options.get("callbacks", {}).values()])
     if args and "input" in options:
         raise UsageError("give the input by position or by name, not both")
     signals = options.get("signals", ())
@@ -293,13 +289,20 @@ def build_plan(workflow: Testable[R], args: tuple[Any, ...], options: Options) -
 def _collect_workflows(
     workflow: Testable[Any], options: Options
 ) -> tuple[Registry, tuple[Definition, ...]]:
-    """Return a registry with all Python workflows of a test, and the test's `.rwf` definitions."""
+    """Return a registry with all Python workflows of a test, and the test's `.rwf` definitions.
+
+    It is a copy of the application's registry, in which the test's workflows replace those of the same version.
+    """
     tested = [workflow, *options.get("children", ())]
-    registry = options.get("registry") or Registry()
+    registry = copy(options.get("registry") or Registry())
+    registry.workflows, registry.mailboxes = dict(registry.workflows), dict(registry.mailboxes)
+    added: set[tuple[str, int]] = set()
     for item in tested:
-        known = isinstance(item, Workflow) and registry.workflows.get((item.name, item.version))
-        if isinstance(item, Workflow) and known is not item:
-            registry.add_workflow(item)
+        if isinstance(item, Workflow):
+            key = item.name, item.version
+            if registry.workflows.get(key) is not item:
+                registry.add_workflow(item, replace=key not in added)
+            added.add(key)
     return registry, tuple(item for item in tested if isinstance(item, Definition))
 
 
@@ -329,8 +332,8 @@ class Plan(Generic[R]):
 
     def run(self, prepare: Callable[[World, Mocks], None] | None = None) -> Tested[R]:
         """Run the plan in a new `World`. ``prepare`` is called before the run starts."""
-        mocks = Mocks(self.mocks, real=self.real)
         world = World(self.registry, definitions=self.definitions, seed=self.seed, start=self.start)
+        mocks = Mocks(self.mocks, world, real=self.real)
         world.choose = mocks.choose
         descendants, activities, children = (
             Descendants(world, DEFAULT_RUN_ID),
@@ -338,7 +341,7 @@ class Plan(Generic[R]):
             list[Call](),
         )
         generations = Generations(world)
-        callbacks = _Outcomes(self.callbacks)
+        callbacks = Outcomes()
 
         def settled(run_id: str, event: Event) -> None:
             generations.on_settled(run_id, event)
@@ -349,7 +352,7 @@ class Plan(Generic[R]):
                 route = descendants.routes[run_id]
                 key = (*route, event.path) if route else event.path
                 if key in self.callbacks:
-                    schedule_callback(world, event, callbacks.take(key))
+                    schedule_callback(world, event, callbacks.take(self.callbacks[key], key))
 
         world.settled = settled
         world.on_call = lambda call: activities.append(Call.of_activity(call))
@@ -430,23 +433,6 @@ def _with_context(
     return wrapper
 
 
-class _Outcomes:
-    """Mocks by key, and the current position of each `InTurn`."""
-
-    def __init__(self, mocks: Mapping[Any, Any]) -> None:
-        self._mocks = mocks
-        self._positions: dict[Any, int] = {}
-
-    def take(self, key: Any) -> Any:
-        """Return the next outcome of the mock with this key."""
-        mock = self._mocks[key]
-        if not isinstance(mock, InTurn):
-            return mock
-        position = self._positions.get(key, 0)
-        self._positions[key] = position + 1
-        return mock.outcomes[min(position, len(mock.outcomes) - 1)]
-
-
 class NotMocked(BaseException):
     """An activity has no mock. As a `BaseException`, this ends the test even if the workflow catches errors."""
 
@@ -457,10 +443,11 @@ class Mocks:
     ``on_attempt`` is called with the number of each attempt before it starts.
     """
 
-    def __init__(self, mocks: Mapping[Any, Any], *, real: bool) -> None:
-        self._mocks = {_activity_name(key): mock for key, mock in mocks.items()}
+    def __init__(self, mocks: Mapping[Any, Any], world: World, *, real: bool) -> None:
+        self._mocks = by_activity_name(mocks)
+        self._world = world
         self._real = real
-        self._outcomes = _Outcomes(self._mocks)
+        self._outcomes = Outcomes()
         self._count = 0
         self.on_attempt: Callable[[int], None] = lambda _number: None
 
@@ -469,7 +456,7 @@ class Mocks:
         self._count += 1
         self.on_attempt(self._count - 1)
         if name in self._mocks:
-            return to_mock_function(self._outcomes.take(name))
+            return self._outcomes.function_for(self._world.attempt_number, name, self._mocks[name])
         if real is emit or (self._real and real is not None):
             return real
         raise NotMocked(
@@ -486,8 +473,3 @@ class Mocks:
                 "Mock the child's activities, or put a workflow of that name into `children`",
                 stacklevel=4,
             )
-
-
-def _activity_name(key: Any) -> str:
-    """Return the activity name for a key of ``mocks``: an activity, its function, or its name."""
-    return key if isinstance(key, str) else invocation_of(key, (), {}).activity

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import warnings
 from collections import deque
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
@@ -95,7 +96,14 @@ from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.history.rhx import build_history_view, with_children
 from raftoral.runtime.operations.arguments import arguments_of
-from raftoral.testing.mocks import Takes, attempt_timeouts, to_mock_function
+from raftoral.testing.mocks import (
+    Outcomes,
+    Takes,
+    as_takes,
+    attempt_timeouts,
+    by_activity_name,
+    check_mocks,
+)
 from raftoral.testing.queueing import QueuedAttempt, WorldQueues
 from raftoral.testing.streams import AttemptItems, stored_items
 from raftoral.testing.tables import Tables
@@ -166,10 +174,18 @@ class _Blocked(BaseException):
     """Ends an attempt after a remembered part that its run can no longer settle."""
 
 
+class _BadCall(BaseException):
+    """The real activity was called with arguments that it does not take. The workflow cannot catch this."""
+
+
+def _refuse_call(*_args: Any, **_kwargs: Any) -> None:
+    raise _BadCall
+
+
 class World:
     """An in-memory cluster that runs the workflows of a registry and of `.rwf` definitions.
 
-    ``mocks`` maps activity names to replacements: a function, an exception to raise, or a value. ``seed`` is the
+    ``mocks`` are those of `raftoral.testing.run`; an activity without one runs for real. ``seed`` is the
     random seed. ``observe`` is passed to each `Replay`, which reports its branches to it.
     """
 
@@ -178,13 +194,15 @@ class World:
         registry: Registry | None = None,
         *,
         definitions: Iterable[Definition] = (),
-        mocks: Mapping[str, Any] | None = None,
+        mocks: Mapping[Any, Any] | None = None,
         seed: int = 0,
         start: Millis = START_TIME,
         observe: Observer | None = None,
     ) -> None:
         self.registry = registry or Registry()
-        self.mocks = dict(mocks or {})
+        self.mocks = by_activity_name(mocks or {})
+        check_mocks(self.mocks.values())
+        self._outcomes = Outcomes()
         self.settled: Callable[[RunId, Event], None] = lambda _run, _event: None
         """Hook that is called after each event of each run, so a test can crash or inspect the world."""
         self.choose = self._choose
@@ -195,6 +213,10 @@ class World:
         """Hook that is called before each attempt."""
         self.ended_before = 0
         """Number of earlier attempts of the current step, excluding those lost in a crash."""
+        self.attempt_number = 0
+        """Index of the current attempt in `attempts_made`, or that of the lost attempt that it repeats."""
+        self._attempt_numbers: dict[tuple[RunId, int, str, int], tuple[int, int]] = {}
+        """The number of each attempt, and the crashes before it, by run id, generation, path and `ended_before`."""
         self.clock = start
         self._loader = Loader(self.registry)
         self.begin = self._loader.start
@@ -412,6 +434,9 @@ class World:
         while self.propose(command)[1] != deletion.DONE:
             pass
         self._deliver_all()
+        self._attempt_numbers = {
+            key: each for key, each in self._attempt_numbers.items() if key[0] in self._live
+        }
         return command.runs
 
     def _deliver_all(self) -> None:
@@ -603,10 +628,14 @@ class World:
             self._settle_part, live, wait.path, context.memory, items, []
         )
         self.ended_before = wait.attempt - wait.lost - 1
+        self._number_attempt(run, wait.path)
         self.attempts_made.append((wait.effect.call.activity, wait.effect.call.args))
         self.on_call(wait.effect.call)
+        mismatch = self._argument_mismatch(wait)
         try:
-            outcome = self._call(live, wait, context)
+            outcome = self._call(live, wait, context, binds=not mismatch)
+        except _BadCall:
+            raise UsageError(mismatch) from None
         except (Exception, SystemExit, Barred, Cancelled, asyncio.CancelledError) as error:
             outcome = error
         except _Crash:
@@ -619,7 +648,9 @@ class World:
         finally:
             pulse.sink = None
             items.store()
-        takes = outcome if isinstance(outcome, Takes) else Takes("0s", outcome)
+        if mismatch:  # Only a warning: the registered function may be a placeholder for the mock.
+            warnings.warn(mismatch, stacklevel=1)
+        takes = as_takes(outcome)
         span = millis_of(as_span(takes.span))
         result = takes.result
         for limit, failure in attempt_timeouts(wait, takes, span):
@@ -630,6 +661,23 @@ class World:
         started_at = self._lost_attempts.pop((run.id, wait.path), self.clock)
         ends_at = Millis(started_at + span)
         return Attempt(wait.effect, wait.attempt, started_at, ends_at, result, context)
+
+    def _number_attempt(self, run: Run, path: str) -> None:
+        """Set `attempt_number` for the attempt that starts."""
+        key = run.id, run.generation, path, self.ended_before
+        number, crashes = self._attempt_numbers.get(key, (0, self._crashes))
+        self.attempt_number = number if crashes < self._crashes else len(self.attempts_made)
+        self._attempt_numbers[key] = self.attempt_number, self._crashes
+
+    def _argument_mismatch(self, wait: ComputeWait) -> str:
+        """Return why a known activity does not take the arguments of a step, or ""."""
+        call = wait.effect.call
+        if self.registry.implementation(call)[0] is None:
+            return ""
+        reason = calls.why_not_callable(self.registry, call)
+        return reason and (
+            f"a node would park the run: activity {call.activity} (step `{wait.path}`) {reason}"
+        )
 
     def _settle_part(
         self,
@@ -669,14 +717,16 @@ class World:
         memory.refusal = live.core.capacity_error()
         return future
 
-    def _call(self, live: LiveRun, wait: ComputeWait, context: ActivityContext) -> Any:
+    def _call(
+        self, live: LiveRun, wait: ComputeWait, context: ActivityContext, *, binds: bool
+    ) -> Any:
         """Call an activity or its mock with copied arguments, and run a coroutine to completion."""
         call = wait.effect.call
         real = self.registry.implementation(call)[0]
         timed = context.memory.activity = real
         if real is not None and real is not emit:  # It never waits, and `choose` must recognize it.
             timed = with_timeouts(real, wait, context.pulse, self.clock)
-        function = self.choose(call.activity, timed)
+        function = self.choose(call.activity, timed if binds else _refuse_call)
         args, kwargs = deepcopy((call.args, dict(call.kwargs)))
         by_name = None
         if call.function is None:
@@ -691,8 +741,9 @@ class World:
 
     def _choose(self, name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         """Return the mock of the activity ``name``, or else its real function."""
-        if name in self.mocks:
-            return to_mock_function(self.mocks[name])
+        mocks = by_activity_name(self.mocks)  # A test may have changed them.
+        if name in mocks:
+            return self._outcomes.function_for(self.attempt_number, name, mocks[name])
         if real is None:
             raise WorkflowFailed("UnknownActivity", f"no activity {name!r} here; mock it")
         return real
