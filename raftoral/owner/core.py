@@ -152,9 +152,11 @@ class RunOwner:
         "_events_max",
         "_evicted_in",
         "_fired",
+        "_has_attempted",
         "_held_back",
         "_in_flight",
         "_is_fenced",
+        "_left_waiting",
         "_losses",
         "_marked",
         "_me",
@@ -261,6 +263,10 @@ class RunOwner:
         """The steps whose attempt this owner has claimed but not yet started."""
         self._unrunnable: dict[str, str] = {}
         """The steps that this process cannot run, each with the reason."""
+        self._has_attempted = False
+        """Whether an attempt has ended in this epoch."""
+        self._left_waiting: dict[str, None] = {}
+        """The steps that this process can run, but does not start, so that another node gets its turn."""
         self._caught_up: str | None = None
         """The value of `Run.behind` that the last settlement reported as caught up."""
         self._losses = OwnerLosses(env)
@@ -299,6 +305,7 @@ class RunOwner:
                 path = item.path
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
+                    self._has_attempted = True
                     self._permits.pop(path, None)
                     if self._held_back or isinstance(item.outcome, BaseException):
                         self._on_failed_or_probed(wait, item)
@@ -601,6 +608,8 @@ class RunOwner:
         self._backlogs.clear()
         self._claimed.clear()
         self._unrunnable.clear()
+        self._left_waiting.clear()
+        self._has_attempted = False
         self._attempts.clear()
         self._held_back.clear()
         self._retracing = None
@@ -665,8 +674,10 @@ class RunOwner:
             if not (settle or stop or drop or aside):
                 return NOTHING
             return Ready(settle, self._in_flight.round, stop=stop, drop=drop, aside=aside)
+        if self._unrunnable:
+            self._drop_ended_unrunnable(replay)
         ready = self._advance(replay)
-        return self._hand_over_unrunnable(replay, ready) if self._unrunnable else ready
+        return self._hand_over_unrunnable(ready) if self._unrunnable else ready
 
     def _end_overdue_attempts(self, actions: _Actions) -> None:
         """Enforce the deadlines of the steps that a paused or parked run has in flight."""
@@ -686,22 +697,63 @@ class RunOwner:
                     marks.append(MarkCallback(self.run.id, self.run.epoch, path, wait.abandoned))
         return marks
 
-    def _hand_over_unrunnable(self, replay: Replay, ready: Ready) -> Ready:
-        """Hand the run over, once it is idle, if it has a step that this process cannot run."""
+    def _drop_ended_unrunnable(self, replay: Replay) -> None:
+        """Forget the unrunnable steps that have ended. If none remains, continue the steps that waited for them."""
         self._unrunnable = {
             path: why for path, why in self._unrunnable.items() if path in replay.waits
         }
-        if not self._unrunnable or self._permits or self.held or not self.idle():
+        if not self._unrunnable:
+            self._mark(self._left_waiting)
+            self._left_waiting.clear()
+
+    def _hand_over_unrunnable(self, ready: Ready) -> Ready:
+        """Hand the run over, once it is idle, because it has a step that this process cannot run."""
+        if self._permits or self.held or not self.idle():
             return ready
         self.leaving = True
         return ready._replace(hand_over=next(iter(self._unrunnable.values())))
 
-    def _is_unrunnable(self, wait: Wait) -> bool:
-        """Return whether this process cannot run a step. Checked before the step is claimed or queued."""
+    def _is_left_to_next_owner(self, wait: Wait) -> bool:
+        """Return whether this process cannot run a step, or must first let another node run one that it cannot.
+
+        Checked before the step is claimed or queued. A step that can run here is left only if the handover can follow
+        at once, and never if it has a deadline, which might pass meanwhile.
+        """
         assert isinstance(wait, ComputeWait)
         if wait.path not in self._unrunnable and (why := self._refusal(wait)):
             self._unrunnable[wait.path] = why
-        return wait.path in self._unrunnable
+        if not self._unrunnable:
+            return False
+        if wait.path in self._unrunnable:
+            return True
+        if (
+            not self._has_attempted
+            or self._attempts
+            or self._permits
+            or self._claimed
+            or wait.effect.options.deadline is not None
+            or not self._other_members()
+        ):
+            return False
+        self._left_waiting[wait.path] = None
+        return True
+
+    def _other_members(self) -> list[NodeId]:
+        return [node for node in runs.members_up(self._env.reader) if node != self._me]
+
+    def next_in_turn(self) -> NodeId | None:
+        """Return a random other member if this node hands over a run that it could continue, else None.
+
+        Naming the next owner keeps this node off the list of refusals, so the run returns instead of parking.
+        """
+        if not self._left_waiting:
+            return None
+        members = self._other_members() or [self._me]
+        return members[self.random_below(len(members))]
+
+    def is_unrunnable(self, path: str) -> bool:
+        """Return whether a step is due, but waits for a handover because this process cannot run it."""
+        return path in self._unrunnable
 
     def _advance(self, replay: Replay) -> Ready:
         """Return the actions for a run whose code can continue on this node."""
@@ -819,7 +871,7 @@ class RunOwner:
         for path, wait in replay.waits.items():
             if path in self._attempts or path in self._permits or path in self._unrunnable:
                 continue
-            if path in self.deferred:
+            if path in self.deferred or path in self._left_waiting:
                 continue
             if self._retracing is not None and path in self._retracing.held:
                 continue
@@ -908,7 +960,7 @@ class RunOwner:
         match decision:
             case decisions.Begin() | decisions.Enqueue() | decisions.Settle(AttemptClaimed()) if (
                 self.held and path not in self._claimed
-            ) or self._is_unrunnable(wait):
+            ) or self._is_left_to_next_owner(wait):
                 pass  # Leave it to the next owner. Only an attempt that this owner claimed must start here.
             case decisions.Begin():
                 assert isinstance(wait, ComputeWait)

@@ -44,7 +44,9 @@ from raftoral.replay.history import (
     TimerStarted,
     UpdateAnswered,
     ValueRecorded,
+    decode,
     encode,
+    is_kind,
 )
 from raftoral.replay.retry_delay import RETRY_AFTER
 from raftoral.replay.waits import (
@@ -455,6 +457,12 @@ def not_started_event(wait: ComputeWait, reason: str, now: Millis) -> AttemptFai
     if wait.unsure:
         failure = keep_outcome_unknown(failure, always=True)
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
+
+
+def is_failed_attempt(data: bytes) -> bool:
+    """Return whether an encoded event records an attempt that ran and failed, unlike a `not_started_event`."""
+    event = decode(data) if is_kind(data, AttemptFailed) else None
+    return isinstance(event, AttemptFailed) and event.error[0] != "NotStarted"
 
 
 WITHDRAWN: Final = "it was still waiting for a worker process or a thread"

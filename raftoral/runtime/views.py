@@ -80,7 +80,8 @@ class AttemptView:
     ``attempt`` started ``running_ms`` ago, or starts in ``next_ms``; both are 0 while the run is paused or
     parked. ``error`` is the step's last failure, ``error_name`` only its name, and ``traceback`` its causes and
     frames. ``heartbeat`` holds the latest heartbeat details. Before its first attempt, a step may wait in a
-    ``queue``. ``waits_for`` is ``worker process`` or ``thread`` while its node has none free for it.
+    ``queue``. ``waits_for`` is ``worker process`` or ``thread`` while its node has none free for it, and
+    ``node that can run it`` until the run is handed over.
     """
 
     path: Public[str]

@@ -271,11 +271,13 @@ class Driver:
     def _next_owner(self, cached: CachedRun) -> NodeId:
         """Choose the next owner of a run that cannot continue here. `NO_NODE` means any member that has not refused.
 
-        Members that refused an earlier step may be able to run this one. A handover to this same node clears the
+        Members that refused an earlier attempt may be able to run this one. A handover to this same node clears the
         group's list of refusals, so that all members are tried again.
         """
         core = cached.core
         is_step = not (core.stuck or core.missing)
+        if is_step and (successor := core.next_in_turn()) is not None:
+            return successor
         outdated = core.run.refused and cached.id not in self._refused_elsewhere
         return core.run.owner if is_step and outdated else NO_NODE
 

@@ -38,6 +38,7 @@ from raftoral.errors import (
 from raftoral.ids import NO_NODE, Millis, NodeId
 from raftoral.machines import execution, runs
 from raftoral.owner.core import EVENTS_MAX, RunOwner
+from raftoral.owner.decisions import is_failed_attempt
 from raftoral.owner.protocol import Committed, MailArrived, OwnerChanged, Parked, TimeReached
 from raftoral.replay.history import (
     ActivityEnded,
@@ -146,7 +147,7 @@ class Executor:
         self._slow_counts: Counter[RunId] = Counter()
         """How often a step of each run was aborted because it computed for too long."""
         self._refused_elsewhere: set[RunId] = set()
-        """Runs that other nodes refused, and that have not finished a step since they were handed to this node."""
+        """Runs that other nodes refused, and that have not finished an attempt since they were handed to this node."""
         self._settlements: list[PendingSettlement] = []
         """The batch that the driver fills during a time slice, and that is flushed at its end."""
         self._step_counts: StepCounts | None = None
@@ -432,6 +433,8 @@ class Executor:
                     self._refused_elsewhere.discard(run.id)
                 elif is_log(data):
                     write_log(run, self.cached.get(run.id), data)
+                elif run.refused and is_failed_attempt(data):
+                    self._refused_elsewhere.discard(run.id)
             if not is_live:
                 self._counters.ended[run.name, run.status] += 1
         elif is_live and not run.owner and any(map(_may_unblock, events)):

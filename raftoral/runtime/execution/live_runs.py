@@ -34,10 +34,17 @@ def attempts(
 
 
 def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
-    """Return `Attempt.waits_for` for a step that this node is attempting, else an empty string."""
+    """Return `Attempt.waits_for` for a step that this node is attempting, or what one that it cannot run needs."""
     cached = executor.cached.get(run_id)
+    if cached is not None and cached.core.is_unrunnable(path):
+        return "node that can run it"
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
+
+
+def has_parallel_activities(replay: Replay) -> bool:
+    """Return whether a run waits for several activities, so that one may wait for a handover while another runs."""
+    return sum(isinstance(each, ComputeWait) for each in replay.waits.values()) > 1
 
 
 def uses_workers(executor: Executor, replay: Replay) -> bool:

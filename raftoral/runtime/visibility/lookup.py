@@ -433,14 +433,19 @@ class Lookup:
     def _needs_owner(self, group: GroupId, run: runs.Run) -> bool:
         """Return whether a run's owner knows more than this member, and can be asked.
 
-        That is so if this member cannot replay the run, as when it lacks the code, or a step may wait for a worker.
+        That is so if this member cannot replay the run, as when it lacks the code, or a step may wait for a worker
+        or for another node.
         """
         executor = self._executors[group]
         cached = executor.cached.get(run.id)
         return (
             cached is not None
             and run.owner != self._routing.node
-            and (cached.core.replay is None or live_runs.uses_workers(executor, cached.core.replay))
+            and (
+                cached.core.replay is None
+                or live_runs.uses_workers(executor, cached.core.replay)
+                or live_runs.has_parallel_activities(cached.core.replay)
+            )
             and self._routing.is_connected(run.owner)
         )
 

@@ -11,12 +11,14 @@ from typing import Any
 
 import pytest
 
-from raftoral import Compute, Flow, Parallel, Registry, Saga, Sleep, workflow
+from raftoral import Compute, Flow, Parallel, Race, Registry, Saga, Sleep, workflow
 from raftoral.ids import RunId
 from raftoral.machines.commands import Cancel
+from raftoral.owner.decisions import is_failed_attempt
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.effects import Activity
-from raftoral.replay.history import ActivityEnded, RunEnded
+from raftoral.replay.history import ActivityEnded, AttemptFailed, RunEnded, encode
+from raftoral.runtime.execution import live_runs
 from tests import virtual
 from tests.runtime.executors import cluster, end, events, run
 
@@ -32,7 +34,7 @@ def doing(name: str, calls: list[str], seconds: float = 0) -> Activity[Any, Any]
 
 def having(calls: list[str], *names: str) -> Registry:
     activities = [doing(name, calls, 5 if name == "slow" else 0) for name in names]
-    return Registry(workflows=[steps, together, booking], activities=activities)
+    return Registry(workflows=[steps, together, booking, polling], activities=activities)
 
 
 @workflow("steps", version=1)
@@ -141,3 +143,71 @@ def test_a_decorator_may_add_arguments_whatever_signature_it_advertises():
     )
     assert "too many positional" in why_arguments_mismatch(with_session, 2, ())
     assert "unexpected keyword" in why_arguments_mismatch(with_session, 1, ["session"])
+
+
+@workflow("retrying", version=1)
+def retrying() -> Flow[Any]:
+    branches = [Compute(name, name).retry(20, first="2s", longest="2s") for name in "ab"]
+    return (yield from Parallel("all", *branches))
+
+
+@pytest.mark.parametrize("failures", [1, 13])
+@pytest.mark.parametrize("seed", range(2))
+def test_steps_that_fail_on_different_members_are_retried_there(seed, failures):
+    calls = []
+
+    def member(name):
+        async def work() -> str:
+            calls.append(name)
+            if calls.count(name) <= failures:
+                raise ValueError("busy")
+            return name
+
+        return Registry(workflows=[retrying], activities=[Activity(name, work)])
+
+    async def story():
+        async with cluster(*map(member, "abc"), seed=seed) as made:
+            made.start("r", retrying)
+            await made.until(lambda: not made.find("r").live, 120)
+            assert end(made, "r").value == ["a", "b"]
+            assert len(calls) == 2 * (failures + 1)
+
+    virtual.run(story())
+
+
+def test_a_released_claim_is_no_failed_attempt():
+    """Otherwise members that cannot import an activity would pass its run around for ever."""
+    failures = [AttemptFailed("a", 1, [name, "", {}], 0) for name in ("NotStarted", "ValueError")]
+    assert [is_failed_attempt(encode(each)) for each in failures] == [False, True]
+
+
+@workflow("polling", version=1)
+def polling(polls: int) -> Flow[str]:
+    def poll() -> Flow[None]:
+        for _ in range(polls):
+            yield from Compute(None, "slow")
+
+    def offer() -> Flow[None]:
+        yield from Sleep("7s")
+        yield from Compute("b", "b")
+
+    return (yield from Race("first", poll=poll(), offer=offer())).name
+
+
+@pytest.mark.parametrize(
+    ("others", "polls", "winner"), [("bc", 40, "offer"), ("cc", 5, "poll"), ("", 5, "poll")]
+)
+def test_a_busy_branch_lets_other_members_try_a_step_and_does_not_park_for_it(
+    others, polls, winner
+):
+    async def story():
+        calls = []
+        async with cluster(*[having(calls, name) for name in ("slow", *others)]) as made:
+            made.start("r", polling, polls=polls)
+            executor = made.members[0].executor
+            await made.until(lambda: live_runs.waits_for(executor, "r", "first/offer/b"), 60)
+            assert "b" not in calls
+            await made.until(lambda: not made.find("r").live, 300)
+            assert end(made, "r").value == winner
+
+    virtual.run(story())
