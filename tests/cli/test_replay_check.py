@@ -58,7 +58,7 @@ def test_histories_without_a_workflow_get_a_warning(capsys: pytest.CaptureFixtur
 
 
 def test_a_missing_folder_is_not_mistaken_for_a_file(capsys: pytest.CaptureFixture[str]) -> None:
-    """Each mistake has its own message, and `--fetch` creates no folder that is named like code."""
+    """Each error has its own message, and `--fetch` creates no folder with the name of a source file."""
     assert main(CHECK) == 2
     assert "the folder histories does not exist" in capsys.readouterr().err
     assert main(["replay-check", "loop.rwf", "app.py:registry", "--fetch"]) == 2

@@ -24,7 +24,7 @@ from raftoral.testing.world import START_TIME
 
 @activity("mail.send")
 def send(to: str) -> str:
-    """Stand for an activity with a side effect."""
+    """Return a receipt."""
     return f"sent to {to}"
 
 
