@@ -14,6 +14,8 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
+from raftoral.errors import UsageError
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
@@ -151,10 +153,31 @@ class Threads:
 
 
 def loop_in_thread(name: str) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
-    """Start an event loop in a daemon thread, with an empty context and a `DaemonPool` as its executor."""
+    """Start an event loop in a daemon thread, with an empty context and a `DaemonPool` as its executor.
+
+    Raises `UsageError` if threads are greenlets, and another loop already runs in their OS thread.
+    """
     loop = Context().run(asyncio.new_event_loop)
     loop.set_default_executor(DaemonPool(LOOP_THREADS_MAX, f"{name}-pool"))
-    return loop, _start_daemon(name, loop.run_forever)
+    started: Future[bool] = Future()
+
+    def run() -> None:
+        loop.call_soon(started.set_result, True)
+        try:
+            loop.run_forever()
+        except RuntimeError:
+            if started.done():
+                raise
+            started.set_result(False)
+
+    thread = _start_daemon(name, run)
+    if not started.result():
+        loop.close()
+        raise UsageError(
+            "a node needs real threads, but gevent or eventlet has replaced them with greenlets. Use gunicorn's "
+            "`--threads` instead, or run the node in another process and call it with `raftoral.Client`"
+        )
+    return loop, thread
 
 
 def run_on_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
