@@ -18,13 +18,14 @@ import importlib
 import logging
 import os
 import time
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from raftoral.errors import (
     CorruptionError,
     DefinitionRefused,
+    NodeStopped,
     RaftoralError,
     ReleaseTooOld,
     StorageFailed,
@@ -52,7 +53,7 @@ from raftoral.transport import unix
 from raftoral.transport.unix import UNIX
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterator
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterator
     from pathlib import Path
     from typing import Any
 
@@ -82,6 +83,8 @@ REOPEN_AFTER_MAX_S: Final = 30.0
 """The first and the longest delay before a failed node opens its folder again."""
 RELEASE_WAIT_S: Final = 5.0
 """How long a new holder waits for a failed one to close its servers."""
+
+STOPPED_IN_FLIGHT: Final = "this node was stopped; this call may or may not take effect"
 
 _TEMPORARY: Final = (StorageFailed, OSError)
 _PERMANENT: Final = (CorruptionError, ReleaseTooOld)
@@ -147,6 +150,9 @@ class Holder:
         """The node's id."""
         self.waiting = "it is not responding yet"
         """The reason why the holder cannot serve requests; empty if it can."""
+        self._is_closed = False
+        self._in_flight: dict[asyncio.Timeout, asyncio.AbstractEventLoop] = {}
+        """The scope of each call in flight, through which `close` interrupts it."""
 
     async def is_ready(self) -> bool:
         """Return whether the holder can serve requests. Once it can, later calls are retried across a takeover."""
@@ -164,7 +170,8 @@ class Holder:
         """Send an operation. Errors name what only this process knows about their cause."""
         try:
             with self._naming_takeover_error():
-                return await self._send(op)
+                async with self._until_closed():
+                    return await self._send(op)
         except UnknownDefinition as error:
             if not (missing := await self._undeployed(str(error))):
                 raise
@@ -177,8 +184,30 @@ class Holder:
         """Yield the results of a streaming operation."""
         with self._naming_takeover_error():
             async with aclosing(self._remote.stream(op)) as items:
-                async for item in items:
+                while True:
+                    try:
+                        async with self._until_closed():
+                            item = await anext(items)
+                    except StopAsyncIteration:
+                        return
                     yield item
+
+    @asynccontextmanager
+    async def _until_closed(self) -> AsyncIterator[None]:
+        """Interrupt the block with `NodeStopped` when `close` is called. Otherwise it would reconnect."""
+        scope = asyncio.timeout(None)
+        self._in_flight[scope] = asyncio.get_running_loop()
+        try:
+            if self._is_closed:
+                raise NodeStopped(STOPPED_IN_FLIGHT)
+            async with scope:
+                yield
+        except TimeoutError:
+            if scope.expired():
+                raise NodeStopped(STOPPED_IN_FLIGHT) from None
+            raise
+        finally:
+            del self._in_flight[scope]
 
     @contextmanager
     def _naming_takeover_error(self) -> Iterator[None]:
@@ -239,7 +268,16 @@ class Holder:
         return reason
 
     async def close(self) -> None:
-        """Close the connections."""
+        """Fail the calls in flight with `NodeStopped`, and close the connections."""
+
+        def interrupt(scope: asyncio.Timeout) -> None:
+            if scope in self._in_flight and not scope.expired():
+                scope.reschedule(0)
+
+        self._is_closed = True
+        for scope, loop in self._in_flight.copy().items():
+            with suppress(RuntimeError):  # The caller's loop is closed.
+                loop.call_soon_threadsafe(interrupt, scope)
         await self._http.close()
 
 
@@ -461,7 +499,10 @@ class SharedNode(node.Node):
         return await super()._serve()
 
     async def stop(self) -> None:
-        """See `raftoral.runtime.node.Node.stop`. In a process that only calls the node, this returns immediately."""
+        """See `raftoral.runtime.node.Node.stop`.
+
+        In a process that only calls the node, this returns immediately, and calls in flight raise `NodeStopped`.
+        """
         if self._process != os.getpid():
             return  # A forked child has nothing to stop.
         await super().stop()
@@ -514,7 +555,7 @@ class SharedNode(node.Node):
         if self.role == "client":
             raise UsageError("failed() is not available on a client, which has no node of its own")
         if self._successor is not None:
-            await asyncio.shield(self._successor)
+            await asyncio.wait([self._successor])  # A stop cancels it, but not this call.
         return await super().failed()
 
     @property
