@@ -13,12 +13,14 @@ import atexit
 import functools
 import os
 import threading
-from contextlib import AsyncExitStack, asynccontextmanager
+from concurrent import futures
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
+from raftoral.api.gunicorn import POLL_INTERVAL_S, StopDeadline, current_worker
 from raftoral.api.roles import Startup, choose_startup, is_setting_up_tests, options_for_tests
-from raftoral.api.workers import SharedNode
+from raftoral.api.workers import STOPPED_IN_FLIGHT, SharedNode
 from raftoral.errors import NodeStopped, UsageError
 from raftoral.runtime import node as member
 from raftoral.runtime.blocking import BlockingCalls, blocking, with_arguments
@@ -140,6 +142,11 @@ class BlockingNode(BlockingCalls):
         """Whether the start is deferred until the first call."""
         self._start_locks: dict[int, threading.Lock] = {}
         """One lock per process id, because a fork may happen while a lock is held."""
+        self._call_locks: dict[int, threading.RLock] = {}
+        """Likewise. Held to submit a call or to withdraw the loop, so that no call is left on a stopped loop."""
+        self._calls: set[asyncio.Task[Any]] = set()
+        """The calls in flight on the loop."""
+        self._deadline: StopDeadline | None = None
 
     # -------------------------------------------------------------- lifecycle
     @overload
@@ -186,6 +193,9 @@ class BlockingNode(BlockingCalls):
     def _lock(self) -> threading.Lock:
         return self._start_locks.setdefault(os.getpid(), threading.Lock())
 
+    def _call_lock(self) -> threading.RLock:
+        return self._call_locks.setdefault(os.getpid(), threading.RLock())
+
     def _start_node(self) -> None:
         self._loop, self._thread = loop_in_thread("raftoral-application")
         try:
@@ -195,13 +205,21 @@ class BlockingNode(BlockingCalls):
             raise
         self._process, self._deferred = os.getpid(), False
         atexit.register(self._stop_at_exit, self._process)
+        if self.node.role != "client" and (worker := current_worker()) is not None:
+            self._deadline = StopDeadline(worker, self.config.stop_grace.total_seconds(), self.stop)
 
     def stop(self) -> None:
-        """Stop the node. Runs continue elsewhere, or here after the next start."""
+        """Stop the node. Runs continue elsewhere, or here after the next start.
+
+        Calls that are still in flight in other threads then raise `NodeStopped`.
+        """
+        if self._deadline is not None:
+            self._deadline.cancel()
         atexit.unregister(self._stop_at_exit)
         self._deferred = False
         if self._loop is not None and not self._is_forked():
-            self._wait(self.node.stop())
+            with suppress(NodeStopped):  # Another thread has finished the stop.
+                self._wait(self.node.stop())
             self._stop_thread()
 
     def _stop_at_exit(self, process: int) -> None:
@@ -210,13 +228,36 @@ class BlockingNode(BlockingCalls):
             self.stop()
 
     def _stop_thread(self) -> None:
-        loop, thread = self._loop, self._thread
-        self._loop = self._thread = None
-        assert loop is not None
-        assert thread is not None
+        with self._call_lock():
+            loop, thread = self._loop, self._thread
+            self._loop = self._thread = None
+        if loop is None or thread is None:
+            return
+        asyncio.run_coroutine_threadsafe(self._cancel_calls(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+    async def _cancel_calls(self) -> None:
+        """End the calls that have outlived the node, since their threads would wait forever."""
+        loop = asyncio.get_running_loop()
+        while calls := [each for each in self._calls.copy() if each.get_loop() is loop]:
+            for call in calls:
+                call.cancel()
+            await asyncio.wait(calls, timeout=1)
+
+    async def _call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` as a call that `_cancel_calls` can end."""
+        task = cast("asyncio.Task[T]", asyncio.current_task())
+        self._calls.add(task)
+        try:
+            return await work
+        except asyncio.CancelledError:
+            if self._loop is task.get_loop():
+                raise
+            raise NodeStopped(STOPPED_IN_FLIGHT) from None
+        finally:
+            self._calls.discard(task)
 
     def __enter__(self) -> Self:
         return self.start()
@@ -271,14 +312,23 @@ class BlockingNode(BlockingCalls):
             except BaseException:
                 work.close()
                 raise
-        if self._loop is None or threading.current_thread() is self._thread:
-            work.close()
+        with self._call_lock():
             if self._loop is None:
+                work.close()
                 raise NodeStopped(
                     "this node is not running; use it inside `with BlockingNode(...)`"
                 )
-            raise UsageError("an async activity must not block its event loop; use a `Node` there")
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+            if threading.current_thread() is self._thread:
+                work.close()
+                raise UsageError(
+                    "an async activity must not block its event loop; use a `Node` there"
+                )
+            call = asyncio.run_coroutine_threadsafe(self._call(work), self._loop)
+        if self._deadline is not None and threading.current_thread() is threading.main_thread():
+            # Gunicorn's SIGTERM does not interrupt a wait without a timeout, so its handler would not run.
+            while not call.done():
+                futures.wait([call], POLL_INTERVAL_S)
+        return call.result()
 
     schemas = blocking(Node.schemas)
     leave = blocking(Node.leave)

@@ -1,0 +1,83 @@
+"""Stop the node of a gunicorn worker in time, even if a request does not end.
+
+A stopping worker waits for its requests, and gunicorn kills it after `graceful_timeout`, so `atexit` never runs. A
+request that relays a stream in turn waits for the node. Gunicorn has no hook for the start of a graceful stop, so a
+thread polls the worker. This module never imports gunicorn itself.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import threading
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.runtime.execution.threads import is_exiting
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+log = logging.getLogger("raftoral.workers")
+
+POLL_INTERVAL_S: Final = 0.2
+CLOSE_S: Final = 2.0
+"""How long a node may need to close after its ``stop_grace``."""
+
+
+def current_worker() -> Any:
+    """Return the gunicorn worker that this process runs, or None."""
+    arbiter = getattr(sys.modules.get("gunicorn.arbiter"), "Arbiter", None)
+    if (code := getattr(getattr(arbiter, "spawn_worker", None), "__code__", None)) is None:
+        return None
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+    while frame is not None and frame.f_code is not code:
+        frame = frame.f_back
+    worker = frame and frame.f_locals.get("worker")
+    return worker if getattr(worker, "pid", None) == os.getpid() else None
+
+
+def request_grace_s(graceful_timeout_s: float, stop_grace_s: float) -> float:
+    """Return how long the requests of a stopping worker may delay the stop of its node."""
+    return max(graceful_timeout_s - stop_grace_s - CLOSE_S, graceful_timeout_s / 3)
+
+
+def is_stopping(worker: Any) -> bool:
+    """Return whether a worker is stopping, and may be killed before its requests end."""
+    if is_exiting():
+        return True
+    # A worker without threads serves the last of its `max_requests` like any other request.
+    return not worker.alive and (hasattr(worker, "tpool") or worker.nr < worker.max_requests)
+
+
+class StopDeadline:
+    """Calls ``stop`` in a thread if ``worker`` is stopping and has not exited after `request_grace_s`."""
+
+    def __init__(self, worker: Any, stop_grace_s: float, stop: Callable[[], None]) -> None:
+        self._process = os.getpid()
+        self._cancelled = threading.Event()
+        grace_s = request_grace_s(worker.cfg.graceful_timeout, stop_grace_s)
+        self._thread = threading.Thread(
+            target=self._watch, args=(worker, grace_s, stop), name="raftoral-gunicorn", daemon=True
+        )
+        self._thread.start()
+        atexit.register(self.cancel)
+
+    def _watch(self, worker: Any, grace_s: float, stop: Callable[[], None]) -> None:
+        while not is_stopping(worker):
+            if self._cancelled.wait(POLL_INTERVAL_S):
+                return
+        if not self._cancelled.wait(grace_s):
+            log.warning(
+                "gunicorn has been stopping this worker for %.0f s, so its node stops before its requests end",
+                grace_s,
+            )
+            stop()
+
+    def cancel(self) -> None:
+        """Prevent the stop, or wait for it if it is in flight: an exit or a second stop would cut it short."""
+        if self._process == os.getpid() and threading.current_thread() is not self._thread:
+            self._cancelled.set()
+            self._thread.join()
+            atexit.unregister(self.cancel)
