@@ -10,14 +10,18 @@ the sampler and the span limits.
 
 from __future__ import annotations
 
-from contextlib import contextmanager, nullcontext
+import threading
+import time
+from bisect import bisect_left
+from contextlib import contextmanager
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.registry.interceptors import Interceptor
 from raftoral.replay import history as h
 from raftoral.replay.describe import describe_call
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import as_error
 
 try:
@@ -33,7 +37,6 @@ except ImportError:
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from contextlib import AbstractContextManager
 
     from opentelemetry.sdk.trace import SpanProcessor
 
@@ -43,6 +46,14 @@ if TYPE_CHECKING:
 _SCOPE: Final = InstrumentationScope("raftoral")
 _NANOS_PER_MILLI: Final = 1_000_000
 ATTEMPTS_MAX: Final = 1_000
+UNFINISHED_RUNS_MAX: Final = 10_000
+"""For how many runs `Tracing` remembers the attempts that have not returned."""
+
+_Unfinished: TypeAlias = "dict[str, tuple[Attempting, int]]"
+"""By step, its latest attempt if that has not returned, and the attempt's start time."""
+
+_STILL_OPEN: Final = (h.AttemptState, h.Remembered, h.CallbackOpened, h.BranchesOpened)
+"""The events after which a step is still open."""
 
 
 class Tracing(Interceptor):
@@ -58,6 +69,9 @@ class Tracing(Interceptor):
         self._tracer = provider.get_tracer(_SCOPE.name)
         self._disabled = isinstance(self._tracer, trace.NoOpTracer)
         self._sampler, self._limits = provider.sampler, SpanLimits()
+        self._unfinished: dict[tuple[str, int], _Unfinished] = {}
+        """By run and generation. The history of a terminated run lacks the attempts that were in flight."""
+        self._lock = threading.Lock()
 
     def _apply_sampler(self, ids: trace.SpanContext) -> trace.SpanContext:
         """Return ``ids`` with the sampler's decision, which depends only on the trace id, so all nodes agree."""
@@ -98,21 +112,41 @@ class Tracing(Interceptor):
             name, in_run, trace.SpanKind.CONSUMER, links=[trace.Link(sent.get_span_context())]
         ).end()
 
-    def activity(self, attempt: Attempting) -> AbstractContextManager[object]:
+    @contextmanager
+    def activity(self, attempt: Attempting) -> Iterator[None]:
         """Make the attempt the parent of the spans that the activity writes."""
         if self._disabled:
-            return nullcontext()
+            yield
+            return
         ids = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
-        return trace.use_span(trace.NonRecordingSpan(self._apply_sampler(ids)))
+        key, entry = (
+            (attempt.run, attempt.generation),
+            (attempt, time.time_ns() // _NANOS_PER_MILLI),
+        )
+        with self._lock:
+            steps = self._unfinished.setdefault(key, {})
+            steps[attempt.step] = entry
+            if len(self._unfinished) > UNFINISHED_RUNS_MAX:
+                del self._unfinished[next(iter(self._unfinished))]
+        with trace.use_span(trace.NonRecordingSpan(self._apply_sampler(ids))):
+            yield
+        with self._lock:
+            if steps.get(attempt.step) is entry:
+                del steps[attempt.step]
+            if not steps and self._unfinished.get(key) is steps:
+                del self._unfinished[key]
 
     def ended(self, history: HistoryView) -> None:
         """Write the spans of the run, its steps and their attempts."""
+        started: Any = h.decode(history.events[0])
+        with self._lock:
+            unfinished = dict(self._unfinished.pop((history.run_id, started.generation), {}))
         if (
             self._disabled
             or not self._apply_sampler(context_of(history.run_id)).trace_flags.sampled
         ):
             return
-        for span in _Spans(history, self._resource, self._limits).all():
+        for span in _Spans(history, self._resource, self._limits).all(unfinished):
             self._processor.on_end(span)
 
 
@@ -140,28 +174,82 @@ class _Spans:
             *zip(history.times, map(h.decode, history.events), strict=True)
         ]
         self._started: h.RunStarted = self._events[0][1]
+        self._is_first = not self._started.generation or self._started.at > history.times[0]
+        """Whether no generation precedes this one. A fork starts later than the events that it inherits."""
+        self._attempts_of = {
+            event.path: event.attempts
+            for _, event in self._events
+            if isinstance(event, h.ActivityEnded)
+        }
 
     def _id(self, step: str = "", attempt: int = 0) -> trace.SpanContext:
         """Return the span context of this run, or of one of its steps or attempts."""
-        return context_of(self._history.run_id, self._started.generation, step, attempt)
+        generation = 0 if self._is_first and not step else self._started.generation
+        return context_of(self._history.run_id, generation, step, attempt)
 
-    def all(self) -> Iterator[ReadableSpan]:
+    def _attempted_step(self, path: str) -> tuple[str, int]:
+        """Return the step that the attempts at ``path`` belong to, and how many it had before.
+
+        The attempts that resolve an unknown outcome continue those of the original step.
+        """
+        if not path.endswith(OUTCOME):
+            return path, 0
+        step = path.removeprefix(UNDO).removesuffix(OUTCOME)
+        return step, self._attempts_of.get(step, 0)
+
+    def all(self, unfinished: _Unfinished) -> Iterator[ReadableSpan]:
         """Yield the span of the run, then that of each step followed by those of its attempts."""
         (start, _), (end, last) = self._events[0], self._events[-1]
         failure = (
             last.value if isinstance(last, h.RunEnded) and last.status != "completed" else None
         )
         yield self._span(self._history.name, "", 0, self._parent_span(), start, end, failure)
-        for path, (group, start, events) in self._steps().items():
+        steps = self._steps()
+        cancellations = [at for at, event in self._events if isinstance(event, h.CancelRequested)]
+        for path, (group, start, events) in steps.items():
             end, last = events[-1]
+            if isinstance(last, _STILL_OPEN):
+                # It lasted until the run was cancelled, its race was decided, or the run ended.
+                closed_at, closing = steps[group][2][-1] if group else self._events[-1]
+                is_closed = isinstance(closing, h.BranchesClosed)
+                cancelled_at = cancellations[bisect_left(cancellations, end) :][:1]
+                end = min([closed_at if is_closed else self._events[-1][0], *cancelled_at])
             failure = None if getattr(last, "ok", True) else getattr(last, "answer", last.value)
             yield self._span(path.rpartition("/")[2], path, 0, self._id(group), start, end, failure)
             yield from self._attempts(path, start, events)
+        yield from self._cut_off(unfinished, steps)
+
+    def _cut_off(
+        self, unfinished: _Unfinished, steps: dict[str, tuple[str, int, list[tuple[int, Any]]]]
+    ) -> Iterator[ReadableSpan]:
+        """Yield the spans of the attempts that the run's end left without an event, and of their steps if missing."""
+        end = self._events[-1][0]
+        failure = ["Interrupted", "the run ended before the outcome was recorded", {}]
+        for step, (attempt, start) in unfinished.items():
+            path = f"{UNDO}{step}{OUTCOME}" if step in self._attempts_of else step
+            number = attempt.attempt - self._attempts_of.get(step, 0)
+            events = steps[path][2] if path in steps else []
+            if (
+                number < 1
+                or path in self._attempts_of
+                or any(
+                    isinstance(event, h.AttemptFailed) and event.attempt >= number
+                    for _, event in events
+                )
+            ):
+                continue
+            if not events:
+                groups = (each for each in steps if path.startswith((f"{each}/", f"{each}[")))
+                parent = self._id(max(groups, key=len, default=""))
+                yield self._span(path.rpartition("/")[2], path, 0, parent, start, end, failure)
+            yield self._span(
+                attempt.activity, step, attempt.attempt, self._id(path), start, end, failure
+            )
 
     def _parent_span(self) -> trace.SpanContext | None:
         """Return the parent span: this run's first generation, or else the step that started the run."""
         run, parent = self._history.run_id, self._started.parent
-        if self._started.generation:
+        if not self._is_first:
             return context_of(run)
         generation, _, step = run.removeprefix(f"{parent}/").partition("/")
         return (
@@ -199,6 +287,7 @@ class _Spans:
     ) -> Iterator[ReadableSpan]:
         """Yield a span for each attempt of a step, including attempts that left no event."""
         last, last_number = events[-1][1], 0
+        step, before = self._attempted_step(path)
         name = (
             describe_call(last.call).partition("(")[0]
             if isinstance(last, h.ActivityEnded)
@@ -212,10 +301,11 @@ class _Spans:
             else:
                 continue
             for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
-                unknown = ["Interrupted", "the history does not record how this attempt ended", {}]
-                yield self._span(name, path, lost, self._id(path), start, at, unknown)
+                kind = "Interrupted" if lost <= h.FAILURES_MAX else "NotRecorded"
+                unknown = [kind, "the history does not record how this attempt ended", {}]
+                yield self._span(name, step, before + lost, self._id(path), start, at, unknown)
             if number != last_number:
-                yield self._span(name, path, number, self._id(path), start, at, failure)
+                yield self._span(name, step, before + number, self._id(path), start, at, failure)
             last_number, start = number, getattr(event, "next_at", at)
 
     def _span(
