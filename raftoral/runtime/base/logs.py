@@ -1,14 +1,58 @@
-"""Escapes control characters from application values in log records, whichever handler formats them."""
+"""Formats log records as JSON, and escapes control characters from application values for any handler."""
 
 from __future__ import annotations
 
+import json
+import logging
+import os
+import sys
+from datetime import UTC, datetime
 from traceback import format_exception
-from typing import TYPE_CHECKING
+from typing import Final
 
+from raftoral.registry.interceptors import log_fields
 from raftoral.replay.text import visible
 
-if TYPE_CHECKING:
-    import logging
+FIELDS: Final = (
+    "run",
+    "workflow",
+    "step",
+    "attempt",
+    "activity",
+    "who",
+    "what",
+    "source",
+    "outcome",
+)
+
+
+class _Json(logging.Formatter):
+    """Formats each record as one line of JSON, omitting fields that are None."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        entry = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "message": record.getMessage(),
+            **{name: getattr(record, name, None) for name in FIELDS},
+            "traceback": self.formatException(record.exc_info)
+            if record.exc_info
+            else record.exc_text,
+        }
+        return json.dumps(
+            {name: value for name, value in entry.items() if value is not None}, default=str
+        )
+
+
+def json_handler() -> logging.Handler | None:
+    """Return a handler that writes JSON lines to stderr if RAFTORAL_LOG_FORMAT is ``json``, else None."""
+    if os.environ.get("RAFTORAL_LOG_FORMAT", "").lower() != "json":
+        return None
+    handler = logging.StreamHandler(sys.stderr)
+    handler.addFilter(log_fields)
+    handler.setFormatter(_Json())
+    return handler
 
 
 def escape_record(record: logging.LogRecord) -> bool:

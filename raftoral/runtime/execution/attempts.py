@@ -334,7 +334,9 @@ class Attempts:
     # -------------------------------------------------------------- in a process
     def _start_in_process(self, attempt: Attempt, function: Callable[..., Any]) -> None:
         call, context = attempt.effect.call, attempt.context
-        request = request_of(function, call, context, typed=call.function is not None)
+        request = request_of(
+            function, call, context, attempt.variables[attempting], typed=call.function is not None
+        )
 
         def on_start() -> None:
             attempt.begun_at = self.loop.time()

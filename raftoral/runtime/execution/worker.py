@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import logging
 import queue
 import signal
 import socket
@@ -25,6 +26,7 @@ from raftoral.convert.arguments import Arguments, converted_parameters, map_argu
 from raftoral.errors import Cancelled
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.calls import why_arguments_mismatch
+from raftoral.registry.interceptors import Attempting, attempting
 from raftoral.replay.context import ActivityContext, Pulse, attempt_context
 from raftoral.replay.effects import Activity
 from raftoral.replay.failures import attempt_failure
@@ -33,6 +35,7 @@ from raftoral.replay.packing import result_bytes
 from raftoral.replay.rules import Rules, for_language, rules_of
 from raftoral.replay.text import visible
 from raftoral.replay.transactional import StepInfo
+from raftoral.runtime.base.logs import json_handler
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.process_group import GroupLock, exit_with_group, has_other_members
 from raftoral.runtime.execution.results import RemoteResults
@@ -196,7 +199,7 @@ class Worker:
         type. ``attempt`` identifies the run, step and attempt. ``extras`` packs the last heartbeat, the idempotency
         key and the run's serialization rules.
         """
-        run_id, generation, path, number, epoch = attempt
+        run_id, generation, path, number, epoch, labels = attempt
         heartbeat, key, rules_number, is_exact = cast("list[Any]", unpack(extras))
         rules = rules_of(rules_number) if is_exact else for_language(rules_of(rules_number))
         context = ActivityContext(
@@ -211,7 +214,7 @@ class Worker:
             rules=rules,
         )
         name, errors, typed = result
-        token = attempt_context.set(context)
+        token, labelled = attempt_context.set(context), attempting.set(Attempting(*labels))
         try:
             function = _find(*location)
             args, kwargs = cast("list[Any]", unpack(arguments))
@@ -233,6 +236,7 @@ class Worker:
             is_heeded = pulse.is_heeded
             pulse.sink, pulse.cancelled = None, True
             attempt_context.reset(token)
+            attempting.reset(labelled)
         if context.memory.unreadable and pulse.results and not pulse.results.info.once:
             self._send(encode_frame("refused", visible(context.memory.unreadable)[:1000]))
         else:
@@ -311,6 +315,8 @@ def main() -> None:
     # The node decides when a worker stops. Unlike `SIG_IGN`, a handler is not inherited by other programs.
     earlier = signal.signal(signal.SIGINT, lambda *_: None)
     after_fork(lambda: signal.signal(signal.SIGINT, earlier))
+    if (handler := json_handler()) is not None:
+        logging.getLogger().addHandler(handler)
     connection = socket.socket(fileno=int(sys.argv[1]))
     connection.set_inheritable(False)
     Worker(connection).serve()

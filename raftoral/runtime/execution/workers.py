@@ -41,6 +41,7 @@ from raftoral.system import import_paths
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftoral.registry.interceptors import Attempting
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.effects import Invocation
     from raftoral.values import Value
@@ -117,11 +118,16 @@ def location_of(function: Callable[..., Any]) -> Location:
 
 
 def request_of(
-    function: Callable[..., Any], call: Invocation, context: ActivityContext, *, typed: bool
+    function: Callable[..., Any],
+    call: Invocation,
+    context: ActivityContext,
+    attempt: Attempting,
+    *,
+    typed: bool,
 ) -> bytes:
     """Encode the message that requests an attempt. Raises an error for arguments that cannot be serialized.
 
-    If ``typed`` is set, the result is checked against the function's return type.
+    If ``typed`` is set, the result is checked against the function's return type. ``attempt`` labels log records.
     """
     values = context.rules.values
     plain = [values.encode([*call.args], "args"), values.encode(dict(call.kwargs), "kwargs")]
@@ -134,7 +140,14 @@ def request_of(
         [*location_of(function)],
         [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
         pack(plain, floats=True, names=("args", "kwargs")),
-        [context.run_id, context.generation, context.path, context.attempt, context.epoch],
+        [
+            context.run_id,
+            context.generation,
+            context.path,
+            context.attempt,
+            context.epoch,
+            [*attempt],
+        ],
         pack([heartbeat, context.idempotency_key, *rules], floats=True),
     )
 
