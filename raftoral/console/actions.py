@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 from shlex import join
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 from urllib.parse import quote
 
 from raftoral.machines import restored_runs
-from raftoral.runtime.explanations import cannot_clean_up, is_retry_promising, plural
+from raftoral.runtime.explanations import cannot_clean_up, is_retry_promising, parent_warning
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -24,7 +24,10 @@ BULK_MAX: Final = 1_000
 
 
 class Field(NamedTuple):
-    """A form input for a string, for JSON, or for one of ``choices``. ``name`` is a dotted path in the body."""
+    """A form input for a string, for JSON, or for one of ``choices``. ``name`` is a dotted path in the body.
+
+    ``null`` says how the user sends None: by leaving the input ``empty``, or because the input is a ``checkbox``.
+    """
 
     name: str
     label: str
@@ -32,6 +35,7 @@ class Field(NamedTuple):
     required: bool = True
     example: str = ""
     choices: tuple[tuple[str, str], ...] = ()
+    null: Literal["", "empty", "checkbox"] = ""
 
 
 class Action(NamedTuple):
@@ -41,7 +45,9 @@ class Action(NamedTuple):
     fixed ``body`` and the user's input in ``fields``.
 
     ``once`` names the body field that deduplicates a second click. If ``each`` is set, ``path`` lists runs
-    instead, and the operation named by ``each`` is sent to each of them.
+    instead, and the operation named by ``each`` is sent to the ``size`` runs that ended first.
+
+    ``wait`` describes the wait that a message is meant for. The browser checks it against the run before it sends.
     """
 
     label: str
@@ -53,12 +59,19 @@ class Action(NamedTuple):
     fields: tuple[Field, ...] = ()
     once: str = ""
     each: str = ""
+    size: int = 0
+    wait: Mapping[str, Any] = {}
 
 
 _REASON: Final = (Field("reason", "Reason (it is recorded)"),)
 _RETRY: Final = (
-    "continues from the failed step, with the same idempotency key. Compensated steps are repeated; "
-    "other completed steps are not."
+    "continues from the failed step, with the same idempotency key. Compensated steps and clean-up, such as steps "
+    "in a finally, run again with new keys, as does a child whose input changes. Other completed steps do not. "
+    "Children that failed or ended with the run are retried too."
+)
+_CHILDREN: Final = (
+    "Its children are cancelled and run their compensations, unless they are detached; "
+    "those follow their on_close policy."
 )
 
 
@@ -86,7 +99,8 @@ def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
 def _retry(run: RunView, version: int = 0) -> Action:
     """Return the action that retries a run, on another ``version`` if there is one."""
     words = ("--version", version) if version else ()
-    action = _run_action(run.id, "retry", "act", f"The run {_RETRY}", *words)
+    effect = f"{parent_warning(run)} The run {_RETRY}".lstrip()
+    action = _run_action(run.id, "retry", "act", effect, *words)
     return _on_version(action._replace(body={"generation": run.generation}), version)
 
 
@@ -151,11 +165,12 @@ def of_run(run: RunView) -> Iterator[Action]:
     if cannot_clean_up(run):
         effect = "The run stays parked until a node can run its code. Then it cleans up and runs its compensations."
     # In a dialog, a plain "Cancel" would be mistaken for "close this dialog".
-    yield _with_reason(run.id, "cancel", effect)._replace(label="Cancel the run")
+    yield _with_reason(run.id, "cancel", f"{effect} {_CHILDREN}")._replace(label="Cancel the run")
     yield _with_reason(
         run.id,
         "terminate",
-        "The run ends immediately. None of its code runs, so nothing is compensated.",
+        "The run ends immediately. None of its code runs, so its own steps are not compensated, "
+        f"and a step in flight may still take effect. {_CHILDREN}",
     )
 
 
@@ -180,11 +195,28 @@ def message_forms(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str]
             forms[kind, name] = action._replace(
                 label=f"Send {name}",
                 path=f"{action.path}s/{segment(name)}",
-                body={} if any(each.name == "payload" for each in fields) else {"payload": {}},
+                body={} if fields and fields[0].name == "payload" else {"payload": {}},
                 fields=fields,
                 once="id",
+                wait=_wait_of(run, kind, name),
             )
     return forms
+
+
+def _wait_of(run: RunView, kind: str, name: str) -> dict[str, Any]:
+    """Return what identifies a run's current waits for a message; empty if it has none."""
+    paths = [each.path for each in run.standing if (each.kind, each.name) == (kind, name)]
+    if not paths:
+        return {}
+    prefix = f"{kind} {name} ("
+    return {
+        "run": run.id,
+        "started_at": run.started_at,
+        "generation": run.generation,
+        "paths": paths,
+        "prefix": prefix,
+        "unread": sum(each.startswith(prefix) for each in run.unread),
+    }
 
 
 def _form_fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Field, ...]:
@@ -197,17 +229,29 @@ def _form_fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Fi
 
     resolved = resolve(schema)
     if "properties" not in resolved:
-        return (
-            _form_field(
-                "payload", "value", resolved, required=resolved.get("type", "null") != "null"
-            ),
-        )
-    return tuple(
-        _form_field(
-            f"payload.{name}", name, resolve(one), required=name in resolved.get("required", ())
-        )
-        for name, one in resolved["properties"].items()
-    )
+        required = resolved.get("type", "null") != "null"
+        field = _form_field("payload", "value", resolved, required=required)
+        return (_null_if_empty(field) if required and _is_nullable(schema) else field,)
+    fields = []
+    for name, one in resolved["properties"].items():
+        required = name in resolved.get("required", ())
+        field = _form_field(f"payload.{name}", name, resolve(one), required=required)
+        fields.append(_null_if_empty(field) if required and _is_nullable(one) else field)
+        # An empty input selects the default, which may be another value than None.
+        if not required and _is_nullable(one) and one.get("default", ...) is not None:
+            fields.append(Field(field.name, f"no {name}", required=False, null="checkbox"))
+    if fields and _is_nullable(schema):
+        fields = [each._replace(required=False) for each in fields]
+        fields.append(Field("payload", "no value", required=False, null="checkbox"))
+    return tuple(fields)
+
+
+def _is_nullable(schema: dict[str, Any]) -> bool:
+    return any("null" in each.get("type", ()) for each in schema.get("anyOf", [schema]))
+
+
+def _null_if_empty(field: Field) -> Field:
+    return field._replace(required=False, null="empty")
 
 
 def _form_field(name: str, label: str, schema: dict[str, Any], *, required: bool) -> Field:
@@ -221,8 +265,14 @@ def _form_field(name: str, label: str, schema: dict[str, Any], *, required: bool
 
 
 def of_cause(cause: CauseView, example: RunView | None) -> Action | None:
-    """Return the action that retries all runs with one failure cause, if it works for the ``example`` of them."""
+    """Return the action that retries all runs with one failure cause, if it works for the ``example`` of them.
+
+    A parent may have handled the failure of its child. So a few children are retried from their own pages, and the
+    dialog includes children only on request.
+    """
     if cause.kind != "failed" or example is None:
+        return None
+    if cause.runs <= len(cause.examples) and all("/" in each for each in cause.examples):
         return None
     is_plain = is_retry_promising(example)
     version = 0 if is_plain else _other_version(example)
@@ -230,11 +280,12 @@ def of_cause(cause: CauseView, example: RunView | None) -> Action | None:
         return None
     number = min(cause.runs, BULK_MAX)
     label = "Retry" if number == 1 else f"Retry {'all ' * (number == cause.runs)}{number:,}"
-    effect = f"{plural(number, 'run')} of {cause.workflow}. Each run {_RETRY}"
-    path = f"/v1/runs?limit={number}&where={segment(cause.where)}"
+    effect = f"Each of these runs of {cause.workflow} {_RETRY}"
+    path = f"/v1/runs?limit={BULK_MAX}&where={segment(cause.where)}"
     words = ("--version", version) if version else ()
     command = _command("bulk", "retry", "--where", cause.where, *words)
-    return _on_version(Action(label, effect, command, "act", path, each="retry"), version)
+    action = Action(label, effect, command, "act", path, each="retry", size=number)
+    return _on_version(action, version)
 
 
 def of_canary(view: ComparisonView, state: str) -> Iterator[Action]:

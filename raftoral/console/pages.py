@@ -19,7 +19,7 @@ from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable,
 from raftoral.registry.notation import notation_of
 from raftoral.replay.notation import PYTHON
 from raftoral.runtime.canary_views import pinned_callers
-from raftoral.runtime.explanations import Why, awaited_signals, main_step, plural
+from raftoral.runtime.explanations import Why, awaited_signals, main_step, parent_warning, plural
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.values import instant_of
 
@@ -73,12 +73,14 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
         "problem": "",
         "attention": None,
         "examples": {},
+        "parents": {},
         "totals": Counter(),
         "workflows": [],
     }
     try:
         page["attention"] = await read("attention", max_age_s=3)
         page["examples"] = await _failed_examples(read, page["attention"])
+        page["parents"] = await _parents(read, [*page["examples"].values()])
         counts = await read("count", "workflow", "version", "status", max_age_s=3)
         page["workflows"] = sorted({each.workflow for each in counts})
         for each in counts:
@@ -115,6 +117,15 @@ async def _failed_examples(read: Read, attention: AttentionView) -> dict[str, Ru
     return examples
 
 
+async def _parents(read: Read, views: list[RunView]) -> dict[str, RunView]:
+    """Return the parent of each child that ended without completing, by the child's id."""
+    parents = {}
+    for child in filter(parent_warning, views):
+        with suppress(RaftoralError):  # The parent may have expired.
+            parents[child.id] = await read("show", child.parent, max_age_s=3)
+    return parents
+
+
 async def _notations(read: Read, views: list[RunView]) -> dict[tuple[str, int], Notation]:
     """Return the notation of each workflow version that these runs have; Python's if it has no definition."""
     notations: dict[tuple[str, int], Notation] = {}
@@ -133,6 +144,7 @@ async def run(read: Read, name: str, query: Query) -> Variables:
     view: RunView = await read("show", name)
     page: Variables = {"run": view, "replay": None, "line": 0}
     page["notations"] = await _notations(read, [view])
+    page["parent"] = (await _parents(read, [view])).get(view.id)
     state, schemas = (view.started_at, view.version, view.generation, view.events), {}
     try:
         newest: ReplayView = await read("stops", name, max_age_s=60, cache_key=state)

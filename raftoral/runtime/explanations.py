@@ -175,7 +175,18 @@ def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
     title = "It failed"
     for step in run.standing:
         title = f"{step.name} failed" + (f" {step.attempt:,} times" if step.attempt > 1 else "")
-    return Why("failed", title, _join_parts(name, message), _explain_retry(run, ago))
+    then = f"{_explain_retry(run, ago)} {parent_warning(run)}".rstrip()
+    return Why("failed", title, _join_parts(name, message), then)
+
+
+def parent_warning(run: RunView) -> str:
+    """Return the warning against retrying a child on its own, or an empty string for other runs."""
+    if "/" not in run.id or not run.ended or run.status == "completed":
+        return ""
+    return (
+        f"Check its parent {run.parent} first: if that has continued without this run, "
+        "such as by a fallback, a retry does the work twice."
+    )
 
 
 def _explain_retry(run: RunView, ago: str) -> str:

@@ -297,6 +297,80 @@ def test_a_stream_is_shown_as_it_arrives(page: Page, day: Shop) -> None:
     look(page, "stream")
 
 
+REFUNDS = """
+activity payments.charge(order: string, amount: money, card: string) -> string idempotent
+workflow refunds version 1 () -> list<int> {
+  signal refund(cents: int)
+  await refund as first
+  await refund as second
+  return [first.cents, second.cents]
+}
+workflow payout version 1 () { compute payments.charge("o", 1EUR, "down") }
+workflow payer version 1 () { call payout() }
+"""
+
+
+@pytest.fixture
+def lenient(browser: Browser, day: Shop) -> Iterator[Page]:
+    """A signed-in window whose requests may fail."""
+    day.client.deploy(REFUNDS)
+    with browser.new_context(base_url=day.nodes.members[0].url) as context:
+        sign_in(page := context.new_page(), day.token)
+        yield page
+
+
+def test_a_form_is_not_sent_to_a_later_wait(lenient: Page, day: Shop) -> None:
+    """Unless the user selects that."""
+    run = day.client.start("refunds")
+    visit(lenient, f"/runs/{run.id}")
+    lenient.fill(".answer input", "499")
+    run.signal("refund", {"cents": 1})
+    lenient.keyboard.press("Enter")
+    expect(lenient.locator(".answer .wrong")).to_contain_text("Not sent")
+    assert not day.client.show(run.id).ended
+    lenient.keyboard.type(" \n")
+    assert day.client.wait(run.id).result == [1, 499]
+
+
+def test_a_request_id_has_one_set_of_values(lenient: Page, day: Shop) -> None:
+    """A refused value can be corrected, but one that may have arrived can only be repeated."""
+    run = day.client.start("refunds")
+    visit(lenient, f"/runs/{run.id}")
+    ids = []
+    lenient.on("request", lambda each: each.post_data and ids.append(each.post_data_json["id"]))
+
+    def send(cents: str, message: str) -> None:
+        lenient.fill(".answer input", cents)
+        lenient.keyboard.press("Enter")
+        expect(lenient.locator("body")).to_contain_text(message)
+
+    send("true", "expected int")
+    lenient.route("**/signals/refund", lambda route: route.abort(), times=1)
+    send("5000", "The node is not responding")
+    send("500", "your earlier request may have arrived")
+    send("5000", "Send refund: done")
+    refused, lost, repeated = ids
+    assert refused != lost == repeated
+    run.signal("refund", {"cents": 1})
+    assert day.client.wait(run.id).result == [5000, 1]
+
+
+def test_a_bulk_retry_takes_the_runs_of_its_dialog(lenient: Page, day: Shop) -> None:
+    """Not those that fail later, and no child by default."""
+    day.down.touch()
+    for name, run_id in (("payout", "early"), ("payer", "parent")):
+        day.client.wait(day.client.start(name, id=run_id).id)
+    lenient.get_by_role("button", name="Retry all 2").click()
+    expect(lenient.locator("dialog .chosen")).to_have_text("1 run: early")
+    expect(lenient.locator("dialog .children")).to_contain_text("Include 1 run")
+    day.client.wait(day.client.start("payout", id="late").id)
+    day.down.unlink()
+    lenient.locator("dialog .first").click()
+    expect(lenient.locator("#said")).to_have_text("Done for 1 of 1.")
+    views = [day.client.show(each.id) for each in day.client.list(where='workflow == "payout"')]
+    assert [each.id for each in views if each.generation] == ["early"]
+
+
 def test_the_new_owner_appears_without_a_reload(page: Page, day: Shop) -> None:
     """The owner gets kill -9; another node serves the page."""
     runs = (day.client.start("vote").status() for _ in range(200))

@@ -8,13 +8,14 @@ function toast(text) {
   toast.timer = setTimeout(() => $("#said").classList.remove("on"), 6000);
 }
 
-// Returns the response body as text. Throws an Error with the server's message if the request fails.
+// Returns the response body as text. If the request fails, throws an Error with the server's message, code and status.
 async function call(url, body) {
   const headers = { "content-type": "application/json", "raftoral-unknown-fields": "reject" };
-  const response = await fetch(url, body && { method: "POST", headers, body })
-    .catch(() => { throw new Error("The node is not responding. It is safe to try again."); });
-  if (response.ok) return response.text();
-  throw new Error((await response.json().catch(() => null))?.error?.message ?? `The request failed with status ${response.status}.`);
+  const lost = () => { throw new Error("The node is not responding. It is safe to try again with the same values."); };
+  const response = await fetch(url, body && { method: "POST", headers, body }).catch(lost);
+  if (response.ok) return response.text().catch(lost);
+  const { message, code } = (await response.json().catch(() => null))?.error ?? {};
+  throw Object.assign(new Error(message ?? `The request failed with status ${response.status}.`), { code, status: response.status });
 }
 
 (() => {
@@ -27,54 +28,135 @@ async function call(url, body) {
       try { JSON.parse(this.text); } catch { throw new Error(`${field.labels[0].innerText.trim()} must be a number or other JSON.`); }
     }
   }
-  const json = value => value instanceof Raw ? value.text : typeof value !== "object" ? JSON.stringify(value)
+  const json = value => value instanceof Raw ? value.text : value === null || typeof value !== "object" ? JSON.stringify(value)
     : `{${Object.entries(value).map(([name, one]) => `${JSON.stringify(name)}:${json(one)}`)}}`;
 
   function bodyOf(form) {
-    const body = JSON.parse(form.dataset.body ?? "{}"), once = form.dataset.once;
-    // The idempotency key is stored on the form, so a second click is deduplicated.
-    if (once) body[once] = form.requestId ??= once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-");
-    for (const field of $$("[data-name]", form).filter(one => one.value)) {
-      const [name, ...inner] = field.dataset.name.split("."), value = "text" in field.dataset ? field.value : new Raw(field);
-      if (inner.length) body[name][inner.join(".")] = value;
-      else body[name] = value;
+    const body = JSON.parse(form.dataset.body ?? "{}"), fields = $$("[data-name]", form);
+    function put(path, value) {
+      const [name, ...inner] = path.split(".");
+      if (!inner.length) body[name] = value;
+      else if (body[name]) body[name][inner.join(".")] = value;
     }
-    return json(body);
+    for (const field of fields) {
+      if (field.value) put(field.dataset.name, "text" in field.dataset ? field.value : new Raw(field));
+      else if ("null" in field.dataset) put(field.dataset.name, null);
+    }
+    for (const box of $$("[data-none]:checked", form)) {
+      if (fields.some(one => one.value && `${one.dataset.name}.`.startsWith(`${box.dataset.none}.`))) {
+        throw new Error(`Enter a value or select "${box.labels[0].innerText.trim()}", not both.`);
+      }
+      put(box.dataset.none, null);
+    }
+    return body;
+  }
+
+  // Requests that may have arrived but have no result yet, as { id, values, isDelivered }. Repeating one reuses its id.
+  const pending = new Map();
+
+  // A message stays pending when its dialog is closed and opened again.
+  function pendingKey(form) {
+    const { generation, paths } = JSON.parse(form.dataset.wait ?? "{}");
+    return form.dataset.once === "id" ? JSON.stringify([form.action, generation, paths]) : form;
+  }
+
+  // A message goes to whichever wait has its name, so check that the run is still at the wait that the form was made for.
+  async function checkWait(form, earlier) {
+    if (!form.dataset.wait || earlier?.isDelivered || $(".anyway :checked", form)) return;
+    const wait = JSON.parse(form.dataset.wait), run = JSON.parse(await call(`${base}/v1/runs/${encodeURIComponent(wait.run)}`));
+    const unread = run.unread.filter(one => one.startsWith(wait.prefix));
+    if (run.ended_at || unread.includes(`${wait.prefix}${earlier?.id})`)) return; // No later wait can receive it.
+    const isSame = run.started_at === wait.started_at && run.generation === wait.generation && unread.length <= wait.unread
+      && wait.paths.every(path => run.standing.some(step => step.path === path));
+    if (isSame) return;
+    if (!$(".anyway", form)) {
+      const label = Object.assign(document.createElement("label"), { className: "anyway" });
+      label.append(Object.assign(document.createElement("input"), { type: "checkbox", required: true }), " Send it anyway, for a later wait");
+      $(".wrong", form).after(label);
+    }
+    $(".anyway input", form).focus();
+    const reason = earlier ? ", perhaps by your earlier request" : ", or has ended";
+    throw new Error(`Not sent: the wait that this form is for has been responded to${reason}. Reload the page to see what the run needs now.`);
+  }
+
+  // Posts a form with an idempotency key. A key is only ever sent with one set of values.
+  async function post(form) {
+    const body = bodyOf(form), values = json(body), once = form.dataset.once;
+    if (!once) return call(form.action, values);
+    const key = pendingKey(form), earlier = pending.get(key);
+    if (earlier && earlier.values !== values) {
+      throw new Error(`Not sent: your earlier request may have arrived, with ${earlier.values}. Send those values again, or reload the page and check the run.`);
+    }
+    await checkWait(form, earlier);
+    const request = earlier ?? { values, id: once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-") };
+    pending.set(key, request);
+    const text = await call(form.action, json({ ...body, [once]: request.id })).catch(error => {
+      // A refusal of the caller says nothing about an earlier request.
+      const isRefused = error.code && error.status < 500;
+      if (isRefused && !(earlier && [401, 403, 429].includes(error.status))) pending.delete(key);
+      throw error;
+    });
+    request.isDelivered = true;
+    if (JSON.parse(text).answered === false) throw new Error("The run has not responded yet. Submit again to keep waiting.");
+    pending.delete(key);
+    form.wasRepeated = Boolean(earlier);
+    return text;
+  }
+
+  // Lists the runs of a bulk action in its dialog. The confirmation applies to exactly these.
+  async function chooseRuns(form) {
+    const submit = $(".first", form), box = $(".children input", form);
+    submit.disabled = true;
+    const listed = JSON.parse(await call(form.action)).runs.sort((a, b) => a.ended_at - b.ended_at).slice(0, form.dataset.size);
+    const count = number => `${number} run${number === 1 ? "" : "s"}`;
+    const topLevel = listed.filter(run => !run.id.includes("/"));
+    $(".children", form).hidden = topLevel.length === listed.length;
+    $(".children span", form).textContent = `Include ${count(listed.length - topLevel.length)} that a parent started.`;
+    box.onchange = () => {
+      form.runs = box.checked ? listed : topLevel;
+      $(".chosen", form).textContent = count(form.runs.length) + (form.runs.length ? `: ${form.runs.map(run => run.id).join(", ")}` : "");
+      submit.textContent = form.dataset.label.replace(/^Retry( all)?( [\d,]+)?/, `Retry ${form.runs.length}`);
+    };
+    box.onchange();
+    submit.disabled = false;
   }
 
   async function sendToEach(form) {
-    form.runs ??= JSON.parse(await call(form.action)).runs;
+    const { runs } = form;
+    if (!runs.length) throw new Error("No run is selected.");
     const refused = [];
-    for (const [done, run] of form.runs.entries()) {
-      if (!dialog.open) return `Stopped after ${done} of ${form.runs.length} runs.`;
-      toast(`${done} of ${form.runs.length} runs`);
+    for (const [done, run] of runs.entries()) {
+      if (!dialog.open) return `Stopped after ${done} of ${runs.length} runs.`;
+      toast(`${done} of ${runs.length} runs`);
       await call(`${base}/v1/runs/${encodeURIComponent(run.id)}/${form.dataset.each}`, json({ ...JSON.parse(form.dataset.body), generation: run.generation }))
         .catch(error => refused.push(`${run.id}: ${error.message}`));
     }
-    if (refused.length) throw new Error(`${refused.length} of ${form.runs.length} were refused. ${refused[0]}`);
-    return `Done for ${form.runs.length} of ${form.runs.length}.`;
+    if (refused.length) throw new Error(`${refused.length} of ${runs.length} were refused. ${refused[0]}`);
+    return `Done for ${runs.length} of ${runs.length}.`;
   }
 
   async function sendOnce(form) {
-    const text = await call(form.action, bodyOf(form)), result = JSON.parse(text);
-    if (result.answered === false) throw new Error("The run has not responded yet. Submit again to keep waiting.");
+    const text = await post(form), result = JSON.parse(text);
     if (result.id) location = `${base}/runs/${encodeURIComponent(result.id)}`;
     if (form.action.endsWith("/delete")) location = `${base}/`; // The page of the run is gone.
     if (result.children?.length) {
       const more = result.children.length > 3 ? `, and ${result.children.length - 3} more` : "";
       return `The run is paused. These children keep running: ${result.children.slice(0, 3).join(", ")}${more}.`;
     }
-    return result.answered ? `The run responded with ${text.slice(text.indexOf('"value":') + 8, -1)}` : `${form.dataset.label}: done.`;
+    if (!result.answered) return `${form.dataset.label}: done.${form.wasRepeated ? " This repeated your earlier request, which takes effect once." : ""}`;
+    if (result.hidden) return "The run responded. Its response is hidden: it needs the scope values.";
+    // The value is cut from the text, because parsing would round its numbers.
+    return `The run responded with ${text.slice(text.indexOf('"value":') + 8, text.lastIndexOf(',"hidden":'))}`;
   }
 
   async function send(form) {
     if (!form.dataset.label) {
       if (!isSecureContext) throw new Error("Signing in needs HTTPS, or localhost.");
-      await call(form.action, bodyOf(form));
+      await post(form);
       return location.reload();
     }
     toast(await (form.dataset.each ? sendToEach(form) : sendOnce(form)));
-    form.inert = true; // Its idempotency key is used up, so a resubmission with other values would be ignored.
+    form.inert = true; // A second click must not send it again.
     dialog.close();
     await live.refresh(true);
   }
@@ -101,6 +183,8 @@ async function call(url, body) {
       field.value = Math.min($("#at").value, $("#steps").dataset.axis - 1);
     });
     dialog.showModal();
+    const form = $("form", dialog);
+    if (form.dataset.each) chooseRuns(form).catch(error => { $(".wrong", form).textContent = error.message; });
   });
 
   // Browsers omit the SameSite cookie when following a link from another site, but send it on a reload.

@@ -35,8 +35,10 @@ const live = (() => {
       if (!fresh || known.get(old.id) === fresh.outerHTML || (!force && isInUse(old, fresh))) continue;
       known.set(old.id, fresh.outerHTML);
       const copy = fresh.cloneNode(true), focus = [old, ...$$(FOCUSABLE, old)].indexOf(document.activeElement);
+      const wait = document.activeElement?.form?.dataset.wait, successor = [copy, ...$$(FOCUSABLE, copy)][focus];
       old.replaceWith(copy);
-      [copy, ...$$(FOCUSABLE, copy)][focus]?.focus({ preventScroll: true });
+      // A key press that was meant for one wait must not submit the form of the next.
+      if (successor?.form?.dataset.wait === wait) successor?.focus({ preventScroll: true });
       document.dispatchEvent(new CustomEvent(`live:${old.id}`));
     }
     for (const old of $$("[data-live-class]")) old.className = newest.getElementById(old.id).className;
