@@ -17,11 +17,13 @@ from raftoral.ids import NO_NODE, Epoch, Millis, Position
 from raftoral.machines import (
     callbacks,
     children,
+    commands,
     deletion,
     earlier_children,
     event_state,
     generation_counters,
     keyspace,
+    lifecycle,
     mail,
     outbox,
     owners,
@@ -53,7 +55,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.kv import Reader, Transaction
-    from raftoral.machines import commands
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
     from raftoral.replay.history import ContinuedAsNew, Event
@@ -363,7 +364,26 @@ def _retry_ended(
         events.append(history.Paused(queued_runs.reason_of(next_run)))
         kept_times.append(context.time_of(run))
     losses = _losses_until_end(context, run) if was_interrupted else ()
-    return store_history(context, run, next_run, events, kept_times, losses)
+    next_run = store_history(context, run, next_run, events, kept_times, losses)
+    if is_by_parent and retried_at:
+        since = retried_at + runs.clock_ahead(context.txn, run)
+        if (reason := _pause_since(run, old_events, times, since)) is not None:
+            lifecycle.pause(context, commands.Pause(run.id, reason, separate=True))
+            return get_run(context, run.id)
+    return next_run
+
+
+def _pause_since(
+    run: Run, events: Sequence[Event], times: Sequence[Millis], since: int
+) -> str | None:
+    """Return the reason of a user's pause in which a run ended, if that pause started at or after ``since``."""
+    for event, at in zip(reversed(events), reversed(times), strict=True):
+        if at < since or isinstance(event, history.Resumed):
+            break
+        if isinstance(event, history.Paused):
+            is_queued = bool(run.queue) and event.reason == queued_runs.reason_of(run)
+            return None if is_queued else event.reason
+    return None
 
 
 def _on_other_code(
