@@ -110,7 +110,7 @@ async def test_every_check_refuses(name):
     """The run stays as it is, and allowing changed compensations does not help."""
     old, new, reason = REFUSED[name]
     async with waiting(old, new) as node:
-        calls, before = [*CALLS]
+        calls, before = [*CALLS], await node.show("r")
         assert reason in await verdict(node, *compiled(source(2, new)))
         with pytest.raises(RunConflict, match=reason):
             await node.migrate("r", 2, other_undo=True)
