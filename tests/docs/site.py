@@ -46,7 +46,8 @@ def python_api() -> Iterator[str]:
     yield "# Python API"
     yield "`BlockingNode`, `Client` and `AsyncClient` have the methods of `Node`. They return [these types](types.md)."
     for module in (raftoral, testing):
-        for name in module.__all__:
+        current = dir(module)  # It omits the deprecated names, which the upgrade page lists.
+        for name in filter(current.__contains__, module.__all__):
             thing = getattr(module, name)
             yield f"## {'testing.' * (module is testing)}{name}"
             maker = thing.__init__ if inspect.isclass(thing) else thing
