@@ -9,7 +9,6 @@ from __future__ import annotations
 import dis
 import typing
 from collections.abc import Mapping
-from difflib import get_close_matches
 from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -67,6 +66,8 @@ def unknown_fields(value: Any, kinds: Sequence[Any], at: str) -> Iterator[str]:
     for key, item in value.items() if is_map else enumerate(value):
         known = [each for each in records if key in _keys_of(each)]
         if is_closed and not known:
+            from difflib import get_close_matches
+
             close = get_close_matches(str(key), [*_keys_of(records[0])], 1)
             names = " or ".join(f"`{each.__name__}`" for each in records)
             yield f"{at}: {names} has no field {str(key)!r:.60}" + "".join(

@@ -5,3 +5,18 @@ by `verify` when it is loaded) and `evaluate`. `compile` ties them together. No 
 
 IR is the intermediate representation: the checked program as nested lists, which the cluster stores and runs.
 """
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftoral.lang import compile as compile
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import ``lang.compile`` on first use, so that a node with only Python workflows never loads it."""
+        if name != "compile":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module("raftoral.lang.compile")

@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import TYPE_CHECKING, TypeAlias
 
-from raftoral.lang import boundary, imports
+from raftoral.lang import boundary, callbacks, imports
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.evaluate.run import Evaluation, queries_of, start
 from raftoral.lang.source import Source
+from raftoral.lang.verify import new_forms
 from raftoral.replay.rules import CURRENT, Rules
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ __all__ = [
     "Source",
     "WorkflowUnit",
     "activities",
+    "check_callback",
     "children",
     "compile_source",
     "decode_input",
@@ -41,7 +43,10 @@ __all__ = [
     "decode_result",
     "input_names",
     "interface",
+    "load",
+    "new_forms",
     "queries",
+    "signal_type",
     "start",
 ]
 
@@ -196,6 +201,16 @@ def declares_mail(ir: bytes, noun: str, name: str) -> bool:
 def decode_mail(ir: bytes, noun: str, name: str, given: object) -> dict[str, Value]:
     """Return the stored payload of a signal or an update; see `boundary.decode_mail`."""
     return boundary.decode_mail(load(ir).unit, noun, name, given)
+
+
+def signal_type(ir: bytes, name: str) -> boundary.Payload:
+    """Return the type that the program receives a signal as."""
+    return boundary.Payload(load(ir).unit, "signal", name)
+
+
+def check_callback(ir: bytes, name: str, given: object, rules: Rules) -> list[str]:
+    """Validate the value for a callback; see `callbacks.check_callback`."""
+    return callbacks.check_callback(load(ir).unit, name, given, checks_offsets=rules.checks_offsets)
 
 
 def decode_result(ir: bytes, activity: str, given: object) -> Value:

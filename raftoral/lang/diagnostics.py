@@ -8,7 +8,6 @@ limits, 05xx warnings.
 
 from __future__ import annotations
 
-import difflib
 import re
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
@@ -209,14 +208,18 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
             return name
     size = len(word)
     candidates = [name for name in pool if abs(len(name) - size) <= 1 + size // 3][:CANDIDATES_MAX]
-    similar = difflib.get_close_matches(word[:80], candidates, 5, 0.5)
+    from difflib import get_close_matches
+
+    similar = get_close_matches(word[:80], candidates, 5, 0.5)
     best = max(similar, key=lambda name: similarity(word, name), default="")
     return best if similarity(word, best) >= 0.7 else None
 
 
 def similarity(word: str, other: str) -> float:
     """Return the similarity of two words, from 0 to 1. Swapped letters and wrong vowels are penalized less."""
-    ratio = difflib.SequenceMatcher(None, word[:80], other[:80]).ratio()
+    from difflib import SequenceMatcher
+
+    ratio = SequenceMatcher(None, word[:80], other[:80]).ratio()
     is_swapped = len(word) > 1 and sorted(word) == sorted(other)
     sounds = {re.sub("[aeiouy]+", "a", text) for text in (word, other)}
     return (ratio + 1) / 2 if is_swapped or (len(word) > 2 and len(sounds) == 1) else ratio

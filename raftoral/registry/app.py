@@ -22,8 +22,10 @@ from raftoral.replay.effects.activities import as_bound
 from raftoral.replay.transactional import MARK, Mark
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
+    from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lang.source import Source
     from raftoral.lint.mail import Mail
     from raftoral.lint.modules import Project
     from raftoral.registry.interceptors import Interceptor
@@ -127,7 +129,6 @@ class Registry:
 
         Of the warnings, only the `TRAPS` are logged; `raftoral lint` shows them all.
         """
-        from raftoral.lang.render import render_all
         from raftoral.lint.check import check_workflow
         from raftoral.lint.modules import Project
         from raftoral.lint.traps import TRAPS
@@ -138,12 +139,12 @@ class Registry:
         python_definition(workflow, checked)
         for report in checked.reports:
             if traps := [each for each in report.diagnostics if each.code in TRAPS]:
-                log.warning("%s", render_all(traps, report.source).rstrip())
+                log.warning("%s", _render(traps, report.source).rstrip())
         if not checked.has_errors:
             _passed_lint[workflow] = checked.mail
         if not checked.has_errors or not self._lint:
             return
-        errors = "".join(render_all(report.errors, report.source) for report in checked.reports)
+        errors = "".join(_render(report.errors, report.source) for report in checked.reports)
         raise DefinitionRefused(
             f"workflow {workflow.name} version {workflow.version} is not deterministic, so it cannot be replayed\n\n"
             f"{errors.rstrip()}\n\n"
@@ -205,3 +206,9 @@ class Registry:
             return decorated
 
         return add
+
+
+def _render(diagnostics: Sequence[Diagnostic], source: Source) -> str:
+    from raftoral.lang.render import render_all
+
+    return render_all(diagnostics, source)

@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftoral import lang
 from raftoral.convert import PLAIN_VALUES, result_as
 from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery, UsageError
-from raftoral.lang import compile as language
-from raftoral.lang.boundary import Payload
-from raftoral.lang.callbacks import check_callback
-from raftoral.lang.evaluate.program import load
 from raftoral.registry import calls
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 from raftoral.registry.python import (
@@ -98,7 +95,7 @@ class Loader:
             ir = definition.ir
 
             def start_rwf(started: RunStarted) -> Body:
-                return language.start(ir, started.input, started)
+                return lang.compile.start(ir, started.input, started)
 
             return start_rwf
         workflow = self._python_workflow(definition)
@@ -138,7 +135,7 @@ class Loader:
             except UnknownDefinition as error:
                 return str(error)
             return ""
-        required = language.activities(definition.ir)
+        required = lang.compile.activities(definition.ir)
         absent = [name for name in required if name not in self._registry.activities]
         if not absent:
             return ""
@@ -153,7 +150,7 @@ class Loader:
         Raises `WorkflowFailed` with the name ``BadResult`` if it does not match.
         """
         if definition.kind == "rwf":
-            return language.decode_result(definition.ir, activity, value)
+            return lang.compile.decode_result(definition.ir, activity, value)
         return value
 
     def checked_mail(
@@ -173,9 +170,8 @@ class Loader:
         if definition.kind == "rwf":
             plain = PLAIN_VALUES.encode(payload)
             if noun != "callback":
-                return language.decode_mail(definition.ir, noun, name, plain)
-            unit = load(definition.ir).unit
-            unknown = check_callback(unit, name, plain, checks_offsets=rules.checks_offsets)
+                return lang.compile.decode_mail(definition.ir, noun, name, plain)
+            unknown = lang.compile.check_callback(definition.ir, name, plain, rules)
             if screening is not None:
                 screening.report_unknown(unknown)
             return plain
@@ -186,7 +182,7 @@ class Loader:
     def accepts_mail(self, definition: Definition, noun: str, name: str) -> bool:
         """Return whether a workflow may take a signal or an update (``noun``) with this name."""
         if definition.kind == "rwf":
-            return language.declares_mail(definition.ir, noun, name)
+            return lang.compile.declares_mail(definition.ir, noun, name)
         kinds, complete = self._registry.mailboxes[definition.name, definition.version].accepted(
             noun
         )
@@ -209,8 +205,8 @@ class Loader:
     def _why_invalid(self, definition: Definition, name: str, payload: Value, rules: Rules) -> str:
         """Return why a stored signal has none of the types that a workflow receives it as; "" if those are unknown."""
         kinds: list[Any] = []
-        if definition.kind == "rwf" and language.declares_mail(definition.ir, "signal", name):
-            kinds = [Payload(load(definition.ir).unit, "signal", name)]
+        if definition.kind == "rwf" and lang.compile.declares_mail(definition.ir, "signal", name):
+            kinds = [lang.compile.signal_type(definition.ir, name)]
             rules = for_language(rules)
         elif definition.kind == "python" and not self.missing(definition):
             mailboxes = self._registry.mailboxes[definition.name, definition.version]
@@ -233,7 +229,7 @@ class Loader:
         Raises `UnknownQuery`, listing the available queries, or `QueryFailed` if the query raises.
         """
         if definition.kind == "rwf":
-            queries: Mapping[str, Any] = language.queries(definition.ir, rules)
+            queries: Mapping[str, Any] = lang.compile.queries(definition.ir, rules)
         else:
             queries = self._python_workflow(definition).queries
         if query not in queries:
@@ -268,7 +264,7 @@ class Loader:
         message, unless a parent run receives the error: what workflow code can read must not change.
         """
         if definition.kind == "rwf":
-            return language.decode_input(definition.ir, PLAIN_VALUES.encode(given))
+            return lang.compile.decode_input(definition.ir, PLAIN_VALUES.encode(given))
         workflow = self.local_workflow(definition.name, definition.version)
         if workflow is not None:
             stored = (caller_input if for_caller else python_input)(workflow, given, rules)
@@ -301,7 +297,7 @@ class Loader:
     def search(self, definition: Definition) -> list[str]:
         """Return the names of the checkpoints that runs of ``definition`` can be listed by."""
         if definition.kind == "rwf":
-            return [*language.interface(definition.ir).search]
+            return [*lang.compile.interface(definition.ir).search]
         return [*Interface.of(definition).search]
 
     def retention(self, definition: Definition) -> tuple[int, int]:

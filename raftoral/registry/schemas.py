@@ -9,11 +9,11 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from raftoral import lang
 from raftoral.convert import flow_result, schema_of
 from raftoral.convert.constraints import with_schema_constraints
 from raftoral.convert.hints import WITH_METADATA
 from raftoral.convert.schemas import add_components
-from raftoral.lang.evaluate.program import load
 from raftoral.registry.definition import Interface
 from raftoral.values import Money
 
@@ -151,7 +151,7 @@ class _Program:
     """Builds the schemas of a `.rwf` program."""
 
     def __init__(self, definition: Definition, prefix: str) -> None:
-        self._unit = load(definition.ir).unit
+        self._unit = lang.compile.load(definition.ir).unit
         self._prefix = prefix
         self._version = definition.version
 

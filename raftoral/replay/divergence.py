@@ -9,7 +9,6 @@ today. `render` shows the two side by side in a table.
 
 from __future__ import annotations
 
-import difflib
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final
@@ -226,7 +225,9 @@ def _diagnose(
     if was.name not in yielded_names and was.kind == now.kind and was.arguments is not None:
         if _has_same_arguments(was, now):
             return "renamed", f"{_label(was)} is called {_label(now)} now", []
-        if difflib.SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
+        from difflib import SequenceMatcher
+
+        if SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
             message = f"{_label(now)} is new here; did you rename {_label(was)}, and change it?"
             return "renamed", message, _differences(was, now)
     return "inserted", f"{_label(now)} is new here, before {_label(was)}", []

@@ -36,6 +36,7 @@ from raftoral.machines import management, tokens
 from raftoral.machines.execution import Execution, Rewritten
 from raftoral.machines.management import Management
 from raftoral.raft.log import LogsDisagree
+from raftoral.registry import catalog
 from raftoral.registry.loader import Loader
 from raftoral.runtime.backup.rebootstrap import adopt_name
 from raftoral.runtime.base.backpressure import lanes
@@ -50,6 +51,7 @@ from raftoral.runtime.cluster.registration import deploy_all, register_node, wai
 from raftoral.runtime.cluster.second_cluster import FounderGuard
 from raftoral.runtime.cluster.seeds import Seeds
 from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
+from raftoral.runtime.definitions.deploying import preload_language
 from raftoral.runtime.environment import Environment, real_environment
 from raftoral.runtime.execution import live_runs
 from raftoral.runtime.execution.attempts import Attempts
@@ -80,7 +82,7 @@ from raftoral.transport.base import Local
 from raftoral.values import millis_since_epoch
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Mapping, Sequence
+    from collections.abc import Coroutine, Iterable, Mapping, Sequence
 
     from raftoral.registry.app import Registry
     from raftoral.registry.definition import Definition
@@ -177,6 +179,7 @@ class Engine:
         self._manager: Manager | None = None
         self._names: Names | None = None
         self._background: list[asyncio.Task[None]] = []
+        self._has_rwf = False
         self.transport = self._environment.transport
         self._join_handler = JoinHandler(self.transport)
         self._founder_guard = FounderGuard(self.config)
@@ -454,6 +457,7 @@ class Engine:
         """Record this node in group 0, then declare the application's queues and deploy its workflows."""
         self.phase = "it is registering with the cluster"
         await register_node(self.host, identity, self.config, len(self.executors))
+        await preload_language(catalog.all_definitions(self.host.groups[MANAGEMENT].state))
         if self._is_bootstrapping:
             await wait_for_replicas(self.host, cast("int", self.config.expect), self._set_phase)
         if self.services.routing.encryption.is_on:
@@ -555,12 +559,21 @@ class Engine:
             for event in events:
                 if isinstance(event, management.Amended):
                     asyncio.get_running_loop().call_soon(self._on_amended, event.definition)
+                elif isinstance(event, management.Deployed):
+                    self._prepare_for([event.definition])
             return
         if events and type(events[0]) is Rewritten:
             self._on_state_replaced(group, _index)
             return
         self.executors[group].applied(events)
         self.services.applied(group, events)
+
+    def _prepare_for(self, definitions: Iterable[Definition]) -> None:
+        """Start loading the `.rwf` evaluator when the first definition that needs it arrives from another node."""
+        if not self._has_rwf and (needing := [each for each in definitions if each.kind == "rwf"]):
+            self._has_rwf = True
+            loading = asyncio.get_running_loop().create_task(preload_language(needing))
+            self._background.append(loading)
 
     def _on_peer_lost(self, node: NodeId) -> None:
         self.services.peer_lost(node)
@@ -596,6 +609,7 @@ class Engine:
             self.transport.names_changed()
             self._load_revoked_certificates()
             self._stop_if_removed()
+            self._prepare_for(catalog.all_definitions(self.host.groups[MANAGEMENT].state))
             for executor in self.executors.values():
                 executor.on_amended()  # The snapshot may contain amended definitions.
         if group in self.executors:

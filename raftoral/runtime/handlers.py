@@ -24,7 +24,7 @@ from raftoral.runtime.base.backpressure import Ticket, current_ticket
 from raftoral.runtime.operations import cluster, definitions, deletion, runs, schedules, streams
 from raftoral.runtime.operations.arguments import check_argument
 from raftoral.runtime.operations.lanes import lane_of
-from raftoral.runtime.schedules.calendars import Calendar
+from raftoral.runtime.schedules.calendars import Calendar, preload_libraries
 from raftoral.runtime.views import SpecView
 from raftoral.security.tls import AUTHORITY_NOT_REVOCABLE
 from raftoral.values import millis_of, millis_since_epoch
@@ -210,7 +210,8 @@ def _list(engine: Engine, op: runs.List) -> Awaitable[list[RunView]]:
     return engine.services.listing.page(run_filter, op.limit, op.after)
 
 
-def _put_schedule(engine: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleView]:
+async def _put_schedule(engine: Engine, op: schedules.PutSchedule) -> ScheduleView:
+    await preload_libraries()
     check_argument("zone", partial(Calendar, "@daily"), op.zone)
     check_argument("when", Calendar, op.when)
     spec = SpecView(
@@ -224,7 +225,7 @@ def _put_schedule(engine: Engine, op: schedules.PutSchedule) -> Awaitable[Schedu
         end_at=_millis(op.end) or 0,
         catch_up_ms=max(1, millis_of(as_span(CATCH_UP if op.catch_up is None else op.catch_up))),
     )
-    return engine.services.schedules.put(op.id, spec, op.screening)
+    return await engine.services.schedules.put(op.id, spec, op.screening)
 
 
 async def _backfill(engine: Engine, op: schedules.BackfillSchedule) -> list[str]:

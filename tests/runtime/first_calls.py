@@ -18,6 +18,20 @@ workflow gate version 1 (who: string) -> string {
 }
 """
 
+OPTIONAL = {"raftoral.lang.compile", "raftoral.lang.ir", "cronsim", "zoneinfo", "difflib"}
+
+DEPLOYER = """
+import asyncio, sys
+from raftoral import Node, Registry
+
+async def main(data, seed, source):
+    async with Node(Registry(), data=data, listen="127.0.0.1:0", join=[seed]) as node:
+        await node.deploy(source)
+        await asyncio.to_thread(sys.stdin.read)  # Ends with the parent.
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
 
 @workflow("note", version=1)
 def note() -> Flow[str]:
@@ -54,6 +68,30 @@ async def use(node):
     assert [part async for part in node.backup()]
 
 
+async def follow(node, folder):
+    """Have a second process join and deploy, and use the workflow once this one has loaded the evaluator."""
+    await asyncio.to_thread("host".encode, "idna")  # asyncio loads this codec at its first connect.
+    program = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-c",
+        DEPLOYER,
+        folder / "second",
+        (await node.nodes())[0].address,
+        SOURCE,
+        stdin=asyncio.subprocess.PIPE,
+    )
+    try:
+        while not hasattr(sys.modules.get("raftoral.lang.compile"), "decode_result"):
+            assert program.returncode is None
+            await asyncio.sleep(0.05)
+        run = await node.start_run("gate", ["a"])
+        await run.signal("open", {"note": "b"})
+        assert await run.result() == "a: b"
+    finally:
+        program.kill()
+        await program.wait()
+
+
 async def main(folder, phase):
     """Deploy in the phase ``deploy``. The next process then meets a stored definition without having compiled one."""
     is_watching = False
@@ -71,6 +109,13 @@ async def main(folder, phase):
         is_watching = True
         if phase == "deploy":
             await node.deploy(SOURCE)
+        elif phase == "python":
+            run = await node.start_run("note", [])
+            await run.signal("go", "a")
+            await run.result()
+            print(*{*sys.modules} & OPTIONAL)
+        elif phase == "follow":
+            await follow(node, folder)
         else:
             await use(node)
 

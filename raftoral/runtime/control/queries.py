@@ -20,7 +20,6 @@ from raftoral.errors import (
     Unavailable,
 )
 from raftoral.ids import Position
-from raftoral.lang.ir import INPUT
 from raftoral.machines import queued_runs, runs
 from raftoral.replay.history import Arrival, CellSet, RunEnded, decode, is_kind
 from raftoral.runtime.execution.watchdog import StepTooLong
@@ -116,6 +115,8 @@ class Queries:
         definition = await self._definitions.of_run(run)
         cells, rules = self._checkpoints(group, run_id), self._lookup.rules_of(group, run)
         if definition.kind == "rwf":
+            from raftoral.lang.ir import INPUT
+
             first = runs.event(self._routing.state(group), run, Position(0))
             cells[INPUT] = cast("RunStarted", decode(first)).input
         if run.encrypted:

@@ -14,13 +14,10 @@ import logging
 import shlex
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from raftoral import lang
 from raftoral.errors import CorruptionError, DefinitionRefused, LimitExceeded, UnknownDefinition
 from raftoral.formats import OLDEST, RELEASES
 from raftoral.ids import MANAGEMENT
-from raftoral.lang.compile import activities, children, compile_source
-from raftoral.lang.render import render_all
-from raftoral.lang.source import Source
-from raftoral.lang.verify import new_forms
 from raftoral.machines import management
 from raftoral.machines.commands import AmendVersion, DeployAll, DeployVersion
 from raftoral.registry import catalog
@@ -36,7 +33,7 @@ from raftoral.runtime.execution.preload import preload
 from raftoral.runtime.views import DefinitionView, checks_of
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from raftoral.kv import Reader
     from raftoral.machines.runs import Run
@@ -74,14 +71,8 @@ class DefinitionService:
         self._verify_signature([], b"")
         self._routing.check_room(MANAGEMENT)
         # Compiling a large source can exceed an election timeout, and the loop must keep sending heartbeats.
-        compiled = await asyncio.to_thread(compile_source, Source(path, text))
-        if any(each.severity == "error" for each in compiled.diagnostics):
-            raise DefinitionRefused(render_all(compiled.diagnostics, Source(path, text)))
-        if not compiled.units:
-            raise DefinitionRefused(f"{path} contains no workflow, so there is nothing to deploy")
-        return await self._deploy_all(
-            list(map(rwf_definition, compiled.units)), [], "", "", (), share
-        )
+        definitions = await asyncio.to_thread(_compile, path, text)
+        return await self._deploy_all(definitions, [], "", "", (), share)
 
     async def deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         """Deploy a Python workflow: its name, version and the hash of its code."""
@@ -90,6 +81,7 @@ class DefinitionService:
 
     async def deploy(self, definition: Definition) -> DefinitionView:
         """Add a definition to the catalog. Redeploying the same meaning hash changes nothing."""
+        await preload_language([definition])
         self._check_readable([definition])
         definition = self._to_cluster_format(definition)
         edited = await self._apply_edits([definition])
@@ -138,7 +130,7 @@ class DefinitionService:
         with_activities = [
             definition
             for definition in definitions
-            if definition.kind == "rwf" and activities(definition.ir)
+            if definition.kind == "rwf" and lang.compile.activities(definition.ir)
         ]
         if not with_activities or self.find_missing_code is None:
             return
@@ -163,7 +155,7 @@ class DefinitionService:
         """Refuse `.rwf` syntax that is newer than the cluster's format."""
         cluster_format = management.cluster_format(self._routing.topology)
         for each in definitions:
-            if each.kind == "rwf" and (forms := new_forms(each.ir, cluster_format)):
+            if each.kind == "rwf" and (forms := lang.compile.new_forms(each.ir, cluster_format)):
                 raise DefinitionRefused(
                     f"{each.name} uses `{forms[0]}`, which nodes of release {RELEASES[cluster_format]} cannot read. "
                     "Finish the upgrade first: `raftoral upgrade` shows what is missing"
@@ -204,6 +196,7 @@ class DefinitionService:
                 "deploying to a share of new runs needs the upgrade to be finished: `raftoral "
                 "upgrade` shows what is missing"
             )
+        await preload_language(definitions)
         definitions = [*map(self._prefer_deployed, definitions)]
         await self._check_activity_signatures(definitions)
         self._check_readable(definitions)
@@ -243,6 +236,7 @@ class DefinitionService:
         Raises `DefinitionRefused` if the version is not deployed or has been amended since.
         """
         self._verify_signature([definition], signature)
+        await preload_language([definition])
         await self._check_activity_signatures([definition])
         return await self._amend(definition, instead_of)
 
@@ -301,7 +295,7 @@ class DefinitionService:
         )
         replays = checks_of(version_state.check)
         share = catalog.shares(self._routing.topology, definition.name).get(definition.version, 0)
-        called = children(definition.ir) if share and definition.kind == "rwf" else ()
+        called = lang.compile.children(definition.ir) if share and definition.kind == "rwf" else ()
         limit = Limit(*version_state.limit) if version_state.limit else None
         return DefinitionView(
             definition.name,
@@ -324,6 +318,25 @@ class DefinitionService:
             if version_state.rollback and limit
             else "",
         )
+
+
+async def preload_language(definitions: Iterable[Definition]) -> None:
+    """Load the `.rwf` evaluator if one of the definitions needs it. It takes about 1 MB of memory."""
+    if any(each.kind == "rwf" for each in definitions):
+        await preload("raftoral.lang.compile")
+
+
+def _compile(path: str, text: str) -> list[Definition]:
+    """Return the definitions of a `.rwf` source. Raises `DefinitionRefused` with its diagnostics."""
+    from raftoral.lang.render import render_all
+
+    source = lang.compile.Source(path, text)
+    compiled = lang.compile.compile_source(source)
+    if compiled.has_errors:
+        raise DefinitionRefused(render_all(compiled.diagnostics, source))
+    if not compiled.units:
+        raise DefinitionRefused(f"{path} contains no workflow, so there is nothing to deploy")
+    return [*map(rwf_definition, compiled.units)]
 
 
 def _unknown_message(reader: Reader, name: str, version: int | None) -> str:

@@ -18,6 +18,7 @@ from raftoral.machines.commands import SetStanding
 from raftoral.machines.listing import Filter
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition
+from raftoral.runtime.definitions.deploying import preload_language
 from raftoral.runtime.execution.preload import preload
 
 if TYPE_CHECKING:
@@ -158,6 +159,7 @@ class Versions:
         """Return, for each encoded definition, why this node cannot run it; an empty string if it can."""
         definitions = [Definition.decode(cast("bytes", each)) for each in encoded]
         if any(each.kind == "rwf" for each in definitions):
+            await preload_language(definitions)
             await preload("raftoral.registry.contracts")
         reasons = [
             (self._loader.missing(definition), self._loader.breaches(definition))

@@ -15,18 +15,18 @@ from contextlib import suppress
 from datetime import UTC, timedelta
 from itertools import count, islice, takewhile
 from typing import TYPE_CHECKING, Final
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
-from cronsim import CronSim, CronSimError
 
 from raftoral.errors import UsageError
 from raftoral.ids import Millis
 from raftoral.replay.history import DUE_MAX
+from raftoral.runtime.execution.preload import preload
 from raftoral.values import EPOCH, instant_of, millis_of, millis_since_epoch, parse_span
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from datetime import datetime, tzinfo
+
+    from cronsim import CronSim
 
 WHEN_LENGTH_MAX: Final = 200
 SHORTEST: Final = timedelta(seconds=1)
@@ -48,6 +48,12 @@ _NICKNAMES: Final = {
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
+
+
+async def preload_libraries() -> None:
+    """Load what a `Calendar` imports on first use. A node without schedules saves their memory."""
+    await preload("cronsim")
+    await preload("zoneinfo")
 
 
 class Calendar:
@@ -72,8 +78,10 @@ class Calendar:
             self._interval = _parse_interval(self._cron)
             return
         self._cron = _NICKNAMES.get(self._cron.lower(), self._cron)
+        from cronsim import CronSimError
+
         try:
-            CronSim(self._cron, EPOCH)
+            self._wall_times(EPOCH)
         except CronSimError as error:
             raise UsageError(
                 f"{when!r} is not a schedule ({str(error).lower()}); write a cron expression "
@@ -88,9 +96,14 @@ class Calendar:
                 "expression such as '0 0 1 */3 *'"
             )
 
+    def _wall_times(self, start: datetime, *, reverse: bool = False) -> CronSim:
+        from cronsim import CronSim
+
+        return CronSim(self._cron, start, reverse=reverse)
+
     def describe(self) -> str:
         """Return the rule in English, such as ``At 03:00 every day``."""
-        return self._cron.capitalize() if self._interval else CronSim(self._cron, EPOCH).explain()
+        return self._cron.capitalize() if self._interval else self._wall_times(EPOCH).explain()
 
     def after(self, timestamp: Millis) -> Millis | None:
         """Return the first time after a timestamp (milliseconds since 1970), or None if there is none."""
@@ -109,7 +122,7 @@ class Calendar:
         if self._interval is not None:
             return Millis(max(0, end - self._interval[0] * count + 1))
         with suppress(OverflowError):
-            times = CronSim(self._cron, self._wall_time(end // 1000 * 1000 + 1000), reverse=True)
+            times = self._wall_times(self._wall_time(end // 1000 * 1000 + 1000), reverse=True)
             for wall in islice(times, count - 1, count):
                 return Millis(
                     max([0, *(each for each in self._timestamps_of(wall) if each <= end)])
@@ -155,7 +168,7 @@ class Calendar:
         if second == first_reading < second_reading:
             start -= timedelta(milliseconds=second_reading - first_reading)
         repeated: deque[int] = deque()
-        for wall in CronSim(self._cron, start):
+        for wall in self._wall_times(start):
             first_reading, second_reading = self._timestamps_of(wall)
             while repeated and repeated[0] < first_reading:
                 yield repeated.popleft()
@@ -200,6 +213,8 @@ def warning_of(when: str, zone: str) -> str:
 def _zone_of(name: str) -> tzinfo:
     if name == "UTC":
         return UTC
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):

@@ -19,7 +19,7 @@ from raftoral.errors import RaftoralError, Unavailable
 from raftoral.ids import GroupId, Millis
 from raftoral.machines import schedules
 from raftoral.machines.commands import Fired, Many, Reschedule
-from raftoral.runtime.schedules.calendars import Calendar
+from raftoral.runtime.schedules.calendars import Calendar, preload_libraries
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
@@ -107,6 +107,8 @@ class _GroupScheduleLoop:
 
     async def _fire(self) -> float | None:
         """Propose the due times. Return the seconds to sleep, or None to sleep until a schedule changes."""
+        if any(schedules.by_due(self._routing.state(self._group))):
+            await preload_libraries()
         if commands := self._reschedule_commands() or self._due_commands():
             self._routing.check_room(self._group)
             result = await self._routing.propose(self._group, Many(commands).encode())

@@ -43,7 +43,7 @@ from raftoral.machines.schedules import Spec
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.base.sealing import mask_value
 from raftoral.runtime.peer_records import read_response, to_map, to_row
-from raftoral.runtime.schedules.calendars import Calendar, warning_of
+from raftoral.runtime.schedules.calendars import Calendar, preload_libraries, warning_of
 from raftoral.runtime.views import RecentView, ScheduleView, SpecView
 from raftoral.values import instant_of
 
@@ -342,6 +342,7 @@ class Schedules:
     async def _check_unused(self, schedule: str, timestamp: Millis) -> None:
         """Refuse a future time at which the schedule itself is due. If it is within `SKEW_MS`, wait for it instead."""
         spec = (await self.show(schedule)).spec
+        await preload_libraries()
         if not Calendar(spec.when, spec.zone).between(timestamp, timestamp, 1):
             return
         if (ahead := timestamp - self._now()) > SKEW_MS:
@@ -364,6 +365,7 @@ class Schedules:
                 "the future; to start a run now, trigger the schedule"
             )
         end = min(end, self._now())
+        await preload_libraries()
 
         def times(view: ScheduleView) -> list[Millis]:
             limit = schedules.BACKFILL_MAX

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
+from raftoral import lang
 from raftoral.errors import DefinitionRefused
 from raftoral.runtime.definitions import deploying
 
@@ -22,13 +23,13 @@ def test_a_text_is_compiled_in_another_thread_than_the_loops(
 ) -> None:
     """The loop, which sends heartbeats, goes on turning while a text is compiled."""
     turned = threading.Event()
-    compiling = deploying.compile_source
+    compiling = lang.compile.compile_source
 
     def compile_once_the_loop_has_turned(source: Source) -> Compiled:
         assert turned.wait(10), "the loop stood still"
         return compiling(source)
 
-    monkeypatch.setattr(deploying, "compile_source", compile_once_the_loop_has_turned)
+    monkeypatch.setattr(lang.compile, "compile_source", compile_once_the_loop_has_turned)
 
     async def deploy() -> None:
         asyncio.get_running_loop().call_soon(turned.set)
