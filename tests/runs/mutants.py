@@ -8,8 +8,17 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
+from unittest.mock import patch
 
-from raftoral import RaftoralError, RetryPolicy, RunConflict, RunEnded, Unavailable, UnknownRun
+from raftoral import (
+    RaftoralError,
+    RetryPolicy,
+    RunConflict,
+    RunEnded,
+    Unavailable,
+    UnknownRun,
+    otel,
+)
 from raftoral.machines import (
     children,
     deletion,
@@ -26,10 +35,12 @@ from raftoral.machines import (
 )
 from raftoral.machines.retry import outcomes
 from raftoral.owner import capacity, decisions
+from raftoral.owner.core import RunOwner
+from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
 from raftoral.replay import failures
 from raftoral.replay.effects.sagas import Undo
-from raftoral.replay.history import decode
+from raftoral.replay.history import TimerFired, decode
 from raftoral.replay.remembered import Memory
 from raftoral.replay.scheduler import Scheduler
 from raftoral.replay.streams import Buffer
@@ -196,6 +207,36 @@ def _unchanged(_right):
     return wrong
 
 
+def _count_the_next_attempt(right):
+    return lambda wait, state: right(wait, state)._replace(attempts=wait.attempt)
+
+
+def _prefer_the_timeout(right):
+    """The owner fires the timeout first, and does not ask its group to check that the mailbox is empty."""
+    decide_rightly = decisions._decide_signal
+
+    def decide(wait, state):
+        if wait.due is not None and state.signal(wait.effect.name):
+            return decisions.Settle(TimerFired(wait.path))
+        return decide_rightly(wait, state)
+
+    def advance(self, replay):
+        with (
+            patch.object(decisions, "_decide_signal", decide),
+            patch.object(Backlogs, "must_be_empty", return_value=[]),
+        ):
+            return right(self, replay)
+
+    return advance
+
+
+def _misnumber_the_root(right):
+    def identify(self, step="", attempt=0):
+        return right(self, step, attempt if step else 1)
+
+    return identify
+
+
 def _report_nothing(_right):
     return lambda _context, run, _event: run
 
@@ -340,6 +381,8 @@ MUTANTS = (
          signal_starts, "restart_if_signalled", _restart_without_progress, "with_start"),
     _bug("accounting/an update is refused without a cause", "refuse every update",
          decisions, "_run_handler", _returning((False, ["No", "", {}])), "update"),
+    _bug("accounting/a timeout passes over a message", "prefer a due timeout to a signal",
+         RunOwner, "_advance", _prefer_the_timeout, "signal timeout"),
     _bug("accounting/a race takes the younger signal", "ignore the order of arrival",
          mail, "oldest_log_index", _forget_the_order, "either"),
     _of_the_owner("accounting/a message is consumed and dropped", "take from two mailboxes at once", "either"),
@@ -371,6 +414,8 @@ MUTANTS = (
     _bug("resources/a permit of the queue of steps stays", "keep permits",
          queues, "_store", _keep_permits, "step_queue"),
 
+    _bug("limits/an attempt is counted that never started", "count the attempt that waits at a deadline",
+         decisions, "_deadline_event", _count_the_next_attempt, "deadline"),
     _bug("limits/a step has too many attempts", "attempt once more",
          RetryPolicy, "repeats", _one_more_attempt, "work script tries"),
     _bug("limits/failed attempts exceed their share of a history", "record every failed attempt",
@@ -406,6 +451,8 @@ MUTANTS = (
               runs.Count, _responding(lambda rows, _: rows[1:])),
     _handling("agreement/attention differs from list", "need no attention",
               runs.Attention, _responding(lambda view, _: replace(view, causes=[]))),
+    _bug("agreement/a span has no parent", "trace: give the first span of a run another id",
+         otel._Spans, "_id", _misnumber_the_root, "call"),
     _handling("agreement/a search misses a run", "find no attributes",
               runs.List, _responding(lambda views, op: [] if op.attributes else views), "cell deploy"),
     _handling("agreement/list by time differs from list", "ignore the times of a list",

@@ -17,6 +17,7 @@ from tests.runs.checks import (
     restarts,
     retries,
     streams,
+    traces,
 )
 
 FAMILIES = ("liveness", "accounting", "resources", "limits", "agreement", "advice", "errors")
@@ -44,6 +45,7 @@ def check_record(player):
         limits,
         agreement,
         streams,
+        traces,
         errors,
     ):
         for law in family.LAWS:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 
 from raftoral import ResultExpired, RunConflict, RunEnded, UnknownRun, UpdateRefused
@@ -12,6 +13,8 @@ from tests.runs.record import NEVER, arguments
 from tests.runs.story import trees
 
 MESSAGES = h.SignalReceived | h.UpdateAnswered
+TIMED_WAIT = re.compile(r"(^|/)((?P<signal>[ab])|tally\d+\[1\]/sleep)#\d+$")
+"""The path of a timer that limits the wait for a signal, or for the update ``t``."""
 
 
 # ------------------------------------------------------------------ after each request
@@ -153,7 +156,7 @@ def check_absence(player, run, error):
 
 
 # ------------------------------------------------------------------ at the end
-def _whole(record):
+def whole_runs(record):
     """Yield the runs whose histories are all there and belong to one start."""
     for run, view in record.views.items():
         complete = all(history.events for history in record.histories[run])
@@ -181,7 +184,7 @@ def _received(record, run):
 
 def messages_arrive_once(record):
     """A message is received at most once, and never if it was refused."""
-    for run, _ in _whole(record):
+    for run, _ in whole_runs(record):
         received = _received(record, run)
         for payload, times in Counter(received).items():
             if times > 1:
@@ -204,7 +207,7 @@ def messages_arrive_once(record):
 
 def messages_are_not_lost(record):
     """An acknowledged message is not skipped, and is received in the order of its name."""
-    for run, view in _whole(record):
+    for run, view in whole_runs(record):
         received, sent = _received(record, run), _sent(record, run)
         for n, request in enumerate(sent):
             if request.outcome != "ok":
@@ -226,7 +229,7 @@ def messages_are_not_lost(record):
 
 def unread_signals_are_shown(record):
     """A run that has ended lists exactly the acknowledged signals that it has not received."""
-    for run, view in _whole(record):
+    for run, view in whole_runs(record):
         received = _received(record, run)
         signals = [each for each in _sent(record, run) if each.do == "signal"]
         unread = {"ok": set(), "unknown": set(), "refused": set()}
@@ -258,7 +261,7 @@ def races_take_the_older_message(record):
         for kind, name, options, *_ in trees(record.story)
         if kind == "either" and options.get("update")
     )
-    for run, _ in _whole(record):
+    for run, _ in whole_runs(record):
         received = _received(record, run)
         signals = [each for each in _sent(record, run) if each.do == "signal"]
         payloads = [each.payload for each in signals if each.outcome == "ok"]
@@ -272,9 +275,28 @@ def races_take_the_older_message(record):
                     yield "accounting/a race takes the younger signal", f"{run} {received}"
 
 
+def timeouts_yield_to_messages(record):
+    """A wait for a message does not time out while such a message is in the run's mailbox."""
+    if not record.is_exact:
+        return
+    for run, _ in whole_runs(record):
+        if run.startswith("f") or record.inherited(run, "retry"):
+            continue  # They keep the timeouts of another history.
+        events = [each for history in record.histories[run] for each in history.timed()]
+        taken = {event.value: at for at, event in events if isinstance(event, MESSAGES)}
+        for at, event in events:
+            if not (isinstance(event, h.TimerFired) and (wait := TIMED_WAIT.search(event.path))):
+                continue
+            for request in _sent(record, run):
+                is_waiting = request.started + record.slack_ms < at < taken.get(request.payload, 0)
+                if request.name == (wait["signal"] or "t") and is_waiting:
+                    detail = f"{run} {event.path} {request.payload}"
+                    yield "accounting/a timeout passes over a message", detail
+
+
 def messages_reach_the_code(record):
     """A message that a run has consumed is seen by its code, and a handler changes state once."""
-    for run, view in _whole(record):
+    for run, view in whole_runs(record):
         if view.status != "completed":
             continue
         seen = [each.value for each in record.events(run, h.CellSet)]
@@ -289,7 +311,7 @@ def messages_reach_the_code(record):
 
 def callbacks_end_as_acknowledged(record):
     """The result of a callback is in the history exactly if it was acknowledged."""
-    for run, _ in _whole(record):
+    for run, _ in whole_runs(record):
         ended = str([history.of(h.CallbackEnded) for history in record.histories[run]])
         for request in record.requests:
             judged = request.do in ("complete", "reject") and request.outcome != "unknown"
@@ -301,7 +323,7 @@ def callbacks_end_as_acknowledged(record):
 
 def children_exist(record):
     """A child that its parent has started and left running exists, and each has the input of its last request."""
-    for run, _ in _whole(record):
+    for run, _ in whole_runs(record):
         for event in record.events(run, h.ChildRequested):
             own = event.id.startswith(f"{run}/")
             if own and event.detached and event.close == "abandon" and event.id not in record.views:
@@ -330,7 +352,7 @@ def replacements_keep_signals(record):
 
 def steps_are_settled_once(record):
     """A step ends once in a history, and recorded work is not done again until the run continues as new."""
-    for run, _ in _whole(record):
+    for run, _ in whole_runs(record):
         histories = record.histories[run]
         calls = [
             call for call in record.services.calls if (call.run, call.service) == (run, "work")
@@ -383,6 +405,7 @@ LAWS = (
     unread_signals_are_shown,
     updates_are_refused_for_a_cause,
     races_take_the_older_message,
+    timeouts_yield_to_messages,
     messages_reach_the_code,
     callbacks_end_as_acknowledged,
     children_exist,

@@ -69,6 +69,20 @@ def attempts_keep_their_policy(record):
                 yield "limits/an excluded error is retried", first.key
 
 
+def counted_attempts_have_started(record):
+    """A step that misses its deadline counts only the attempts that its service has seen."""
+    if record.outages:
+        return
+    for run, histories in record.histories.items():
+        calls = Counter(call.path for call in record.services.calls if call.run == run)
+        is_stopped = record.inherited(run, "cancel", "terminate", "pause", "migrate")
+        for history in () if is_stopped or run.startswith("f") else histories:
+            for event in history.of(h.ActivityEnded):
+                is_late = not event.ok and event.value[0] == "DeadlineExceeded"
+                if is_late and "undo/" not in event.path and event.attempts > calls[event.path]:
+                    yield "limits/an attempt is counted that never started", f"{run} {event}"
+
+
 def failures_keep_their_share(record):
     """Failed attempts fill only a fixed share of a history, except for those that a replay needs."""
     share = record.story.get("failures_recorded", FAILURE_EVENTS_MAX)
@@ -359,6 +373,7 @@ def attempts_keep_their_time(record):
 
 LAWS = (
     attempts_keep_their_policy,
+    counted_attempts_have_started,
     failures_keep_their_share,
     long_histories_are_reported,
     retry_delays_hold,
