@@ -45,6 +45,8 @@ def clarify_error(message: str, roots: Mapping[str, Sequence[Any]]) -> str:
             expected = "" if choices == ["None"] else _alternatives(choices)
         elif matched := _NOT_PARSED.fullmatch(reason):
             expected = _EXAMPLES.get(matched["type"], f"a valid `{matched['type']}`")
+            if matched["type"] == "timedelta" and matched["value"].startswith("'-"):
+                expected = "a negative duration in ISO 8601, such as '-PT1H30M'"
         else:
             break
         if expected:

@@ -118,6 +118,11 @@ def test_an_invalid_json_file_is_named(tmp_path: Path, capsys: pytest.CaptureFix
             "trial: expected a duration such as '1h30m', not 'soon'",
             "trial: 'soon' is no timedelta: ",
         ),
+        (
+            {"trial": "-1h"},
+            "trial: expected a negative duration in ISO 8601, such as '-PT1H30M', not '-1h'",
+            "trial: '-1h' is no timedelta: ",
+        ),
     ],
 )
 def test_only_callers_get_the_clearer_message(
