@@ -606,6 +606,7 @@ class Executor:
             self._is_published
             and not self._versions.move_to_newest(cached)
             and not self._versions.move_to_amendment(cached)
+            and not self._versions.is_held(cached)
         ):
             self._driver.act(cached)
 
@@ -649,6 +650,8 @@ class Executor:
         if self._young:
             self._follow_old_runs()
         for run_id in self._driver.report_heartbeats(self.cached.values()):
+            self._agenda.add(run_id)
+        for run_id in self._versions.release_holds():
             self._agenda.add(run_id)
         self._fire_alarms()
         self._driver.retry_adoptions(self._node)
@@ -700,6 +703,8 @@ class Executor:
                 f"run {run_id} has just ended, or has not started on this node; try again"
             )
         cached = self.cached.get(run_id) or self._load_run(run_id)
+        self._agenda.add(run_id)  # An earlier request may have held it.
+        self._work_soon()
         return self._versions.migrate(
             cached, definition, index, other_undo=other_undo, published=self._is_published
         )

@@ -8,10 +8,11 @@ identifies the code of one revision.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RunConflict, Unavailable, UnknownDefinition
 from raftoral.machines import mail
@@ -26,7 +27,7 @@ from raftoral.runtime.execution.trial_replay import trial_replay, why_not
 if TYPE_CHECKING:
     from asyncio import Future
 
-    from raftoral.ids import Index, NodeId
+    from raftoral.ids import Index, NodeId, RunId
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
     from raftoral.replay.history import Event
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.watchdog import Watchdog
 
 log = logging.getLogger("raftoral.executor")
+
+HOLD_S: Final = 0.5
+"""How long after a refused request to migrate a busy run that run waits between two steps for the next request."""
 
 
 class VersionChanges:
@@ -50,10 +54,27 @@ class VersionChanges:
         self._driver = driver
         self._revisions: dict[str, tuple[Definition | None, Index]] = {}
         """For each code hash in use, a newer revision or None, and the catalog's log index at which that was read."""
+        self._holds: dict[RunId, float] = {}
+        """The runs that a caller is trying to migrate, each with the loop time at which its hold expires."""
 
     def clear_revisions(self) -> None:
         """Discard the cached revisions, because the deployed code may have changed."""
         self._revisions.clear()
+
+    def is_held(self, cached: CachedRun) -> bool:
+        """Return whether a run is between two steps, and must start nothing because a caller is about to migrate it.
+
+        The caller polls. Without the hold, it would never find a run idle whose steps follow each other directly.
+        """
+        return cached.id in self._holds and cached.core.may_change_code()
+
+    def release_holds(self) -> list[RunId]:
+        """End the holds that have expired, and return their runs, which must be processed again."""
+        now = asyncio.get_running_loop().time()
+        expired = [run_id for run_id, until in self._holds.items() if until <= now]
+        for run_id in expired:
+            del self._holds[run_id]
+        return expired
 
     def move_to_newest(self, cached: CachedRun) -> bool:
         """Move a run that continued with ``on_newest`` to the version that new runs use, if it is compatible.
@@ -129,9 +150,10 @@ class VersionChanges:
         ``index`` is the catalog's log index at which the definition was read. ``other_undo`` allows the
         compensations of completed steps to differ. ``published`` is whether the group has marked this node as up
         since its process started. Raises `RunConflict` if the code is missing or incompatible, and `Unavailable` if
-        the run is busy.
+        the run is busy; see `is_held`.
         """
         core, run = cached.core, cached.core.run
+        self._holds.pop(run.id, None)
         if missing := self._loader.missing(definition):
             raise RunConflict(f"run {run.id} stays on version {run.version}: {missing}").quoting("")
         is_decrypting = cached.vault is not None and (
@@ -141,8 +163,10 @@ class VersionChanges:
         )
         is_free = not run.owner or (run.owner == self._node and core.may_change_code())
         if is_decrypting or not published or not is_free:
+            self._holds[run.id] = asyncio.get_running_loop().time() + HOLD_S
             raise Unavailable(
-                f"run {run.id} stays on version {run.version}: it has a step in flight; try again"
+                f"run {run.id} stays on version {run.version}: it has a step in flight; try again, "
+                "or pause it first if its steps are long or overlap"
             )
         if reason := self._incompatibility(cached, definition, other_undo=other_undo):
             raise RunConflict(f"run {run.id} is not compatible with {definition}").quoting(reason)

@@ -7,6 +7,7 @@ import re
 from contextlib import contextmanager
 
 from raftoral import Unavailable
+from tests.runs.record import NEVER
 from tests.runs.services import SECRET
 
 _EXPECTED = re.compile("parked|attempt [0-9]+ of|KeyError")
@@ -43,11 +44,25 @@ def check_disk(player):
         player.report("errors/a payload is stored in plain text", stored[max(at - 99, 0) : at + 99])
 
 
+def _was_always_busy(record, request):
+    """Return whether the services saw a run's attempts overlap for the whole duration of a request."""
+    until = request.started
+    for call in record.services.calls:
+        if call.run == request.run and call.started < until:
+            until = max(until, call.ended or NEVER)
+    return until >= request.ended - record.slack_ms
+
+
 def calm_is_available(record):
-    """No call is `Unavailable` while nothing is disturbed, unless a callback waits for its turn after a retry."""
+    """No call is `Unavailable` while nothing is disturbed, unless it waits for something in the run.
+
+    A callback waits for its turn after a retry, and a migration for a moment without an attempt in flight.
+    """
     for request in record.requests:
         if request.started > record.calm_at and isinstance(request.value, Unavailable):
             if "was retried and has not reached callback" in str(request.value):
+                continue
+            if request.do == "migrate" and _was_always_busy(record, request):
                 continue
             yield f"errors/{request.do} is unavailable in the calm", request.value
 
