@@ -285,7 +285,13 @@ class _Spans:
     def _attempts(
         self, path: str, start: int, events: list[tuple[int, Any]]
     ) -> Iterator[ReadableSpan]:
-        """Yield a span for each attempt of a step, including attempts that left no event."""
+        """Yield a span for each attempt of a step, including attempts that left no event.
+
+        A retry reopens a failed compensation, which counts from 1 again. Its new attempts replace the old ones.
+        """
+        ends = [n for n, (_, each) in enumerate(events[:-1]) if isinstance(each, h.ActivityEnded)]
+        if ends:
+            start, events = events[ends[-1]][0], events[ends[-1] + 1 :]
         last, last_number = events[-1][1], 0
         step, before = self._attempted_step(path)
         name = (

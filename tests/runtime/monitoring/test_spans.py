@@ -85,3 +85,16 @@ def test_a_timer_that_never_fires_lasts_until_it_is_cancelled(end):
 def test_an_omitted_failure_is_not_called_an_interruption():
     spans = traced(h.AttemptFailed("a", 10, BUSY, 0), h.ActivityEnded("a", CALL, True, 1, 12), DONE)
     assert spans["a", 11].status.description.startswith("NotRecorded")
+
+
+@pytest.mark.parametrize("failed", [1, 2])
+def test_the_attempts_of_a_retried_compensation_replace_the_failed_ones(failed):
+    spans = traced(
+        *[h.AttemptFailed("undo/a", number, BUSY, 0) for number in range(1, failed)],
+        h.ActivityEnded("undo/a", CALL, False, BUSY, failed),
+        h.CompensationsRetried(),
+        h.ActivityEnded("undo/a", CALL, True, None, 1),
+        DONE,
+    )
+    assert [*spans] == [("", 0), ("undo/a", 0), ("undo/a", 1)]
+    assert spans["undo/a", 1].status.is_ok
