@@ -530,6 +530,9 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     times = [Millis(min(at, now)) for at in command.times] or [now] * len(events)
     if command.renews:
         _renew_limits(now, events, times)
+    if rules_of(started.rules).forks_lift_pauses and _ends_paused(events):
+        events.append(history.Resumed())
+        times.append(now)
     rebuild(context, run, events)
     store_history(context, None, run, events, times)
     return ["ok", "started", run.version]

@@ -94,6 +94,8 @@ class Rules:
     """Whether filters find a new generation by the previous one's checkpoints until it has set its first ones."""
     counts_started_attempts: bool = True
     """Whether a step that misses its deadline before an attempt has started says so, and does not count that one."""
+    forks_lift_pauses: bool = True
+    """Whether a fork from within a pause records `Resumed`. Otherwise its owner counts no attempt as lost."""
     normalizes_amounts: bool = True
     """Whether `.rwf` splits and hashes equal amounts alike, never rounds to -0, and gives CLF and UYW four decimals."""
 
@@ -106,6 +108,7 @@ RELEASE_0_4: Final = replace(
     normalizes_amounts=False,
     stays_searchable=False,
     counts_started_attempts=False,
+    forks_lift_pauses=False,
     checks_offsets=False,
     counts_later_claims=False,
     marks_partial_results=False,

@@ -1,5 +1,7 @@
 """Which ends of an owner count as lost attempts."""
 
+import pytest
+
 from tests.runs.player import play
 
 
@@ -20,3 +22,20 @@ def test_a_run_that_was_terminated_before_its_turn_has_lost_no_attempt():
     )
     assert (record.views["r1"].generation, record.views["r1"].status) == (1, "cancelled")
     assert not record.services.calls
+
+
+@pytest.mark.parametrize(
+    ("options", "before"),
+    [({"queue": "k"}, []), ({}, [{"do": "pause"}])],
+    ids=["queued", "paused"],
+)
+def test_a_fork_from_within_a_pause_loses_attempts(options, before):
+    """The fork is running although its history has the pause, so a crash counts against its step."""
+    booking = ["generation", "g", {}, ["book", "book", {"takes": 3}]]
+    actions = [*before, {"do": "fork", "position": 1}, {"do": "crash", "gap": 1}]
+    record = play({"runs": [{"generations": [booking], **options}], "actions": actions})
+    (fork,) = [each.name for each in record.accepted("r0", "fork")]
+    kinds = [type(each).__name__ for each in record.histories[fork][-1].events]
+    assert kinds[:3] == ["RunStarted", "Paused", "Resumed"]
+    assert [call.attempt for call in record.services.calls if call.run == fork] == [1, 2]
+    assert record.violations == []

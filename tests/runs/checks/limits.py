@@ -287,7 +287,8 @@ def _waits(record, queue):
     ends = h.Paused | h.Resumed | h.CancelRequested | h.RunEnded
     for run, histories in record.histories.items():
         is_fork = run.startswith("f") and "/" not in run
-        for history in histories[is_fork:]:
+        # The first history of a fork has the wait of its source.
+        for history in [each for each in histories if each.events][is_fork:]:
             match [(at, event) for at, event in history.timed() if isinstance(event, ends)]:
                 case [(since, h.Paused(reason)), (until, end), *rest] if (
                     reason == f"{queued_runs.REASON}{queue}"
