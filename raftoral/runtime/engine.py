@@ -408,10 +408,10 @@ class Engine:
         self._manager = Manager(identity.node, self.incarnation, config, self.host, self)
         self._manager.stopped = store.last_stopped()
         self._join_handler.open(self.host)
-        self._run_every(MANAGE_EVERY_S, self._manager.tick)
+        # One timer for both: wake-ups are most of what an idle node costs.
+        guard = [partial(self._founder_guard.check, store)] * (identity.node == joining.FOUNDER)
+        self._run_every(MANAGE_EVERY_S, self._manager.tick, *guard)
         self._run_every(EXECUTORS_EVERY_S, self._tick_executors)
-        if identity.node == joining.FOUNDER:
-            self._run_every(MANAGE_EVERY_S, partial(self._founder_guard.check, store))
         self._background.append(asyncio.get_running_loop().create_task(self._keys.keep_reporting()))
         self._run_every(REPORT_EVERY_S, lambda: self.symptoms.update(local_warnings(self)))
         self._run_every(WARN_EVERY_S, self._log_warnings)
@@ -668,13 +668,14 @@ class Engine:
         for warning in resolved:
             log.info("resolved: %s [%s]", warning.text, warning.code)
 
-    def _run_every(self, seconds: float, work: Any) -> None:
-        """Call ``work`` periodically in a background task. If it raises, the node fails."""
+    def _run_every(self, seconds: float, *work: Any) -> None:
+        """Call each of ``work`` periodically in one background task. If one raises, the node fails."""
 
         async def repeat() -> None:
             while True:
                 try:
-                    work()
+                    for each in work:
+                        each()
                 except Exception as error:
                     # A node that continued without this task would look healthy but never take over runs.
                     trace = None if isinstance(error, RaftoralError) else error
