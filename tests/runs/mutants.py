@@ -301,7 +301,10 @@ def _keep_permits(right):
 
 
 def _one_more_attempt(right):
-    return lambda self, failure, attempt, classes=(): right(self, failure, attempt - 1, classes)
+    def repeats(self, failure, attempt, *more, **options):
+        return right(self, failure, attempt - 1, *more, **options)
+
+    return repeats
 
 
 def _fire_late(right):
