@@ -419,6 +419,8 @@ class Host:
                     group.reads.fail_all(_no_majority(group.gid, silent))
             group.compact(self.config, self._snapshots.oldest_needed_index(group))
         self._snapshots.tick()
+        if self._remote_results.due:  # Waiters also fail between rounds, as in `remove_group`.
+            self._send_remote_results()
 
     def _on_timer(self) -> None:
         self.start()
@@ -586,8 +588,11 @@ class Host:
                 ):
                     self._report(group, ready)
         if self._remote_results.due:
-            for origin, frame in self._remote_results.frames():
-                self._transport.send(origin, frame)
+            self._send_remote_results()
+
+    def _send_remote_results(self) -> None:
+        for origin, frame in self._remote_results.frames():
+            self._transport.send(origin, frame)
 
     def _route_proposals(self, group: Group) -> None:
         """Append a group's queued proposals, or forward them if this node is not the leader."""

@@ -43,8 +43,8 @@ COMMAND_BYTES_MAX: Final = 512 * 1024
 _FRAME_PAYLOAD: Final = 512 * 1024
 _DROPPED: Final = b""
 """Sent instead of a result if the entry will never commit."""
-_TOO_LARGE: Final = b"\xc0"
-"""Sent instead of a result that does not fit in a frame."""
+_UNKNOWN: Final = b"\xc0"
+"""Sent instead of a result that the sender will never learn, or that does not fit in a frame."""
 
 
 class Waiter(Protocol):
@@ -169,6 +169,7 @@ class _Sent(NamedTuple):
     proposal: Proposal
     group: GroupId
     node: NodeId
+    wants_result: bool
 
 
 class Appended(NamedTuple):
@@ -204,7 +205,7 @@ class Forwarded:
                 [proposal.payload for proposal in batch],
             ]
             for number, proposal in enumerate(batch):
-                self._sent[first + number] = _Sent(proposal, group, node)
+                self._sent[first + number] = _Sent(proposal, group, node, wants_result)
             yield Frame(Kind.PROPOSE, group, body)
 
     def not_sent(self, frame: Frame, error: RaftoralError) -> None:
@@ -223,9 +224,15 @@ class Forwarded:
         appended = []
         for number in range(accepted):
             sent = self._sent.get(first + number)
-            if sent is not None and sent.node == sender and is_member:
+            if sent is None or sent.node != sender:
+                continue
+            if is_member:
                 del self._sent[first + number]
                 appended.append(Appended(sent.proposal, Index(index + number), Term(term)))
+            elif not sent.wants_result:
+                # This node has left the group since, so it receives neither the entry nor the result.
+                del self._sent[first + number]
+                sent.proposal.fail(unknown_after_removal())
         for number in range(first + accepted, first + accepted + refused):
             sent = self._sent.get(number)
             if sent is not None and sent.node == sender:
@@ -247,9 +254,11 @@ class Forwarded:
             del self._sent[number]
             if data == _DROPPED:
                 sent.proposal.fail(dropped_error())
-            elif data == _TOO_LARGE:
+            elif data == _UNKNOWN:
                 sent.proposal.fail(
-                    _unknown_error("it was applied, but its result is too large to send")
+                    _unknown_error(
+                        f"node {sender} does not know its result, or it is too large to send"
+                    )
                 )
             else:
                 sent.proposal.resolve(_decode_result(data))
@@ -378,13 +387,12 @@ class _RemoteWaiter(NamedTuple):
     def resolve(self, result: Result) -> None:
         data = pack_record(result)
         self.results.add(
-            self.origin, self.number, data if len(data) <= _FRAME_PAYLOAD else _TOO_LARGE
+            self.origin, self.number, data if len(data) <= _FRAME_PAYLOAD else _UNKNOWN
         )
 
     def fail(self, error: RaftoralError) -> None:
-        # Report only a definite drop. For any other error, the caller runs into its own timeout.
-        if isinstance(error, ProposalDropped):
-            self.results.add(self.origin, self.number, _DROPPED)
+        outcome = _DROPPED if isinstance(error, ProposalDropped) else _UNKNOWN
+        self.results.add(self.origin, self.number, outcome)
 
 
 # ------------------------------------------------------------------ errors
