@@ -191,6 +191,8 @@ class RocksDisk:
                 for start, end in zip(starts, [*ends, high], strict=True):
                     self._db.compact_range(start, end, options)
                     self._check_not_closing()
+                if keys:
+                    self._compact_skipped({each["name"] for each in files}, keys, options)
                 remaining = {each["name"]: each["size"] for each in self._db.live_files()}
             except RaftoralError:
                 raise
@@ -203,6 +205,19 @@ class RocksDisk:
                 "in them; delete more runs, or free other space on that disk"
             )
         return sum(remaining.values())
+
+    def _compact_skipped(
+        self, names: set[str], keys: tuple[bytes, bytes], options: CompactOptions
+    ) -> None:
+        """Rewrite those of the named files that still exist and span the range of ``keys``.
+
+        The engine skips such a file if it has no key in the range, which would look like a failed compaction.
+        """
+        low, high = keys
+        for each in self._db.live_files():
+            if each["name"] in names and each["start_key"] < low and high <= each["end_key"]:
+                self._db.compact_range(each["start_key"], each["end_key"], options)
+                self._check_not_closing()
 
     def _check_not_closing(self) -> None:
         if self._is_closing:

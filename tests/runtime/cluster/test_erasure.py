@@ -71,6 +71,18 @@ def test_dropped_groups_are_erased_even_after_a_restart(tmp_path, place, dropped
     assert {g for g, secret in SECRETS.items() if not has(tmp_path, secret)} == {*dropped}
 
 
+@pytest.mark.parametrize("place", ["log", "table", "last level"])
+@pytest.mark.parametrize("group", SECRETS)
+def test_a_group_that_is_erased_already_is_no_failure(tmp_path, place, group):
+    """A node may leave a group twice, or restart before it records an erasure."""
+    with closing(filled(tmp_path, place)) as store:
+        store.drop(group, keep_vote=True)
+        store.erase()
+        store.erase(group)
+        store.erase(group)
+    assert {g for g, secret in SECRETS.items() if not has(tmp_path, secret)} == {group}
+
+
 def test_a_failed_erasure_is_logged_and_repeated(tmp_path, monkeypatch, caplog):
     """A full disk does not stop the node."""
     with closing(filled(tmp_path)) as store:
