@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 from raftoral import errors
 from raftoral.errors import (
@@ -35,7 +36,7 @@ from raftoral.runtime.base.failing_requests import FailingRequests
 from raftoral.runtime.peer_records import with_argument_check
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 
     from raftoral.groups.host import Host
     from raftoral.kv import Reader
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 RETRY_DELAY_S: Final = 0.02
 """The delay before retrying a proposal whose outcome is unknown."""
@@ -53,6 +55,26 @@ BROADCAST_TIMEOUT_S: Final = 2.0
 
 SLOT_MOVE_DELAY_S: Final = 0.05
 """The delay before retrying a proposal that a group rejected because the slot is moving."""
+
+
+class NoReplica(Unavailable):
+    """This node has no replica of a group. It may have had one when the request started."""
+
+
+def rerouted(read: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Repeat a read if the local replica is closed while it waits.
+
+    ``read`` must change nothing, and call a member if the group is not on this node.
+    """
+
+    @wraps(read)
+    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return await read(*args, **kwargs)
+        except NoReplica:
+            return await read(*args, **kwargs)
+
+    return wrapper
 
 
 class Routing:
@@ -163,8 +185,11 @@ class Routing:
         return group.leader or NO_NODE
 
     def state(self, group: GroupId) -> Reader:
-        """Return the applied state of a group that has a replica on this node."""
-        return self._host.groups[group].state
+        """Return the applied state of this node's replica of a group. Raises `NoReplica` if there is none."""
+        try:
+            return self._host.groups[group].state
+        except KeyError:
+            raise self._no_replica(group) from None
 
     def applied(self, group: GroupId) -> int:
         """Return the applied index of a group that has a replica on this node."""
@@ -178,12 +203,18 @@ class Routing:
         return [node for node in members if node != self.node and node in connected]
 
     async def barrier(self, group: GroupId) -> None:
-        """Wait until this node's replica of a group has applied everything committed so far."""
+        """Wait until this node's replica of a group has applied everything committed so far.
+
+        Raises `NoReplica` if there is none, or if it is closed meanwhile.
+        """
         try:
             await self._host.read_barrier(group, timeout=self.timeout_s)
         except Unavailable as error:
-            self._record_failure(group, "reads", error)
-            raise
+            if group in self._host.groups:
+                self._record_failure(group, "reads", error)
+                raise
+        if group not in self._host.groups:
+            raise self._no_replica(group)
         if self.failing.streaks:
             self.failing.streaks.pop((group, "reads"), None)
 
@@ -322,10 +353,13 @@ class Routing:
         return assigned
 
     def check_here(self, groups: Iterable[GroupId]) -> None:
-        """Raise `Unavailable` if this node has no replica of a group, so that the caller tries another member."""
+        """Raise `NoReplica` if this node has no replica of a group, so that the caller tries another member."""
         for group in groups:
             if not self.is_here(group):
-                raise Unavailable(f"group {group} is not on node {self.node} any more; try again")
+                raise self._no_replica(group)
+
+    def _no_replica(self, group: GroupId) -> NoReplica:
+        return NoReplica(f"group {group} is not on node {self.node} any more; try again")
 
     async def call_with_code(
         self, group: GroupId, here: Callable[[], Awaitable[T]], method: str, body: list[Value]

@@ -16,6 +16,7 @@ from raftoral.ids import MANAGEMENT
 from raftoral.machines import keyspace, management, retention
 from raftoral.machines.commands import Delete, Forget
 from raftoral.machines.deletion import KEYS_MAX
+from raftoral.runtime.base.routing import NoReplica
 from raftoral.runtime.peer_records import read_response, to_row
 from raftoral.runtime.views import CompactionView
 
@@ -99,6 +100,8 @@ class Compactions:
             for group in [each for each in self._host.groups if each != MANAGEMENT]:
                 try:
                     await self._trim_log(group)
+                except NoReplica:
+                    continue  # Its log is deleted with it.
                 except RaftoralError as error:
                     problems.append(f"group {group} keeps its log: {error}")
             size = 0

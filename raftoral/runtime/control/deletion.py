@@ -12,7 +12,7 @@ from raftoral.formats import first_format, upgrade_required_message
 from raftoral.machines import deletion, management, runs
 from raftoral.machines.commands import Delete, LockFamily
 from raftoral.machines.deletion import Survey
-from raftoral.runtime.base.routing import from_wire
+from raftoral.runtime.base.routing import NoReplica, from_wire
 from raftoral.runtime.peer_records import read_response, to_row
 
 if TYPE_CHECKING:
@@ -74,7 +74,8 @@ class Deletions:
         if command.descendants or deleted > 1:
             await self._wait_for_descendants(checked_id)
         elif routing.is_here(home):
-            await routing.barrier(home)  # So that this node's next read lacks the run.
+            with suppress(NoReplica):
+                await routing.barrier(home)  # So that this node's next read lacks the run.
         return deleted
 
     async def _quiescent(

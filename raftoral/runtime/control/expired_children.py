@@ -14,6 +14,7 @@ from raftoral.ids import GroupId, RunId
 from raftoral.machines import earlier_children, runs
 from raftoral.machines.retry import truncation
 from raftoral.replay import history
+from raftoral.runtime.base.routing import rerouted
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -54,6 +55,7 @@ class ExpiredChildren:
         found = await asyncio.gather(*(self._needs_in(*each) for each in by_group.items()))
         return {run_id: needs for each in found for run_id, needs in each.items()}
 
+    @rerouted
     async def _needs_in(self, group: GroupId, ids: list[str]) -> dict[str, list[str] | None]:
         if not self._routing.supports(FEATURE):
             return {each: await self._needs_before_upgrade(each) for each in ids}

@@ -13,6 +13,7 @@ from raftoral.ids import GroupId, RunId
 from raftoral.machines import children, purged_runs, queued_runs, runs
 from raftoral.replay import history
 from raftoral.replay.effects.queues import Limits
+from raftoral.runtime.base.routing import rerouted
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader
@@ -41,6 +42,7 @@ class Family:
         for method, handler in self._methods.items():
             routing.serve(method, handler)
 
+    @rerouted
     async def _call(self, group: GroupId, method: str, argument: Value) -> Any:
         """Call a method on this node's replica of a group, or else on a member. None if members may lack it."""
         if self._routing.is_here(group):

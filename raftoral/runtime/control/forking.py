@@ -37,6 +37,7 @@ from raftoral.replay.history import (
     decode,
 )
 from raftoral.replay.interpreter import Replay
+from raftoral.runtime.base.routing import rerouted
 from raftoral.runtime.base.sealing import is_encrypted
 from raftoral.runtime.control import cutoffs, refusals, retry_versions
 from raftoral.runtime.control.expired_children import ExpiredChildren
@@ -158,6 +159,7 @@ class ForkService:
         # A duplicate gets the same response, even if the run has continued since.
         return generation + 1
 
+    @rerouted
     async def _has_moved_since_retry(
         self, run: RunView, generation: int, version: int | None
     ) -> bool:
@@ -330,6 +332,7 @@ class ForkService:
                 return False
         return True
 
+    @rerouted
     async def _first_inherited(
         self, run: RunView, events: Sequence[Event], cut: truncation.Cut
     ) -> int | None:
@@ -413,6 +416,7 @@ class ForkService:
         await routing.propose(routing.group_of(checked_id), command.encode())
         return checked_id
 
+    @rerouted
     async def _clock_ahead(self, run: RunView) -> int:
         """Return by how many milliseconds the times in a run's history are ahead of its group's time."""
         routing, group = self.starts.routing, GroupId(run.group)
@@ -429,6 +433,7 @@ class ForkService:
         run = await self.lookup.find_latest(group, checked_id)
         return runs.clock_ahead(routing.state(group), run)
 
+    @rerouted
     async def _is_restored(self, run: RunView) -> bool:
         """Return whether a run has the mark of a restore, for a fork to inherit."""
         routing, group = self.starts.routing, GroupId(run.group)

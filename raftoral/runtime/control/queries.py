@@ -17,7 +17,6 @@ from raftoral.errors import (
     InvalidInput,
     LimitExceeded,
     QueryFailed,
-    Unavailable,
 )
 from raftoral.ids import Position
 from raftoral.machines import queued_runs, runs
@@ -72,8 +71,7 @@ class Queries:
     async def _serve_query(self, run_id: str, name: str, consistent: bool) -> Value:
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
-        if not self._routing.is_here(group):
-            raise Unavailable(f"group {group} is not on this node")
+        self._routing.check_here([group])
         return await self._evaluate(group, checked_id, name, consistent=consistent)
 
     async def _evaluate(

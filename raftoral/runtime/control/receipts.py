@@ -13,6 +13,7 @@ from raftoral.formats import first_format, upgrade_required_message
 from raftoral.ids import GroupId, RunId
 from raftoral.machines import lineage, management, restored_runs, runs
 from raftoral.replay.history import EVENT_BYTES_MAX
+from raftoral.runtime.base.routing import rerouted
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,6 +45,7 @@ class Receipts:
             raise Unavailable(upgrade_required_message(first_format("receipts")))
         return formed[0]
 
+    @rerouted
     async def receipt(self, run_id: str) -> Receipt:
         """Return a receipt that covers all acknowledged requests to a run."""
         group = self._routing.group_of(run_id)
@@ -54,6 +56,7 @@ class Receipts:
         )
         return Receipt(*response[:2])
 
+    @rerouted
     async def restores(self) -> dict[GroupId, dict[str, int]]:
         """Return `restored_runs.sources` for each group."""
         routing = self._routing

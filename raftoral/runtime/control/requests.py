@@ -22,7 +22,6 @@ from raftoral.errors import (
     ResultExpired,
     RunConflict,
     RunEnded,
-    Unavailable,
     UnknownDefinition,
     UnknownRun,
     UpdateRefused,
@@ -53,7 +52,7 @@ from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.history import sealed_in
 from raftoral.replay.rules import EARLIER, Rules
 from raftoral.runtime.base.backpressure import release_early
-from raftoral.runtime.base.routing import refusal_of
+from raftoral.runtime.base.routing import refusal_of, rerouted
 from raftoral.runtime.base.subscriptions import STEPS, Topic
 from raftoral.runtime.peer_records import read_response, to_row
 
@@ -349,6 +348,7 @@ class Requests:
             ):
                 raise RunEnded(mail.late_message(checked_id, name))
 
+    @rerouted
     async def has_signal(self, run_id: RunId, name: str, signal_id: str) -> bool:
         """Return whether a run has accepted a signal with this name and id, so that another one is a duplicate."""
         group = self._routing.group_of(run_id)
@@ -382,8 +382,7 @@ class Requests:
     async def _serve_is_late(self, run_id: str, signal_id: str) -> Value:
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
-        if not self._routing.is_here(group):
-            raise Unavailable(f"group {group} is not on this node")
+        self._routing.check_here([group])
         await self._lookup.find_latest(group, checked_id)
         return await self._is_late(group, checked_id, signal_id)
 
@@ -479,8 +478,7 @@ class Requests:
     ) -> Value:
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
-        if not self._routing.is_here(group):
-            raise Unavailable(f"group {group} is not on this node")
+        self._routing.check_here([group])
         return await self._check(group, checked_id, kind, name, payload, options)
 
     async def _update_outcome(

@@ -24,6 +24,7 @@ from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
 from raftoral.registry.screening import Screening
 from raftoral.replay.rules import EARLIER, Rules, for_new_runs
+from raftoral.runtime.base.routing import rerouted
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -172,6 +173,7 @@ class Starts:
         """Return the rules for a run that starts now."""
         return for_new_runs(management.cluster_format(self.routing.topology))
 
+    @rerouted
     async def rules_for(self, run_id: RunId) -> Rules:
         """Return the rules under which a start must store its input to join the run, if that already exists."""
         if self.rules() is not EARLIER:

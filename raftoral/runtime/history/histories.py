@@ -19,6 +19,7 @@ from raftoral.errors import ResultExpired, UnknownRun, UsageError
 from raftoral.ids import GroupId, RunId
 from raftoral.machines import management, runs
 from raftoral.replay.history import RunStarted, decode, without_secrets
+from raftoral.runtime.base.routing import rerouted
 from raftoral.runtime.base.sealing import is_encrypted, with_events
 from raftoral.runtime.base.subscriptions import STEPS, Topic
 from raftoral.runtime.peer_records import read_response, to_map, to_row
@@ -81,6 +82,7 @@ class Histories:
             view, await self._routing.encryption.decrypt_events(view.events), view.events
         )
 
+    @rerouted
     async def stored_history(
         self, run_id: str, *, local: bool, generation: int | None
     ) -> HistoryView:
@@ -219,6 +221,7 @@ class Histories:
             page = page._replace(events=await self._routing.encryption.decrypt_events(page.events))
         return page._replace(events=[*map(without_secrets, page.events)])
 
+    @rerouted
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
         """Return a page of events exactly as stored, from the local replica or from a member of the group."""
         if not self._routing.is_here(group):

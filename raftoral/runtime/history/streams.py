@@ -18,6 +18,7 @@ from raftoral.formats import first_format, upgrade_required_message
 from raftoral.machines import management, runs, streams
 from raftoral.machines.commands import Emit
 from raftoral.replay.streams import decode_batch
+from raftoral.runtime.base.routing import rerouted
 from raftoral.runtime.base.subscriptions import ITEMS, Topic
 from raftoral.runtime.operations.streams import MARK_DIGITS, item_id, split_item_id
 from raftoral.runtime.peer_records import read_response
@@ -87,6 +88,7 @@ class StreamReader:
         sealer = self._routing.encryption.sealer()
         return [(end, (await sealer.open(unpack_trusted(data)))[-1]) for end, data in batches]
 
+    @rerouted
     async def _page(self, group: GroupId, run_id: RunId, mark: str, offset: int) -> StreamPage:
         """Return the page after a position, from the local replica or from a member of the group."""
         if not self._routing.is_here(group):

@@ -40,7 +40,7 @@ from raftoral.machines.commands import (
     ResumeSchedule,
 )
 from raftoral.machines.schedules import Spec
-from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.base.routing import from_wire, rerouted, to_wire
 from raftoral.runtime.base.sealing import mask_value
 from raftoral.runtime.peer_records import read_response, to_map, to_row
 from raftoral.runtime.schedules.calendars import Calendar, preload_libraries, warning_of
@@ -98,6 +98,7 @@ class Schedules:
         routing.serve("schedule.list", self._serve_list)
 
     # -------------------------------------------------------------- reading
+    @rerouted
     async def show(self, schedule: str) -> ScheduleView:
         """Return the current state of a schedule. Raises `UnknownSchedule`."""
         group = self._routing.group_of(runs.check_run_id(schedule))

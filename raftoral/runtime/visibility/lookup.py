@@ -56,7 +56,7 @@ from raftoral.replay.history import (
     decode,
 )
 from raftoral.replay.progress import progress_of
-from raftoral.runtime.base.routing import refusal_of
+from raftoral.runtime.base.routing import refusal_of, rerouted
 from raftoral.runtime.base.subscriptions import STATE, STEPS, Topic
 from raftoral.runtime.execution import live_runs
 from raftoral.runtime.execution.step_counts import ERROR_LENGTH_MAX
@@ -127,6 +127,7 @@ class Lookup:
         routing.serve("run.rules", self._serve_rules)
         routing.serve("run.plain", self.plain_input)
 
+    @rerouted
     async def show(self, run_id: str, *, local: bool = False, or_copy: bool = False) -> RunView:
         """Return the current state of a run; with ``local``, the state that a member has applied.
 
@@ -164,6 +165,7 @@ class Lookup:
         request: list[Value] = [run_id, True] if or_copy else [run_id]
         return run_of(await self._routing.call_group(group, "run.show", request))
 
+    @rerouted
     async def summary(self, run_id: RunId) -> RunView:
         """Return a run as a list shows it: with its pending steps, and possibly slightly stale."""
         group = self._routing.group_of(run_id)
@@ -189,10 +191,10 @@ class Lookup:
     async def _serve_rules(self, run_id: str) -> Value:
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
-        if not self._routing.is_here(group):
-            raise Unavailable(f"group {group} is not on this node")
+        self._routing.check_here([group])
         return self.rules_of(group, await self.find(group, checked_id)).number
 
+    @rerouted
     async def plain_input(self, run_id: RunId) -> bytes:
         """Return the digest of a run's input, or empty bytes if the run is encrypted."""
         group = self._routing.group_of(run_id)
@@ -284,9 +286,10 @@ class Lookup:
         """Wait briefly until the steps of a run in a local group make ``is_done`` true."""
 
         async def poll() -> bool | None:
-            return is_done() or None
+            return not self._routing.is_here(group) or is_done() or None
 
         await self._subscriptions.until(Topic(group, run_id, STEPS), poll, FIRST_CHECKPOINTS_S)
+        self._routing.check_here([group])
 
     async def watch(self, run_id: str) -> AsyncGenerator[RunView]:
         """Yield a run's state now, and after each change of status, owner or reason, until it ends."""
