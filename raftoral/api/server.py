@@ -25,7 +25,7 @@ from raftoral.errors import Unavailable, UsageError
 from raftoral.system import working_folder
 from raftoral.transport import unix
 from raftoral.transport.addresses import is_loopback, split_address
-from raftoral.transport.descriptors import ACCEPT_BATCH, connections_max
+from raftoral.transport.descriptors import accept_batch, connections_max
 from raftoral.transport.ports import describe_listener
 from raftoral.transport.unix import LISTEN_BACKLOG, UNIX
 
@@ -147,7 +147,7 @@ async def serve(
         access_log=False,
         server_header=False,
         timeout_graceful_shutdown=STOP_SECONDS,
-        backlog=ACCEPT_BATCH,
+        backlog=accept_batch(),
         timeout_keep_alive=IDLE_SECONDS,
     )
     server = _Server(config)

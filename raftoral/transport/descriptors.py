@@ -13,8 +13,7 @@ from raftoral.system import open_files_max, raise_open_file_limit
 OPEN_FILES_WANTED: Final = 65_536
 """The highest limit to request. Some child programs iterate over every possible descriptor."""
 CONNECTIONS_MAX: Final = 1_000
-ACCEPT_BATCH: Final = 32
-"""Connections accepted per loop iteration. Kept small, because excess ones are closed only some iterations later."""
+ACCEPT_BATCH_MAX: Final = 32
 
 
 def raise_limit() -> None:
@@ -26,3 +25,12 @@ def connections_max() -> int:
     """Return how many connections one listener may have, at most 1,000."""
     files = open_files_max()
     return CONNECTIONS_MAX if files is None else min(CONNECTIONS_MAX, files // 4)
+
+
+def accept_batch() -> int:
+    """Return how many connections one listener may accept per loop iteration.
+
+    An excess connection is closed about four iterations after it was accepted, so that many batches are open at
+    once. They must stay a small part of the listener's share.
+    """
+    return max(1, min(ACCEPT_BATCH_MAX, connections_max() // 16))

@@ -26,7 +26,7 @@ from raftoral.ids import NO_NODE, Millis, NodeId
 from raftoral.transport.addresses import split_address
 from raftoral.transport.base import REMOVED, Handler, Local
 from raftoral.transport.connection import HANDSHAKE_TIMEOUT_S, Connection
-from raftoral.transport.descriptors import ACCEPT_BATCH, connections_max
+from raftoral.transport.descriptors import ACCEPT_BATCH_MAX, accept_batch, connections_max
 from raftoral.transport.frame import Frame, Kind, encode
 from raftoral.transport.handshake import STARTING, rejection
 from raftoral.transport.ports import describe_listener
@@ -121,7 +121,7 @@ class TcpTransport:
         host, port = split_address(self._listen)
         try:
             self._server = await asyncio.get_running_loop().create_server(
-                self._new_incoming, host, port, backlog=ACCEPT_BATCH
+                self._new_incoming, host, port, backlog=accept_batch()
             )
         except OSError as error:
             holder = describe_listener(port) if error.errno == errno.EADDRINUSE else None
@@ -132,6 +132,8 @@ class TcpTransport:
             ) from None
         for sock in self._server.sockets:
             close_in_forks(sock.fileno())
+            with sock.dup() as listener:  # asyncio uses one number for the batch and the backlog.
+                listener.listen(ACCEPT_BATCH_MAX)
 
     def _new_incoming(self) -> Connection:
         return Connection(self, None, channel=self._tls.accept() if self._tls else None)
