@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import shutil
 import threading
 import time
 from collections import Counter
@@ -33,6 +34,7 @@ from raftoral.cli.demo.watch import FAST_SECONDS, SLOW_SECONDS, Takeover, Watch
 from raftoral.cli.render import DemoScreen
 from raftoral.client.clients import Client
 from raftoral.errors import Unavailable, UnknownRun
+from raftoral.ids import NO_NODE
 from raftoral.replay.history import RunEnded, decode
 
 if TYPE_CHECKING:
@@ -50,10 +52,29 @@ As a result, many runs are at different steps when their owner dies, however fas
 
 TICK_SECONDS: Final = 0.02
 
+ATTEMPTS_MAX: Final = 3
+"""How often the demo starts if its kill interrupts no run, which can happen on a busy machine."""
+
+
+class _KilledTooLate(DemoFailed):
+    """The runs ended before a takeover could be observed."""
+
 
 def run_demo(runs: int, *, keep: bool = False) -> int:
     """Run the demo. Return 0 if all checks pass, else 1."""
-    return run_in_temp_folder(lambda folder: _Demo(runs, folder).run(), keep=keep)
+    return run_in_temp_folder(lambda folder: _run_until_takeover(runs, folder), keep=keep)
+
+
+def _run_until_takeover(runs: int, folder: Path) -> int:
+    """Run the demo, and repeat it on a new cluster if it had no takeover to measure."""
+    for _ in range(ATTEMPTS_MAX - 1):
+        try:
+            return _Demo(runs, folder).run()
+        except _KilledTooLate as error:
+            print(f"demo: {error}; starting again")
+            shutil.rmtree(folder)
+            folder.mkdir(mode=0o700)
+    return _Demo(runs, folder).run()
 
 
 @dataclass
@@ -86,6 +107,10 @@ class _Demo:
             with Watch(nodes, self.count) as watch:
                 takeover, before = self._run_and_kill(nodes, watch, screen)
                 verdict = self._verify(nodes, watch, journal, screen)
+        if takeover.seconds is None and verdict.passed:
+            raise _KilledTooLate(
+                "no run of the killed owner was seen to continue under a new owner"
+            )
         attempts = _count_attempts(journal)
         screen.summary(
             [
@@ -128,24 +153,26 @@ class _Demo:
             )
             victim, takeover, before = self._kill_an_owner(nodes, watch, screen)
             self._wait_until(
-                nodes, watch, screen, lambda views: _is_taken_over(takeover, views, self.count)
+                nodes,
+                watch,
+                screen,
+                lambda views: takeover.seconds is not None or self._have_ended(views),
             )
             watch.interval = SLOW_SECONDS
-            screen.log(
-                f"{_millis(takeover)} ms later run {takeover.first_run} continues under a new owner; "
-                f"restarting node {victim.name}"
-            )
+            if takeover.seconds is not None:
+                screen.log(
+                    f"{_millis(takeover)} ms later run {takeover.first_run} continues under a new owner; "
+                    f"restarting node {victim.name}"
+                )
             victim.start()
             self._wait_until(nodes, watch, screen, lambda _: all(s.done() for s in self.starters))
         victim.wait_until_serving()
-        self._wait_until(
-            nodes,
-            watch,
-            screen,
-            lambda views: len(views) == self.count and all(v.ended for v in views),
-        )
+        self._wait_until(nodes, watch, screen, self._have_ended)
         screen.log("all runs have finished; verifying results and histories")
         return takeover, before
+
+    def _have_ended(self, views: list[RunView]) -> bool:
+        return len(views) == self.count and all(view.ended for view in views)
 
     def _start_runs(self, nodes: Sequence[NodeProcess], first: int, watch: Watch) -> None:
         """Start every third run through one node, falling back to the other nodes if it is down."""
@@ -185,6 +212,9 @@ class _Demo:
         """
         views = watch.runs()
         owned = Counter(view.owner for view in views if not view.ended)
+        del owned[NO_NODE]
+        if not owned:
+            raise _KilledTooLate("no run was live when its owner was to be killed")
         number, most = owned.most_common(1)[0]
         victim = next(node for node in nodes if node.number == number)
         orphans = frozenset(v.id for v in views if v.owner == number and not v.ended)
@@ -273,13 +303,6 @@ def _estimate_progress(views: list[RunView], count: int) -> float:
     if not ended:
         return 0.0
     return sum(view.events for view in views) / (count * sum(ended) / len(ended))
-
-
-def _is_taken_over(takeover: Takeover, views: list[RunView], count: int) -> bool:
-    """Return whether the takeover has been measured. Raises `DemoFailed` if all runs finished without one."""
-    if takeover.seconds is None and len(views) == count and all(view.ended for view in views):
-        raise DemoFailed("no run of the killed owner was seen to continue under a new owner")
-    return takeover.seconds is not None
 
 
 def _local_histories(client: Client, runs: Sequence[str]) -> Iterator[tuple[str, HistoryView]]:
