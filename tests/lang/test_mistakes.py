@@ -23,6 +23,14 @@ def test_the_score_of_the_corpus_does_not_fall() -> None:
     assert mistakes.main(mistakes.FILES) == 0
 
 
+@pytest.mark.parametrize("line", ["let sent = await go", "var sent = await go", "await go(sent)"])
+def test_an_error_in_a_later_line_does_not_change_the_advice(line) -> None:
+    """A repair with a placeholder would hide that error, but is not the better one."""
+    text = f"workflow w version 1 () {{\n  signal go(n: int)\n  {line}\n  log 10 % sent\n}}"
+    syntax, types = read(Source("w.rwf", text)).diagnostics.all()
+    assert (syntax.fixes[0].title, types.code) == ("write `await go as sent`", "RWF0213")
+
+
 def test_a_small_edit_is_found() -> None:
     """A little of `make fuzz`."""
     score = edits.Score()

@@ -616,6 +616,7 @@ SYNTAX: Final = (
         _COMPUTE,
         "compute ",
     ),
+    Habit(_S + r"await +(\w+)\((\w+)\)", "name a signal's payload with `as`", r"await \1 as \2"),
     Habit(
         _S + r"(?:assert|ensure|check|require) +(?!.* else\b)(.+?)(?:, *(\"_*\"))?" + _E,
         "`require` needs `else` and the error to fail with",

@@ -187,6 +187,9 @@ class Explanation:
             error_lines -= {
                 number for number, line in enumerate(text.split("\n"), 1) if PLACEHOLDER in line
             }
+            has_placeholder = any(PLACEHOLDER in edit.text for edit in guess.edits)
+            if has_placeholder and any(each.is_habit for _, each in clean_in_line):
+                continue  # A placeholder hides errors, so fewer of them do not make this guess better.
             if not error_lines and not (guess.is_unlikely and clean_in_line):
                 return guess
             if text.count("\n", 0, guess.span.start) + 1 not in error_lines:
