@@ -97,6 +97,18 @@ class Load:
         raise AssertionError(f"run {number} does not end")
 
 
+class Resending(httpx.HTTPTransport):
+    """Repeats a request once after 503, which nodes of earlier releases can return while a group moves."""
+
+    def handle_request(self, request):
+        """Return the second response if the first is 503."""
+        response = super().handle_request(request)
+        if response.status_code != 503:
+            return response
+        response.close()
+        return super().handle_request(request)
+
+
 def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
     """Through every node: close children, send requests that are refused, and read runs of all groups."""
     members, reasons = cluster.members, set()
@@ -110,7 +122,7 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
         if old_format > OLDEST:
             body = {"step": "none", "request": "c"}
             refused.append(cluster.client.post(f"{member.url}{run}/skip", json=body))
-        cluster.post(member, f"{run}/signals/finish", {})
+        cluster.post(member, f"{run}/signals/finish", {"id": "finish"})
         child = cluster.get(member, f"{run}?wait_ms=10000")["result"]
         for action in ("pause", "resume", "cancel", "terminate"):
             body = {"request": f"late-{action}"}
@@ -147,6 +159,7 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
     """
     old, new = release_environment(EARLIER[old_format], tmp_path / "release"), {}
     cluster = Cluster(tmp_path, size=4, environment=old)
+    cluster.client = httpx.Client(transport=Resending(), timeout=cluster.client.timeout)
     first, second, third, fourth = cluster.members
     third.environment = new  # It joins an old cluster, and installs its snapshots.
     with cluster, Load(cluster) as load:
