@@ -143,6 +143,8 @@ class Host:
         """Called when a snapshot at this index has replaced the group's state, so that events were skipped."""
         self.on_peer_lost: Callable[[NodeId], None] = _ignore
         """Called when the connection to a peer is lost, possibly along with frames in flight."""
+        self.on_timer: Callable[[], None] = _ignore
+        """Called after each tick of the timer that `start` sets."""
         self.on_failure: Callable[[BaseException], None] = _ignore
         """Called once, with the error that stopped the host."""
         self.members_of: Callable[[GroupId], Sequence[NodeId]] = lambda _group: ()
@@ -425,6 +427,8 @@ class Host:
     def _on_timer(self) -> None:
         self.start()
         self.tick()
+        if self._stopped is None:
+            self.on_timer()
 
     def _call_later(self, seconds: float, work: Callable[[], None]) -> None:
         """Run ``work`` after ``seconds``, then schedule a drain."""

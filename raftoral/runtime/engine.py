@@ -40,6 +40,7 @@ from raftoral.registry import catalog
 from raftoral.registry.loader import Loader
 from raftoral.runtime.backup.rebootstrap import adopt_name
 from raftoral.runtime.base.backpressure import lanes
+from raftoral.runtime.base.periodic import PeriodicJobs
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import disk_rollback, erasure, joining
 from raftoral.runtime.cluster.join_handler import JoinHandler
@@ -179,6 +180,9 @@ class Engine:
         self._manager: Manager | None = None
         self._names: Names | None = None
         self._background: list[asyncio.Task[None]] = []
+        self._periodic = PeriodicJobs(
+            self._environment.clock.monotonic, config.tick_ms / 1_000, self._on_periodic_error
+        )
         self._has_rwf = False
         self.transport = self._environment.transport
         self._join_handler = JoinHandler(self.transport)
@@ -408,17 +412,19 @@ class Engine:
         self._manager = Manager(identity.node, self.incarnation, config, self.host, self)
         self._manager.stopped = store.last_stopped()
         self._join_handler.open(self.host)
-        # One timer for both: wake-ups are most of what an idle node costs.
-        guard = [partial(self._founder_guard.check, store)] * (identity.node == joining.FOUNDER)
-        self._run_every(MANAGE_EVERY_S, self._manager.tick, *guard)
-        self._run_every(EXECUTORS_EVERY_S, self._tick_executors)
+        self.host.on_timer = self._periodic.tick
+        asyncio.get_running_loop().call_soon(self._periodic.tick)
+        self._periodic.add(MANAGE_EVERY_S, self._manager.tick)
+        if identity.node == joining.FOUNDER:
+            self._periodic.add(MANAGE_EVERY_S, partial(self._founder_guard.check, store))
+        self._periodic.add(EXECUTORS_EVERY_S, self._tick_executors)
         self._background.append(asyncio.get_running_loop().create_task(self._keys.keep_reporting()))
-        self._run_every(REPORT_EVERY_S, lambda: self.symptoms.update(local_warnings(self)))
-        self._run_every(WARN_EVERY_S, self._log_warnings)
+        self._periodic.add(REPORT_EVERY_S, lambda: self.symptoms.update(local_warnings(self)))
+        self._periodic.add(WARN_EVERY_S, self._log_warnings)
         if self.tls is not None:
             self._load_revoked_certificates()
-            self._run_every(POLL_SEEDS_EVERY_S, partial(_renew_certificate, self.tls))
-        self._run_every(TRIM_MEMORY_EVERY_S, self._environment.trim_memory)
+            self._periodic.add(POLL_SEEDS_EVERY_S, partial(_renew_certificate, self.tls))
+        self._periodic.add(TRIM_MEMORY_EVERY_S, self._environment.trim_memory)
         self._background.append(asyncio.get_running_loop().create_task(self._poll_seeds()))
         if store.path is not None:
             erasing = erasure.keep_erasing(store, self._group_dropped)
@@ -628,6 +634,7 @@ class Engine:
         if self.failed.done() or identity is None:
             return
         log.warning("%s", _removed_message(identity))
+        self._periodic.stop()
         for task in self._background:
             task.cancel()
         for executor in self.executors.values():
@@ -668,24 +675,12 @@ class Engine:
         for warning in resolved:
             log.info("resolved: %s [%s]", warning.text, warning.code)
 
-    def _run_every(self, seconds: float, *work: Any) -> None:
-        """Call each of ``work`` periodically in one background task. If one raises, the node fails."""
-
-        async def repeat() -> None:
-            while True:
-                try:
-                    for each in work:
-                        each()
-                except Exception as error:
-                    # A node that continued without this task would look healthy but never take over runs.
-                    trace = None if isinstance(error, RaftoralError) else error
-                    log.critical("this node is stopping: %s", error, exc_info=trace)
-                    self.host.stop()
-                    self._fail(error)
-                    return
-                await asyncio.sleep(seconds)
-
-        self._background.append(asyncio.get_running_loop().create_task(repeat()))
+    def _on_periodic_error(self, error: Exception) -> None:
+        """Fail the node. Without its periodic work it would look healthy, but never take over runs."""
+        trace = None if isinstance(error, RaftoralError) else error
+        log.critical("this node is stopping: %s", error, exc_info=trace)
+        self.host.stop()
+        self._fail(error)
 
     # -------------------------------------------------------------- stopping
     async def wind_down(self) -> None:
@@ -743,6 +738,7 @@ class Engine:
         await asyncio.gather(*tasks, return_exceptions=True)
         if self.config.in_memory and hasattr(self, "host") and not self.failed.done():
             await self._leave_cluster()
+        self._periodic.stop()
         for task in self._background:
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)

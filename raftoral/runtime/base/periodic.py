@@ -1,0 +1,53 @@
+"""Runs a node's periodic work on its Raft ticks.
+
+Wake-ups are most of what an idle node costs, so this work has no timers of its own.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+@dataclass(slots=True)
+class _Job:
+    work: Callable[[], object]
+    interval_s: float
+    due_at: float = -math.inf
+
+
+class PeriodicJobs:
+    """Calls each job at the first tick, and then at the tick nearest to the end of its interval."""
+
+    def __init__(
+        self, clock: Callable[[], float], tick_s: float, on_error: Callable[[Exception], None]
+    ) -> None:
+        """If a job raises, all jobs are stopped and ``on_error`` is called."""
+        self._clock = clock
+        self._tolerance_s = tick_s / 2
+        self._on_error = on_error
+        self._jobs: list[_Job] = []
+
+    def add(self, interval_s: float, work: Callable[[], object]) -> None:
+        """Call ``work`` every ``interval_s`` seconds. Missed calls are not made up."""
+        self._jobs.append(_Job(work, interval_s))
+
+    def tick(self) -> None:
+        """Call the jobs that are due."""
+        now = self._clock()
+        try:
+            for job in self._jobs:
+                if job.due_at <= now:
+                    job.due_at = now + job.interval_s - self._tolerance_s
+                    job.work()
+        except Exception as error:
+            self.stop()
+            self._on_error(error)
+
+    def stop(self) -> None:
+        """Remove all jobs."""
+        self._jobs.clear()
