@@ -16,6 +16,7 @@ from raftoral.convert.messages import clarify_error
 from raftoral.convert.screening import check_objects
 from raftoral.errors import Cancelled, InvalidInput, UsageError, WorkflowFailed
 from raftoral.registry.guard import guard_function
+from raftoral.registry.screening import SCREENED_TYPES
 from raftoral.replay.failures import failure_of
 from raftoral.replay.frames import is_own_frame
 from raftoral.replay.rules import CURRENT, Rules, rules_of
@@ -149,6 +150,8 @@ def screen_input(
     workflow: Workflow[Any, Any], given: object, stored: Any, rules: Rules, screening: Screening
 ) -> None:
     """Apply a caller's `Screening` to an input that `caller_input` has turned into ``stored``."""
+    if type(given) is list and not any(isinstance(each, SCREENED_TYPES) for each in given):
+        return
     kinds = WITH_METADATA.of(workflow.function)
     for name, value in _bind_input(workflow, given, rules).arguments.items():
         screening.screen(value, stored[name], [kinds.get(name, Any)], f"input.{name}", rules.values)

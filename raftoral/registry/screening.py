@@ -28,6 +28,9 @@ INPUT_WARNINGS: Final = "input_warnings"
 
 WARNINGS_MAX: Final = 10
 
+SCREENED_TYPES: Final = (dict, list, tuple, Tagged)
+"""Only values of these types can have unknown fields or hold objects."""
+
 
 @dataclass(slots=True)
 class Screening:
@@ -46,7 +49,7 @@ class Screening:
         self, given: object, stored: Value, kinds: Sequence[Any], at: str, values: Values
     ) -> None:
         """Check the value ``given``, which was accepted as one of ``kinds`` and has the stored form ``stored``."""
-        if not isinstance(given, (dict, list, tuple, Tagged)):
+        if not isinstance(given, SCREENED_TYPES):
             return
         from raftoral.convert import holds_objects, screening  # Lazy: clients do not need it.
 

@@ -137,6 +137,19 @@ class Replay(Scheduler):
     ``begin`` starts the workflow's code, given the run's `RunStarted` event.
     """
 
+    __slots__ = (
+        "_begin_body",
+        "_last_update",
+        "called",
+        "compensable",
+        "failure_bytes",
+        "failures",
+        "interrupted",
+        "pauses",
+        "refusal_bytes",
+        "refusals",
+    )
+
     def __init__(
         self,
         run_id: RunId,

@@ -8,7 +8,7 @@ parts that it does not look up stay unused.
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from raftoral.errors import (
     Cancelled,
@@ -32,6 +32,25 @@ Settling: TypeAlias = "Callable[[str, Value], Future[None]]"
 NAME_LENGTH_MAX: Final = 2_000
 REDO_MAX: Final = 100
 
+T = TypeVar("T")
+
+_NO_PARTS: Final[Mapping[str, bytes]] = {}
+
+
+class _OnFirstUse(Generic[T]):
+    """An attribute that is created when it is first read. Unlike `cached_property`, all threads get one value."""
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+
+    def __set_name__(self, _owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, _owner: type | None = None) -> T:
+        if instance is None:
+            return cast("T", self)
+        return cast("T", vars(instance).setdefault(self._name, self._create()))
+
 
 class Memory:
     """The settled parts of one step, and the means to settle more. Any thread may use it.
@@ -44,27 +63,31 @@ class Memory:
     inside ``a``.
     """
 
-    __slots__ = (
-        "_claimed",
-        "_handled",
-        "_in_progress",
-        "_known",
-        "_reached",
-        "_refused",
-        "_settled",
-        "_tries",
-        "_unusable",
-        "_used",
-        "activity",
-        "agent_state",
-        "has_skipped_changes",
-        "is_ending",
-        "redo",
-        "refusal",
-        "running_names",
-        "settle",
-        "unreadable",
-    )
+    # Each attempt has a `Memory` and few use it, so an instance starts with as little as possible.
+    unreadable = ""
+    """Why the code cannot read a settled part. The attempt then stores nothing more, and its run is parked."""
+    is_ending = False
+    """Whether the attempt must end after a part. It then starts no other, and has no outcome."""
+    has_skipped_changes = False
+    """Whether a recalled part had changed the activity's state, so that later parts may have other names now."""
+    agent_state: Any = None
+    """What `raftoral.agents` shares between the agent runs of this attempt."""
+    redo = _OnFirstUse(dict[str, None])
+    """The parts that the next attempt repeats if this one fails."""
+    running_names = _OnFirstUse(set[str])
+    """The base names of the `claim_next` parts that are currently running."""
+    _settled = False
+    """Whether this attempt has settled a new part."""
+    _used = _OnFirstUse(set[str])
+    """The parts that this attempt has recalled or settled."""
+    _refused = _OnFirstUse(list[BaseException])
+    _unusable = _OnFirstUse(dict[str, tuple[str, BaseException]])
+    """The parts in ``redo`` that led to an error, each with the scope in which it was raised and the error."""
+    _handled = _OnFirstUse(dict[str, BaseException])
+    """The parts that left ``redo``, because the attempt continued after their error."""
+    _in_progress = _OnFirstUse(set[str])
+    _claimed = _OnFirstUse(set[str])
+    """The part names that this attempt has reserved."""
 
     def __init__(
         self,
@@ -76,34 +99,10 @@ class Memory:
         self.refusal = refusal
         self._tries = tries
         self._reached = reached
-        self._used: set[str] = set()
-        """The parts that this attempt has recalled or settled."""
-        self._settled = False
-        """Whether this attempt has settled a new part."""
-        self._refused: list[BaseException] = []
+        self._known = known or _NO_PARTS
         self.settle: Settling | None = None
-        self.unreadable = ""
-        """Why the code cannot read a settled part. The attempt then stores nothing more, and its run is parked."""
-        self.is_ending = False
-        """Whether the attempt must end after a part. It then starts no other, and has no outcome."""
-        self.has_skipped_changes = False
-        """Whether a recalled part had changed the activity's state, so that later parts may have other names now."""
-        self.redo: dict[str, None] = {}
-        """The parts that the next attempt repeats if this one fails."""
-        self._unusable: dict[str, tuple[str, BaseException]] = {}
-        """The parts in ``redo`` that led to an error, each with the scope in which it was raised and the error."""
-        self._handled: dict[str, BaseException] = {}
-        """The parts that left ``redo``, because the attempt continued after their error."""
         self.activity: object = None
         """The activity's function, if it runs in this process."""
-        self.agent_state: Any = None
-        """What `raftoral.agents` shares between the agent runs of this attempt."""
-        self.running_names: set[str] = set()
-        """The base names of the `claim_next` parts that are currently running."""
-        self._in_progress: set[str] = set()
-        self._known = known or {}
-        self._claimed: set[str] = set()
-        """The part names that this attempt has reserved."""
 
     def claim(self, part: str) -> None:
         """Reserve a part's name for this attempt; raise `UsageError` if it is invalid or already in use."""

@@ -169,6 +169,47 @@ Observer: TypeAlias = "Callable[[str, str], None]"
 class Scheduler:
     """The base class of `raftoral.replay.interpreter.Replay` that drives the workflow's code."""
 
+    # Without slots, CPython gives an instance with over 30 attributes a dict of its own, which slows every step.
+    __slots__ = (
+        "__weakref__",
+        "_abandoned",
+        "_arrived",
+        "_branch_of",
+        "_callback_waiters",
+        "_callbacks_of",
+        "_children",
+        "_compensating",
+        "_deferred_end",
+        "_ended_with",
+        "_failed_compensations",
+        "_held",
+        "_live_branches",
+        "_lockstep",
+        "_may_catch_cancel",
+        "_observe",
+        "_open_at_end",
+        "_parts_in_doubt",
+        "_paths",
+        "_pending",
+        "_ready",
+        "_skipped",
+        "body",
+        "bugs",
+        "cells",
+        "changed",
+        "checks_length",
+        "committed",
+        "ended",
+        "logged_at",
+        "queues_children",
+        "restarting",
+        "root",
+        "rules",
+        "run_id",
+        "started",
+        "waits",
+    )
+
     def __init__(self, run_id: RunId, *, lockstep: bool, observe: Observer | None) -> None:
         self.run_id = run_id
         self.waits: dict[str, Wait] = {}

@@ -88,6 +88,8 @@ class Routing:
         self._transport = transport
         self.timeout_s = timeout_s
         self._election_s = election_s
+        self._group_by_slot: dict[int, GroupId] = {}
+        """A cache of `management.group_of_slot`, whose results never change."""
         self._shares: shares.Shares = {}
         self._shares_at = -1
         """The applied index of group 0 for which the shares were computed."""
@@ -113,9 +115,14 @@ class Routing:
 
     def group_of(self, name: RunId | str) -> GroupId:
         """Return the execution group for a run id, or for another name that maps to a slot."""
-        if management.cluster(self.topology) is None:
-            raise Unavailable("this node has not received the state of its cluster yet; try again")
-        return management.group_of_slot(self.topology, slot_of(RunId(name)))
+        slot = slot_of(name)
+        if slot not in self._group_by_slot:
+            if management.cluster(self.topology) is None:
+                raise Unavailable(
+                    "this node has not received the state of its cluster yet; try again"
+                )
+            self._group_by_slot[slot] = management.group_of_slot(self.topology, slot)
+        return self._group_by_slot[slot]
 
     def groups(self) -> list[GroupId]:
         """Return all execution groups."""
@@ -124,7 +131,7 @@ class Routing:
     def is_here(self, group: GroupId) -> bool:
         """Return whether this node has a replica of the group. One that is still being transferred does not count."""
         here = self._host.groups.get(group)
-        return here is not None and (group == MANAGEMENT or self.node in here.raw.conf.members())
+        return here is not None and (group == MANAGEMENT or here.raw.is_member)
 
     def members(self, group: GroupId) -> Collection[NodeId]:
         """Return the members of a group that has a replica on this node."""

@@ -252,10 +252,8 @@ class Attempts:
         self.counters = Counters()
         self.phases = PhaseBatch()
         self.redelivery = Redelivery(len(registry.attachments()))
-
-    def clock(self) -> float:
-        """Return the monotonic time, in seconds, by which timeouts are measured."""
-        return self.loop.time()
+        self.clock: Callable[[], float] = self.loop.time
+        """Returns the monotonic time, in seconds, by which timeouts are measured."""
 
     def function_of(self, activity: str) -> Callable[..., Any] | None:
         """Return the function that is registered for an activity name, or None."""

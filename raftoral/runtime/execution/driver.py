@@ -168,7 +168,9 @@ class Driver:
         self._attempts = attempts
         self.fences = Fences(port, loader, attempts)
         self._streams = StreamWriter(port)
+        # Bound once, since every attempt keeps them.
         self._sink = self._streams.add
+        self._on_ended, self._on_parts = self._on_attempts_ended, self._on_parts_done
         self._restored_sagas = RestoredSagas(self.fences, on_progress)
         self._restored_paths = RestoredPaths(port, self.fences, on_progress)
         self._watchdog = watchdog
@@ -392,9 +394,9 @@ class Driver:
         cached.attempts[path] = self._attempts.start(
             wait.effect,
             context,
-            self._on_attempts_ended,
+            self._on_ended,
             (cached, path),
-            self._on_parts_done,
+            self._on_parts,
             None if permit is None else permit.release,
             cached.core.replay.started if cached.core.replay else None,
             permit.report_start if permit is not None and permit.awaits_start else None,
