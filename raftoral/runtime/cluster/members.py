@@ -106,6 +106,8 @@ class Members:
         self._awaited_since: dict[GroupId, dict[NodeId, float]] = {}
         """For each group that this node leads, since when it has been waiting to promote each learner."""
         self._plan_at = 0.0
+        self._no_move_for: object = None
+        """The last inputs for which the planner had no move. It is pure, so it need not be asked again."""
         self.at_rest = False
         """Whether every group had its desired members at the last `tick`."""
         self._changed: dict[GroupId, tuple[list[NodeId], Index]] = {}
@@ -360,11 +362,14 @@ class Members:
         if self._now() < self._plan_at:
             return
         heard = self.recently_heard(topology)
-        plan = planner.next_move(topology, heard, [*filter(self._is_responsive, heard)])
-        if plan.move is None:
+        up = [*filter(self._is_responsive, heard)]
+        inputs = self._host.groups[MANAGEMENT].store.applied, heard, up
+        move = None if inputs == self._no_move_for else planner.next_move(topology, heard, up).move
+        if move is None:
+            self._no_move_for = inputs
             self._plan_at = self._now() + PLAN_EVERY_S
         else:
-            self._tasks.propose(MANAGEMENT, "move", plan.move.encode())
+            self._tasks.propose(MANAGEMENT, "move", move.encode())
 
     def recently_heard(self, topology: Reader) -> list[NodeId]:
         """Return the nodes that should hold replicas: those not leaving and heard from within ten minutes."""
@@ -428,12 +433,12 @@ def displaced_members(
     that group 0 has recorded are returned: any other may be newer than our copy of group 0.
     """
     placement = management.last_placement(topology, group)
-    stays = [*desired, *management.learners(topology).get(group, ())]
-    extra = [] if placement is None else [each for each in placement[1] if each not in stays]
+    extra = [] if placement is None else [each for each in placement[1] if each not in desired]
     if not extra or not set(desired) <= set(conf.voters):
         return []
     staying = management.staying_nodes(topology)
-    return [each for each in extra if each in staying]
+    learners = management.learners(topology).get(group, ())
+    return [each for each in extra if each in staying and each not in learners]
 
 
 def _is_leaving(topology: Reader, node: NodeId) -> bool:
