@@ -15,6 +15,7 @@ Invariants:
 - A message is marked as done only after a final response from its receiver.
 - A message that is marked as done at once takes the earlier lazy ones with it, so none is repeated after a later one.
 - Messages to one group are batched, and an unavailable group does not delay messages to other groups.
+- A message that is refused for now, such as the retry of a child that is still being cancelled, delays no other.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard, assert_never
 
 from raftoral.codec import unpack
@@ -175,12 +176,13 @@ class _Outbox:
                 return  # Group 0 is not loaded yet after a start. `_report_low_mark` tries again.
             self._last_seen = number
 
-    def put(self, number: int, message: Message) -> None:
+    def put(self, number: int, message: Message, *, is_new: bool = True) -> None:
         """Assign a message to the lane of the group that currently owns its target run."""
-        to = self.routing.group_of(message.run_id if isinstance(message, Begin) else message.to)
+        run_id = message.run_id if isinstance(message, Begin) else message.to
+        to = self.routing.group_of(run_id)
         if to not in self._lanes:
             self._lanes[to] = _Lane(self, to)
-        self._lanes[to].put(number)
+        self._lanes[to].put(number, run_id, is_new=is_new)
         self._unreported[to] = max(number, self._unreported.get(to, 0))
         self._has_grown.set()
 
@@ -269,12 +271,32 @@ class _Lane:
     def __init__(self, source: _Outbox, to: GroupId) -> None:
         self._source = source
         self._to = to
-        self._waiting: dict[int, None] = {}
+        self._waiting: dict[int, str] = {}
+        """The target run of each message."""
+        self._refused: dict[str, set[int]] = {}
+        """The messages that the receiver has refused for now, by target run."""
+        self._new: dict[int, None] = {}
+        """The other messages, which are sent without delay."""
+        self._has_grown = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(self._send_all())
 
-    def put(self, number: int) -> None:
-        """Queue a message for delivery."""
-        self._waiting[number] = None
+    def put(self, number: int, run_id: str, *, is_new: bool) -> None:
+        """Queue a message for delivery. Before a new one, the refused messages to its run are sent again."""
+        self._waiting[number] = run_id
+        if is_new:
+            self._new.update(dict.fromkeys([*sorted(self._refused.pop(run_id, ())), number]))
+            self._has_grown.set()
+        else:
+            self._refused.setdefault(run_id, set()).add(number)
+
+    def _remove(self, number: int) -> None:
+        run_id = self._waiting.pop(number)
+        if number in self._new:
+            del self._new[number]
+        else:
+            self._refused[run_id].remove(number)
+            if not self._refused[run_id]:
+                del self._refused[run_id]
 
     def close(self) -> None:
         """Cancel the delivery task."""
@@ -285,8 +307,14 @@ class _Lane:
         delay_s = RETRY_FIRST_S
         while self._waiting:
             try:
-                await self._send_batch()
-                delay_s = RETRY_FIRST_S
+                if await self._send_batch():
+                    delay_s = RETRY_FIRST_S
+                elif not self._new:
+                    self._has_grown.clear()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(delay_s):
+                            await self._has_grown.wait()
+                    delay_s = min(2 * delay_s, RETRY_MAX_S)
             except Exception as error:
                 args = (len(self._waiting), self._source.group, self._to, error)
                 if isinstance(error, CodecFailed) and delay_s == RETRY_FIRST_S:
@@ -299,8 +327,11 @@ class _Lane:
                 delay_s = min(2 * delay_s, RETRY_MAX_S)
         self._source.remove_lane(self._to)
 
-    async def _send_batch(self) -> None:
-        """Deliver one batch, and mark the messages that have a final response as done."""
+    async def _send_batch(self) -> bool:
+        """Deliver one batch, and mark the messages that have a final response as done.
+
+        Returns False if the receiver has refused all of them for now.
+        """
         batch = dict(self._next_batch())
         deliveries = await self._prepare_all(batch)
         sent = [each for each in deliveries if isinstance(each, Delivered)]
@@ -327,31 +358,31 @@ class _Lane:
                     finished.append(_finish_refused(number, message, error))
         await self._source.acknowledge(finished)
         for each in finished:
-            del self._waiting[each.number]
+            self._remove(each.number)
             del batch[each.number]
         for number, message in batch.items():
             # It may belong to another lane by now: slots move.
-            del self._waiting[number]
-            self._source.put(number, message)
-        if not finished and batch:
-            raise Unavailable("the receiver accepted none of them")
+            self._remove(number)
+            self._source.put(number, message, is_new=False)
+        return bool(finished) or not batch
 
     def _next_batch(self) -> list[tuple[int, Message]]:
         """Read the next batch of pending messages from the group's current state."""
         state = self._source.routing.state(self._source.group)
         batch: list[tuple[int, Message]] = []
         size = 0
-        # A message that was refused for now has moved to the end, but must still precede later ones.
-        for number in sorted(islice(self._waiting, BATCH_MAX)):
+        refused = (number for number in self._waiting if number not in self._new)
+        for number in [*islice(chain(self._new, refused), BATCH_MAX)]:
             message = outbox.find(state, number)
             if message is None:
-                del self._waiting[number]  # It is no longer needed.
+                self._remove(number)  # It is no longer needed.
                 continue
             size += _size(message)
             if batch and size > BATCH_BYTES_MAX:
                 break
             batch.append((number, message))
-        return batch
+        # Refused messages take turns in the remaining space, but must still precede later ones.
+        return sorted(batch, key=lambda pair: pair[0])
 
     async def _prepare_all(self, batch: dict[int, Message]) -> list[Delivered | _Finished]:
         """Prepare the messages of a batch. A start may have to wait, but a task for each costs more than most do."""

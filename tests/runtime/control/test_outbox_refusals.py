@@ -1,0 +1,84 @@
+"""Messages that a group refuses for now are repeated, and delay no others."""
+
+import asyncio
+
+import pytest
+
+from raftoral.machines import commands, outbox
+from raftoral.machines.context import CommandContext
+from raftoral.runtime.control.outbox import BATCH_MAX, RETRY_MAX_S
+from tests.runtime.control.test_outbox import World
+from tests.virtual import run
+
+BACKLOGS = pytest.mark.parametrize(
+    ("count", "size"), [(1, 0), (10 * BATCH_MAX, 0), (10, 200_000)], ids=["one", "many", "large"]
+)
+
+
+class Refusing(World):
+    """One group, which refuses the messages whose numbers are in ``blocked``."""
+
+    def __init__(self):
+        super().__init__(1, seed=1)
+        self.blocked, self.accepted, self.batches = set(), [], 0
+
+    def post(self, to, size=0):
+        """Send a message to a run, and return its number."""
+        message = outbox.Say(to, commands.Cancel(to, "x" * size).encode())
+        number = outbox.post(CommandContext(self.state(1), 0, 0), message)
+        self.leaders[1].poll(1)
+        return number
+
+    def commit(self, group, command):
+        """Respond to deliveries, and apply everything else."""
+        inner = [*map(commands.decode, getattr(commands.decode(command), "commands", ()))]
+        numbers = [each.number for each in inner if isinstance(each, commands.Delivered)]
+        if not numbers:
+            return super().commit(group, command)
+        self.batches += 1
+        self.accepted += [each for each in numbers if each not in self.blocked]
+        refusal = ["refused", "unavailable", "not yet"]
+        return ["ok", [refusal if each in self.blocked else ["ok", ""] for each in numbers]]
+
+
+async def with_backlog(count, size):
+    """Return a world in which the delay between retries has reached its maximum."""
+    world = Refusing()
+    world.blocked = {world.post(f"r{number}", size) for number in range(count)}
+    await asyncio.sleep(60)
+    return world
+
+
+@BACKLOGS
+def test_a_new_message_is_delivered_at_once(count, size):
+    """The refused ones cost one entry per delay, and each arrives once when the group accepts it."""
+
+    async def main():
+        world = await with_backlog(count, size)
+        before = world.batches
+        await asyncio.sleep(10 * RETRY_MAX_S)
+        assert world.batches - before == 10
+        number = world.post("other")
+        await asyncio.sleep(0.01)
+        assert world.accepted == [number]
+        world.blocked.clear()
+        await asyncio.sleep(RETRY_MAX_S)
+        assert sorted(world.accepted) == [*range(1, number + 1)]
+        assert not outbox.count(world.state(1))
+
+    run(main())
+
+
+@BACKLOGS
+@pytest.mark.parametrize("position", [0, 0.5, 0.99])
+def test_an_earlier_message_to_the_same_run_is_sent_first(count, size, position):
+    """It is not overtaken only because its retry was not due."""
+
+    async def main():
+        world, target = await with_backlog(count, size), int(count * position)
+        world.blocked.remove(target + 1)
+        number = world.post(f"r{target}")
+        await asyncio.sleep(0.01)
+        assert world.accepted == [target + 1, number]
+
+    run(main())
