@@ -34,6 +34,7 @@ from raftoral.runtime.execution.streams import StreamWriter
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.history import streams as reading
 from raftoral.runtime.operations.streams import split_item_id
+from tests.sim.cluster import CONVERGES
 from tests.sim.mutants import Mutant
 from tests.sim.soak import Layer
 from tests.sim.stack.operating import Operated
@@ -283,6 +284,10 @@ STREAM_MUTANTS: Final = {
     Mutant("send an applied batch again", streams, "has_applied", _never_applied): IN_ORDER,
     Mutant("name no part in a source", buffers.Buffer, "add", _ignore_the_part): IN_ORDER,
     Mutant("report nothing as missed", reading, "items_of", _hide_the_missed): IDS_RISE,
-    Mutant("count no dropped item", buffers.Buffer, "drop_all", _count_no_drops): IN_ORDER,
+    # A settlement that already waits for the dropped items is never proposed.
+    Mutant("count no dropped item", buffers.Buffer, "drop_all", _count_no_drops): (
+        IN_ORDER,
+        CONVERGES,
+    ),
 }
 """Each planted bug, with the promise that it breaks."""
