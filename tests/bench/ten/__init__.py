@@ -9,9 +9,13 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import IO, TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 SECONDS_MAX = 120
 """How long a program may take beyond its measurement."""
@@ -28,8 +32,34 @@ OFFLINE = (
 """Runs a program with loopback as its only network: Restate calls GitHub at its start, also without telemetry."""
 
 
-def figures_of(python: Path | str, system: str, nodes: int, seconds: float, **env: str) -> Any:
-    """Return the figures of one program in a new folder, and leave none of its processes running."""
+@dataclass(frozen=True)
+class Program:
+    """A running program of this folder."""
+
+    name: str
+    process: subprocess.Popen[str]
+    log: IO[str]
+    timeout_s: float
+
+    def write(self, line: str) -> None:
+        """Send a line to its input."""
+        print(line, file=self.process.stdin, flush=True)
+
+    def read(self) -> Any:
+        """Return the next line of its output as JSON, or exit with the end of its log."""
+        output = self.process.stdout
+        assert output is not None
+        if select.select([output], [], [], self.timeout_s)[0] and (line := output.readline()):
+            return json.loads(line)
+        self.log.seek(0)
+        sys.exit(f"{self.log.read()[-4000:]}\n{self.name} gave no figures")
+
+
+@contextmanager
+def running(
+    python: Path | str, system: str, nodes: int, seconds: float, **env: str
+) -> Iterator[Program]:
+    """Run one program in a new folder, and leave none of its processes running."""
     program = Path(__file__).with_name(f"on_{system}.py")
     inherited = {
         name: value
@@ -43,22 +73,24 @@ def figures_of(python: Path | str, system: str, nodes: int, seconds: float, **en
             [*(OFFLINE if system == "restate" else ()), python, program, str(nodes), str(seconds)],
             cwd=folder,
             env=inherited | env,
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
+            text=True,
             start_new_session=True,
         ) as process,
     ):
-        assert process.stdout is not None
         try:
-            if select.select([process.stdout], [], [], SECONDS_MAX + 2 * seconds)[0] and (
-                line := process.stdout.readline()
-            ):
-                return json.loads(line)
+            yield Program(f"{system} on {nodes} nodes", process, log, SECONDS_MAX + 2 * seconds)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
-        log.seek(0)
-        sys.exit(f"{log.read()[-4000:]}\n{system} on {nodes} nodes gave no figures")
+
+
+def figures_of(python: Path | str, system: str, nodes: int, seconds: float, **env: str) -> Any:
+    """Return the figures of one program."""
+    with running(python, system, nodes, seconds, **env) as program:
+        return program.read()
 
 
 def environment(folder: Path, *requirements: str) -> Path:

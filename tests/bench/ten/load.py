@@ -29,27 +29,43 @@ def addresses(count: int) -> list[str]:
         return [f"127.0.0.1:{each.getsockname()[1]}" for each in socks]
 
 
-async def report(
-    run: Callable[[str], Awaitable[object]], seconds: float, version: str, **more: float
-) -> None:
-    """Print the figures of ``run``, which takes an id and returns the output of the last step, and ``more``."""
-    ids = (f"run-{number}" for number in itertools.count())
+class Load:
+    """Calls ``run``, which takes an id and returns the output of the last step."""
 
-    async def one_by_one(until: float) -> list[float]:
+    def __init__(self, run: Callable[[str], Awaitable[object]]) -> None:
+        self._run = run
+        self._ids = (f"run-{number}" for number in itertools.count())
+
+    async def warm_up(self, seconds: float) -> None:
+        """Wait until all partitions serve, and then keep them busy."""
+        await self.steps_per_s(0)
+        await self.steps_per_s(seconds)
+
+    async def median_ms(self, seconds: float) -> float:
+        """Return the median duration of runs that follow each other."""
+        return 1000 * median(await self._one_by_one(time.perf_counter() + seconds))
+
+    async def steps_per_s(self, seconds: float) -> float:
+        """Return the throughput with `IN_FLIGHT` runs at a time."""
+        start = time.perf_counter()
+        done = await asyncio.gather(*(self._one_by_one(start + seconds) for _ in range(IN_FLIGHT)))
+        return STEPS * sum(map(len, done)) / (time.perf_counter() - start)
+
+    async def _one_by_one(self, until: float) -> list[float]:
         took: list[float] = []
-        while (began := time.perf_counter()) < until or not took:
-            result = await run(name := next(ids))
+        while (start := time.perf_counter()) < until or not took:
+            result = await self._run(name := next(self._ids))
             assert result == output(name, STEPS - 1, sum(range(STEPS - 1))), result
-            took.append(time.perf_counter() - began)
+            took.append(time.perf_counter() - start)
         return took
 
-    async def steps_per_s(seconds: float) -> float:
-        began = time.perf_counter()
-        done = await asyncio.gather(*(one_by_one(began + seconds) for _ in range(IN_FLIGHT)))
-        return STEPS * sum(map(len, done)) / (time.perf_counter() - began)
 
-    await steps_per_s(0)  # Until all partitions serve.
-    await steps_per_s(seconds / 2)  # The warm-up.
-    median_ms = 1000 * median(await one_by_one(time.perf_counter() + seconds / 2))
-    figures = {"median_ms": median_ms, "steps_per_s": await steps_per_s(seconds)}
-    print(json.dumps({"version": version, **figures, **more}), flush=True)
+async def report(run: Callable[[str], Awaitable[object]], seconds: float, version: str) -> None:
+    """Print the figures of ``run``."""
+    load = Load(run)
+    await load.warm_up(seconds / 2)
+    figures = {
+        "median_ms": await load.median_ms(seconds / 2),
+        "steps_per_s": await load.steps_per_s(seconds),
+    }
+    print(json.dumps({"version": version, **figures}), flush=True)

@@ -1,10 +1,13 @@
 """Ten steps on Raftoral with default settings. This process embeds the first node."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
 import time
+from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 
 import load
@@ -48,13 +51,11 @@ def join(seed: str, number: int, listen: str, http: str) -> int:
     return subprocess.Popen(command, stdout=sys.stderr, env=env).pid
 
 
-async def at_rest(node: Node, pids: list[int], seconds: float) -> dict[str, float]:
-    """Return the memory and the CPU time of all nodes while they are idle, after a fixed number of runs."""
-    await asyncio.gather(*(node.run(ten, "", load.STEPS) for _ in range(2 * load.IN_FLIGHT)))
-    await asyncio.sleep(1)
-    before = cpu_ms(pids)
+async def idle_ms_per_s(pids: list[int], seconds: float) -> float:
+    """Return the CPU time that the nodes use while they are idle."""
+    before, start = cpu_ms(pids), time.perf_counter()
     await asyncio.sleep(seconds)
-    return {"idle_ms_per_s": (cpu_ms(pids) - before) / seconds, "memory_mb": memory_mb(pids)}
+    return (cpu_ms(pids) - before) / (time.perf_counter() - start)
 
 
 def cpu_ms(pids: list[int]) -> float:
@@ -69,6 +70,22 @@ def memory_mb(pids: list[int]) -> float:
     return sum(int(text.partition("\nPss:")[2].split()[0]) for text in texts) / 1024
 
 
+async def serve(runs: load.Load, pids: list[int]) -> None:
+    """Read a figure's name and a number of seconds from each line of the input, and print that figure."""
+    for _ in range(2):  # Memory depends on the number of stored runs, so that number is fixed.
+        await runs.steps_per_s(0)
+    print(json.dumps("ready"), flush=True)
+    measures = {
+        "steps_per_s": runs.steps_per_s,
+        "median_ms": runs.median_ms,
+        "idle_ms_per_s": partial(idle_ms_per_s, pids),
+        "memory_mb": lambda seconds: asyncio.to_thread(memory_mb, pids),
+    }
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        name, seconds = line.split()
+        print(json.dumps(await measures[name](float(seconds))), flush=True)
+
+
 async def main(size: int, seconds: float) -> None:
     """Measure; the caller ends the processes."""
     listen, *free = load.addresses(2 * size - 1)  # At once, so that they differ.
@@ -79,10 +96,14 @@ async def main(size: int, seconds: float) -> None:
         ]
         if size > 1:
             await balanced(node, size)
-        more = await at_rest(node, pids, seconds) if "AT_REST" in os.environ else {}
-        await load.report(
-            lambda run: node.run(ten, run, load.STEPS, id=run), seconds, __version__, **more
-        )
+
+        def run(name: str) -> Awaitable[object]:
+            return node.run(ten, name, load.STEPS, id=name)
+
+        if "ON_REQUEST" in os.environ:
+            await serve(load.Load(run), pids)
+        else:
+            await load.report(run, seconds, __version__)
 
 
 if __name__ == "__main__":
