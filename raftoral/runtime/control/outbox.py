@@ -16,6 +16,7 @@ Invariants:
 - A message that is marked as done at once takes the earlier lazy ones with it, so none is repeated after a later one.
 - Messages to one group are batched, and an unavailable group does not delay messages to other groups.
 - A message that is refused for now, such as the retry of a child that is still being cancelled, delays no other.
+  Nor does one that cannot be prepared, except later ones to its run (`raftoral.runtime.control.preparation`).
 """
 
 from __future__ import annotations
@@ -30,7 +31,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard, assert_never
 
 from raftoral.codec import unpack
 from raftoral.errors import (
-    CodecFailed,
     InvalidInput,
     RaftoralError,
     ResultExpired,
@@ -65,6 +65,7 @@ from raftoral.registry import catalog
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import sealed_in
 from raftoral.runtime.base.routing import refusal_of
+from raftoral.runtime.control.preparation import Preparation
 from raftoral.runtime.visibility.lookup import is_unstarted
 from raftoral.values import millis_of
 
@@ -87,9 +88,6 @@ BATCH_MAX: Final = 64
 """The maximum number of messages in one log entry of the receiving group."""
 
 BATCH_BYTES_MAX: Final = 384 * 1024
-
-SEQUENTIAL_S: Final = 0.005
-"""After this time, the remaining messages of a batch are prepared concurrently."""
 
 RETRY_FIRST_S: Final = 0.05
 RETRY_MAX_S: Final = 5.0
@@ -152,6 +150,7 @@ class _Outbox:
         self.starts = starts
         self.lookup = lookup
         self.family = family
+        self.preparation = Preparation[Delivered | _Finished]()
         self._last_seen = 0
         self._lanes: dict[GroupId, _Lane] = {}
         last = outbox.last_number(routing.state(group))
@@ -193,6 +192,7 @@ class _Outbox:
     def close(self) -> None:
         """Cancel all deliveries."""
         self._reporter.cancel()
+        self.preparation.close()
         if self._marker is not None:
             self._marker.cancel()
         for lane in self._lanes.values():
@@ -274,7 +274,7 @@ class _Lane:
         self._waiting: dict[int, str] = {}
         """The target run of each message."""
         self._refused: dict[str, set[int]] = {}
-        """The messages that the receiver has refused for now, by target run."""
+        """The messages that were refused for now or are not prepared yet, by target run."""
         self._new: dict[int, None] = {}
         """The other messages, which are sent without delay."""
         self._has_grown = asyncio.Event()
@@ -317,9 +317,7 @@ class _Lane:
                     delay_s = min(2 * delay_s, RETRY_MAX_S)
             except Exception as error:
                 args = (len(self._waiting), self._source.group, self._to, error)
-                if isinstance(error, CodecFailed) and delay_s == RETRY_FIRST_S:
-                    log.warning("%d messages from group %d to group %d are delayed: %s", *args)
-                elif isinstance(error, Unavailable):
+                if isinstance(error, Unavailable):
                     log.debug("%d messages from group %d to group %d are delayed: %s", *args)
                 else:
                     log.exception("%d messages from group %d to group %d are delayed: %s", *args)
@@ -330,7 +328,7 @@ class _Lane:
     async def _send_batch(self) -> bool:
         """Deliver one batch, and mark the messages that have a final response as done.
 
-        Returns False if the receiver has refused all of them for now.
+        Returns False if all of them have to be sent again.
         """
         batch = dict(self._next_batch())
         deliveries = await self._prepare_all(batch)
@@ -362,8 +360,9 @@ class _Lane:
             del batch[each.number]
         for number, message in batch.items():
             # It may belong to another lane by now: slots move.
+            is_ready = self._source.preparation.is_ready(self._waiting[number], number)
             self._remove(number)
-            self._source.put(number, message, is_new=False)
+            self._source.put(number, message, is_new=is_ready)
         return bool(finished) or not batch
 
     def _next_batch(self) -> list[tuple[int, Message]]:
@@ -375,6 +374,7 @@ class _Lane:
         for number in [*islice(chain(self._new, refused), BATCH_MAX)]:
             message = outbox.find(state, number)
             if message is None:
+                self._source.preparation.forget(self._waiting[number], number)
                 self._remove(number)  # It is no longer needed.
                 continue
             size += _size(message)
@@ -385,16 +385,17 @@ class _Lane:
         return sorted(batch, key=lambda pair: pair[0])
 
     async def _prepare_all(self, batch: dict[int, Message]) -> list[Delivered | _Finished]:
-        """Prepare the messages of a batch. A start may have to wait, but a task for each costs more than most do."""
-        low, clock = self._source.low(), asyncio.get_running_loop().time
-        prepared, rest, started_at = [], iter(batch.items()), clock()
-        for number, message in rest:
-            prepared.append(await self._prepare(number, message, low))
-            if clock() - started_at > SEQUENTIAL_S:
-                return prepared + await asyncio.gather(
-                    *(self._prepare(*each, low) for each in rest)
-                )
-        return prepared
+        """Prepare the messages of a batch, leaving out those that fail or take long."""
+        low = self._source.low()
+        return await self._source.preparation.prepare(
+            {number: self._waiting[number] for number in batch},
+            lambda number: self._prepare(number, batch[number], low),
+            self._on_prepared,
+        )
+
+    def _on_prepared(self, number: int) -> None:
+        if number in self._waiting:
+            self.put(number, self._waiting[number], is_new=True)
 
     async def _prepare(self, number: int, message: Message, low: int) -> Delivered | _Finished:
         """Return the command that delivers a message, or its outcome if that is known without delivering it."""

@@ -1,0 +1,176 @@
+"""Prepares the messages of an outbox for delivery, so that one that fails or is slow does not delay the others.
+
+Preparing a start may need an encryption key, a node with the workflow's code, or a read in a third group. A message
+for which that fails or takes long is *delayed*: it is left out of its batch, and prepared in the background.
+
+Invariant: a message is not delivered while an earlier message to the same run is delayed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+
+from raftoral.errors import CodecFailed, Unavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine, Mapping
+
+log = logging.getLogger("raftoral.outbox")
+
+T = TypeVar("T")
+Attempt: TypeAlias = "asyncio.Task[T | None]"
+"""A task that prepares one message. Its result is None if that failed."""
+
+SEQUENTIAL_S: Final = 0.005
+"""After this time, the remaining messages of a batch are prepared concurrently. A task costs more than most starts."""
+
+BATCH_WAIT_S: Final = 0.5
+"""How long a batch waits for its messages to be prepared."""
+
+RETRY_MIN_S: Final = 0.5
+"""The minimum time between attempts in the background. A busy lane would otherwise start one for each batch."""
+
+
+class Preparation(Generic[T]):
+    """Tracks the delayed messages of one outbox. Messages are identified by their sequence numbers."""
+
+    def __init__(self) -> None:
+        self._delayed: dict[str, dict[int, Attempt[T] | None]] = {}
+        """The delayed messages by target run, each with its background task, if one has started."""
+        self._held: set[int] = set()
+        """The delayed messages that have only waited for earlier ones, and need no background task."""
+        self._has_reported = False
+        """Whether a failure was logged since no message was delayed. Thousands may fail for one cause."""
+
+    async def prepare(
+        self,
+        targets: Mapping[int, str],
+        prepare: Callable[[int], Awaitable[T]],
+        on_ready: Callable[[int], None],
+    ) -> list[T]:
+        """Return the prepared form of those messages that are ready, in order.
+
+        ``targets`` maps the messages to their runs, in ascending order. The caller passes the others again later;
+        ``on_ready`` is called with each one that has been prepared in the background.
+        """
+
+        def attempt(number: int) -> Coroutine[None, None, T | None]:
+            return self._try(prepare, number, targets[number])
+
+        async def retry(number: int) -> T | None:
+            if (prepared := await attempt(number)) is None:
+                await asyncio.sleep(RETRY_MIN_S)
+            return prepared
+
+        def report(number: int, task: Attempt[T]) -> None:
+            if _result(task) is not None:
+                on_ready(number)
+
+        def delay(number: int, task: Attempt[T] | None) -> None:
+            self._delayed.setdefault(targets[number], {})[number] = task
+            self._held.discard(number)
+            if task is not None:
+                task.add_done_callback(partial(report, number))
+
+        ready: dict[int, T] = {}
+        fresh: list[int] = []
+        for number, run_id in targets.items():
+            if self._hold(run_id, number):
+                continue
+            if number in self._held or number not in self._delayed.get(run_id, ()):
+                fresh.append(number)
+                self.forget(run_id, number)
+            elif (prepared := _result(task := self._delayed[run_id][number])) is not None:
+                ready[number] = prepared
+                self.forget(run_id, number)
+            elif task is None or task.done():
+                delay(number, asyncio.create_task(retry(number)))
+        results, unfinished = await _attempt_all(attempt, fresh)
+        for number in fresh:
+            if (prepared := results.get(number)) is not None:
+                ready[number] = prepared
+            else:
+                delay(number, unfinished.get(number))
+        return [ready[each] for each in sorted(ready) if not self._hold(targets[each], each)]
+
+    def _hold(self, run_id: str, number: int) -> bool:
+        """Delay a message if an earlier one to its run is delayed. Return whether it is."""
+        delayed = self._delayed.get(run_id)
+        if not delayed or min(delayed) >= number:
+            return False
+        if number not in delayed:
+            delayed[number] = None
+            self._held.add(number)
+        return True
+
+    def is_ready(self, run_id: str, number: int) -> bool:
+        """Return whether a delayed message would be returned by `prepare` now."""
+        delayed = self._delayed.get(run_id)
+        return bool(delayed and min(delayed) == number and _result(delayed[number]) is not None)
+
+    async def _try(
+        self, prepare: Callable[[int], Awaitable[T]], number: int, run_id: str
+    ) -> T | None:
+        """Return a prepared message, or log why that failed and return None."""
+        try:
+            return await prepare(number)
+        except Exception as error:
+            is_routine = isinstance(error, Unavailable) and not isinstance(error, CodecFailed)
+            text = "a message to run %s is delayed, and others may be: %s"
+            if is_routine or self._has_reported:
+                log.debug(text, run_id, error)
+            else:
+                log.warning(text, run_id, error, exc_info=not isinstance(error, CodecFailed))
+            self._has_reported |= not is_routine
+            return None
+
+    def forget(self, run_id: str, number: int) -> None:
+        """Stop tracking a message, because it is prepared or no longer needed."""
+        if run_id not in self._delayed:
+            return
+        self._held.discard(number)
+        if (task := self._delayed[run_id].pop(number, None)) is not None:
+            task.cancel()
+        if not self._delayed[run_id]:
+            del self._delayed[run_id]
+        self._has_reported &= bool(self._delayed)
+
+    def close(self) -> None:
+        """Cancel the background tasks."""
+        for run_id, numbers in [*self._delayed.items()]:
+            for number in [*numbers]:
+                self.forget(run_id, number)
+
+
+def _result(task: Attempt[T] | None) -> T | None:
+    """Return the prepared message, or None unless the attempt has succeeded."""
+    return task.result() if task is not None and task.done() and not task.cancelled() else None
+
+
+async def _attempt_all(
+    attempt: Callable[[int], Coroutine[None, None, T | None]], numbers: list[int]
+) -> tuple[dict[int, T | None], dict[int, Attempt[T]]]:
+    """Return the results after at most `BATCH_WAIT_S`, and the attempts that are still running then."""
+    clock = asyncio.get_running_loop().time
+    results: dict[int, T | None] = {}
+    started_at = clock()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(BATCH_WAIT_S):
+            for number in numbers:
+                results[number] = await attempt(number)
+                if clock() - started_at > SEQUENTIAL_S:
+                    break
+    tasks = {each: asyncio.create_task(attempt(each)) for each in numbers[len(results) :]}
+    if tasks:
+        try:
+            await asyncio.wait(tasks.values(), timeout=max(0, started_at + BATCH_WAIT_S - clock()))
+        except asyncio.CancelledError:
+            for task in tasks.values():
+                task.cancel()
+            raise
+    results |= {number: _result(task) for number, task in tasks.items()}
+    return results, {number: task for number, task in tasks.items() if not task.done()}
