@@ -128,7 +128,9 @@ class Counts:
         view = CauseView(kind, workflow, version, step, error, number, ids, oldest[0][0], where)
         # The row is useful without these details.
         with suppress(UnknownRun, ResultExpired, Unavailable):
-            run = await self._lookup.summary(ids[0])
+            # Only the owner may know why its codec fails, and `show` asks it.
+            read = self._lookup.show if error == "CodecFailed" else self._lookup.summary
+            run = await read(ids[0])
             steps = [each.message for each in run.standing if each.name == step]
             message = run.error.message if run.error else run.reason or "".join(steps[:1])
             due = min((each.due for each in run.standing if each.due), default=0)

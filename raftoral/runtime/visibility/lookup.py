@@ -436,8 +436,8 @@ class Lookup:
     def _needs_owner(self, group: GroupId, run: runs.Run) -> bool:
         """Return whether a run's owner knows more than this member, and can be asked.
 
-        That is so if this member cannot replay the run, as when it lacks the code, or a step may wait for a worker
-        or for another node.
+        That is so if this member cannot replay the run, as when it lacks the code; if a step may wait for a worker
+        or for another node; or if the owner's codec may be failing.
         """
         executor = self._executors[group]
         cached = executor.cached.get(run.id)
@@ -446,6 +446,7 @@ class Lookup:
             and run.owner != self._routing.node
             and (
                 cached.core.replay is None
+                or run.encrypted
                 or live_runs.uses_workers(executor, cached.core.replay)
                 or live_runs.has_parallel_activities(cached.core.replay)
             )
@@ -461,7 +462,10 @@ class Lookup:
             return view
         waiting = {each.path: each.waits_for for each in theirs.attempts}
         attempts = [replace(each, waits_for=waiting.get(each.path, "")) for each in view.attempts]
-        return replace(view, progress=view.progress or theirs.progress, attempts=attempts)
+        reason = view.reason or (theirs.reason if theirs.status == view.status else "")
+        return replace(
+            view, progress=view.progress or theirs.progress, attempts=attempts, reason=reason
+        )
 
     async def wait_until_replayed(self, group: GroupId, run_id: RunId) -> None:
         """Replay a live run on this node, however long its history is. Waits only briefly for decryption.
