@@ -6,7 +6,6 @@ import asyncio
 import json
 from pathlib import Path
 
-import pydantic_ai
 import pytest
 from pydantic_ai import Agent, ModelRetry, RunContext, ToolReturn
 from pydantic_ai.messages import ModelMessage  # noqa: TC002
@@ -25,12 +24,8 @@ OLD = json.loads(
     Path(__file__).with_name("parts_of_0_4.json").read_text(),
     object_hook=lambda each: each["bytes"].encode() if "bytes" in each else each,
 )
-same_digests = pytest.mark.skipif(
-    pydantic_ai.__version__ != OLD["pydantic_ai"], reason="digests cover Pydantic AI's own fields"
-)
 
 
-@same_digests
 def test_a_turn_of_release_0_4_continues_with_its_keys():
     """Its responses have passed the hooks already, and are not signed twice."""
     done = []
@@ -39,7 +34,6 @@ def test_a_turn_of_release_0_4_continues_with_its_keys():
     assert (done, output) == ([OLD["key"], "request"], OLD["output"])
 
 
-@same_digests
 def test_a_turn_of_release_0_4_parks_after_a_change():
     """It stored no fingerprints, so the difference is not known."""
     done = []
@@ -51,7 +45,6 @@ def test_a_turn_of_release_0_4_parks_after_a_change():
     assert done == ["request"]
 
 
-@same_digests
 def test_a_run_of_release_0_4_gets_parts_that_its_nodes_can_read():
     """They have its names and its layout, and responses have passed the hooks, which it does not run again."""
     with attempt_with(parts := {}, RELEASE_0_4), pytest.raises(OSError, match="down"):
