@@ -68,7 +68,7 @@ def is_withdrawn(run: Run) -> bool:
 
 def lacks_permit(run: Run) -> bool:
     """Return whether the run still lacks its queue's permit, so that none of its code may take effect."""
-    return run.needs_permit or is_waiting(run)
+    return run.needs_permit or (is_waiting(run) if run.queue else False)
 
 
 def as_grant(message: bytes) -> bytes:

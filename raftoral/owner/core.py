@@ -1074,7 +1074,8 @@ class RunOwner:
         A settlement is limited to 384 KiB. The remaining events follow once it is committed. ``values`` is the
         result of `_values_before_response`; a paused or parked run has none.
         """
-        flight, needs_catch_up = self._in_flight, not values and self._needs_catch_up()
+        flight = self._in_flight
+        needs_catch_up = self.run.behind is not None and not values and self._needs_catch_up()
         if not (self._unsent or needs_catch_up or replay.yielded > flight.yielded):
             return None
         events: list[tuple[bytes, str | None]] = []

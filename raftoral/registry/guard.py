@@ -53,28 +53,30 @@ class _Guard:
 
     def __init__(self, function: FunctionType) -> None:
         self._function = function
-        self._names: dict[str, Any] = {}
-        self._builtins: dict[str, Any] = {}
+        self._names = self._builtins = _Snapshot({})
         self._copy: FunctionType | None = None
 
     def copy(self) -> FunctionType:
         """Return the guarded copy, rebuilding it first if the module's globals or the builtins have changed."""
         names = self._function.__globals__
         if self._copy is None or not (
-            _is_identical(names, self._names) and _is_identical(vars(builtins), self._builtins)
+            self._names.matches(names) and self._builtins.matches(vars(builtins))
         ):
-            self._names, self._builtins = dict(names), dict(vars(builtins))
+            self._names, self._builtins = _Snapshot(names), _Snapshot(vars(builtins))
             self._copy = _with_globals(self._function, _guard_globals(names))
         return self._copy
 
 
-def _is_identical(current: Mapping[str, Any], snapshot: Mapping[str, Any]) -> bool:
-    """Return whether two mappings hold identical objects, without calling their ``__eq__``."""
-    return (
-        len(current) == len(snapshot)
-        and all(map(is_, current.values(), snapshot.values()))
-        and current.keys() == snapshot.keys()
-    )
+class _Snapshot:
+    """The items of a mapping at one time."""
+
+    def __init__(self, names: Mapping[str, Any]) -> None:
+        copy = dict(names)
+        self._keys, self._values = [*copy], [*copy.values()]
+
+    def matches(self, names: Mapping[str, Any]) -> bool:
+        """Return whether ``names`` holds the identical objects, without calling their ``__eq__``."""
+        return [*names] == self._keys and all(map(is_, names.values(), self._values))
 
 
 def _guard_globals(names: dict[str, Any]) -> dict[str, Any]:

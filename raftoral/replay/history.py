@@ -605,13 +605,18 @@ def is_kind(data: bytes, kind: type[Event]) -> bool:
     return data.startswith(_HEADS[kind], 1)
 
 
+_new_digest: Final = blake2b(digest_size=CHAIN_BYTES).copy  # Twice as fast as the constructor.
+
+
 def extend_chain(chain: bytes, events: Iterable[bytes]) -> bytes:
     """Extend ``chain``, the digest of a history (empty at its start), by ``events``.
 
     Two histories of the same length have the same digest only if they are identical.
     """
     for data in events:
-        chain = blake2b(chain + data, digest_size=CHAIN_BYTES).digest()
+        digest = _new_digest()
+        digest.update(chain + data)
+        chain = digest.digest()
     return chain
 
 

@@ -602,12 +602,7 @@ class Executor:
             # Parking and cleaning up must not wait for the choice of a version, which may be what has stalled.
             if not self._versions.move_to_amendment(cached):
                 self._driver.act(cached)
-        elif (
-            self._is_published
-            and not self._versions.move_to_newest(cached)
-            and not self._versions.move_to_amendment(cached)
-            and not self._versions.is_held(cached)
-        ):
+        elif self._is_published and not self._versions.must_wait(cached):
             self._driver.act(cached)
 
     def on_amended(self) -> None:

@@ -61,6 +61,14 @@ class VersionChanges:
         """Discard the cached revisions, because the deployed code may have changed."""
         self._revisions.clear()
 
+    def must_wait(self, cached: CachedRun) -> bool:
+        """Move a run to other code if that is due. Return whether it must start nothing for now."""
+        current = cached.definition
+        known = None if current is None else self._revisions.get(current.meaning_hash)
+        if known is not None and known[0] is None and not (self._holds or cached.core.run.newest):
+            return False  # The common case, which is checked twice for each step.
+        return self.move_to_newest(cached) or self.move_to_amendment(cached) or self.is_held(cached)
+
     def is_held(self, cached: CachedRun) -> bool:
         """Return whether a run is between two steps, and must start nothing because a caller is about to migrate it.
 
