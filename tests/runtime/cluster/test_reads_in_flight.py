@@ -2,10 +2,12 @@
 
 import asyncio
 import itertools
+from contextlib import aclosing
 
 import pytest
 
 from raftoral import InvalidInput, Registry, activity
+from raftoral.security.keys import create_ring
 from tests.runs.cluster_stage import ClusterStage
 
 SOURCE = """
@@ -19,12 +21,42 @@ workflow job version 1 () -> int {
     return share
 }
 """
+OTHERS = """
+activity desk.open(token: string) -> int
+workflow talk version 1 () -> int {
+    update add(n: int) -> int
+    checkpoint total = 0
+    for _ in range(5) {
+        await add as sent answer total + sent.n
+        total = total + sent.n
+    }
+    return total
+}
+workflow quick version 1 () -> int {
+    compute desk.open("")
+    return 1
+}
+workflow ticket version 1 () -> string {
+    callback verdict: string timeout 2d heartbeat 1h
+    compute desk.open(verdict.token)
+    await verdict as said
+    return said
+}
+"""
+TOKENS = []
 
 
 @activity("math.divide")
 async def divide(by: int) -> int:
     """Fail for zero."""
     return 10 // by
+
+
+@activity("desk.open")
+async def open_ticket(token: str) -> int:
+    """Keep a callback's token."""
+    TOKENS[:] = [token]
+    return 1
 
 
 async def live(node):
@@ -37,6 +69,38 @@ async def failed(node):
     await live(node)
     await node.signal("x", "go", {"n": 0})
     assert (await node.wait("x")).status == "failed"
+
+
+async def talking(node):
+    """Start a run that waits for updates."""
+    await node.start_run("talk", id="x")
+
+
+async def called_back(node):
+    """Start a run that waits for its callback."""
+    await node.start_run("ticket", id="x")
+
+
+async def paused(node):
+    """Start a run and pause it."""
+    await live(node)
+    await node.pause("x")
+
+
+async def outdated(node):
+    """Start a run, and deploy a newer version."""
+    await live(node)
+    await node.deploy(SOURCE.replace("version 1", "version 2"))
+
+
+async def updated_once(node):
+    """Send an update, which must be handled only once."""
+    assert await node.update("x", "add", {"n": 2}) == 2
+
+
+async def counted(node):
+    """Count the one run by its step."""
+    assert [each.runs for each in await node.count("step")] == [1]
 
 
 async def scheduled(node):
@@ -72,6 +136,16 @@ REQUESTS = {
     "signal with start": (scheduled, lambda node: node.signal("x", "go", {"n": 1}, start="job")),
     "refused signal": (live, refused_signal),
     "pause": (live, lambda node: node.pause("x")),
+    "resume": (paused, lambda node: node.resume("x")),
+    "update": (talking, updated_once),
+    "complete a callback": (called_back, lambda node: node.complete_callback(*TOKENS, "yes")),
+    "fail a callback": (called_back, lambda node: node.fail_callback(*TOKENS, OSError("no"))),
+    "beat a callback": (called_back, lambda node: node.beat_callback(*TOKENS)),
+    "run": (scheduled, lambda node: node.run("quick", id="x")),
+    "count": (live, counted),
+    "attention": (failed, lambda node: node.attention()),
+    "migrate": (outdated, lambda node: node.migrate("x", 2)),
+    "terminate": (live, lambda node: node.terminate("x")),
     "cancel": (live, lambda node: node.cancel("x")),
     "retry": (failed, lambda node: node.retry("x")),
     "fork": (failed, lambda node: node.fork("x", 1)),
@@ -79,13 +153,42 @@ REQUESTS = {
     "receipt": (live, receipts(lambda service: service.receipt("x"))),
     "restores": (live, receipts(lambda service: service.restores())),
     "show a schedule": (scheduled, lambda node: node.schedule("x")),
+    "pause a schedule": (scheduled, lambda node: node.pause_schedule("x")),
     "put a schedule": (scheduled, scheduled),
     "trigger a schedule": (scheduled, lambda node: node.trigger_schedule("x")),
     "drop a schedule": (scheduled, lambda node: node.drop_schedule("x")),
 }
 
 
-def leaves_during(prepare, request, moment):
+async def follower_after(stage, prepare, keys):
+    """Start a cluster and prepare "x". Return its group, and a member that neither leads that nor owns a run."""
+    await stage.start(Registry(activities=[divide, open_ticket]), encryption=keys)
+    await stage.node.deploy(SOURCE + OTHERS)
+    await asyncio.sleep(5)
+    await prepare(stage.node)
+    await asyncio.sleep(1)
+    group = stage.members[0].engine.services.routing.group_of("x")
+    return group, next(
+        each
+        for each in stage.members
+        if group not in each.engine.host.led_groups and not each.owns_runs()
+    )
+
+
+def leave(engine, group):
+    """Close a node's replica for good."""
+    engine.open_group = lambda _group: None
+    engine.close_group(group)
+
+
+@pytest.fixture(params=["plain", "encrypted"])
+def keys(request, tmp_path):
+    """Return the cluster's key file, if any."""
+    create_ring(tmp_path / "keys.json")
+    return tmp_path / "keys.json" if request.param == "encrypted" else None
+
+
+def leaves_during(prepare, request, moment, keys):
     """Send a request to a follower, once, and return whether it left the group at the chosen moment.
 
     The moments are the start and the end of each read barrier, proposal and peer call.
@@ -93,23 +196,12 @@ def leaves_during(prepare, request, moment):
     stage, moments, left = ClusterStage(1), itertools.count(), []
 
     async def main():
-        await stage.start(Registry(activities=[divide]))
-        await stage.node.deploy(SOURCE)
-        await asyncio.sleep(5)
-        await prepare(stage.node)
-        await asyncio.sleep(1)
-        group = stage.members[0].engine.services.routing.group_of("x")
-        member = next(
-            each
-            for each in stage.members
-            if group not in each.engine.host.led_groups and not each.owns_runs()
-        )
+        group, member = await follower_after(stage, prepare, keys)
         engine = member.engine
 
         def maybe_leave():
             if next(moments) == moment:
-                engine.open_group = lambda _group: None
-                engine.close_group(group)
+                leave(engine, group)
                 left.append(group)
 
         def interrupted(wait):
@@ -133,9 +225,55 @@ def leaves_during(prepare, request, moment):
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-def test_a_request_continues_on_another_member(name):
+def test_a_request_continues_on_another_member(name, keys):
     """The caller sees no error and no long delay, whenever the replica is closed."""
     moment = 0
-    while leaves_during(*REQUESTS[name], moment):
+    while leaves_during(*REQUESTS[name], moment, keys):
         moment += 1
     assert moment, "the request never waited"
+
+
+async def last(items):
+    """Return the last item of a stream."""
+    return (await collect(items))[-1]
+
+
+async def until_completed(node):
+    """Follow the changes of the list until it shows the run as completed."""
+    async with aclosing(node.changes()) as changes:
+        async for views in changes:
+            if views and views[0].status == "completed":
+                return views[0]
+    return None
+
+
+WAITS = {
+    "wait": (lambda node: node.wait("x"), lambda view: view.result == 5),
+    "watch": (lambda node: last(node.watch("x")), lambda view: view.result == 5),
+    "follow": (lambda node: last(node.follow("x")), lambda steps: steps.events),
+    "stream": (lambda node: collect(node.stream("x")), lambda items: items == []),
+    "changes": (until_completed, lambda view: view.id == "x"),
+}
+
+
+@pytest.mark.parametrize("name", WAITS)
+def test_a_caller_that_waits_for_a_run_learns_its_end_from_another_member(name, keys):
+    """Its subscription was to the replica that is closed."""
+    stage, (wait, is_right) = ClusterStage(1), WAITS[name]
+
+    async def main():
+        group, member = await follower_after(stage, live, keys)
+        stage.node._with_engine = member.ask
+        waiting = asyncio.ensure_future(wait(stage.node))
+        await asyncio.sleep(1)
+
+        async def close(engine):
+            leave(engine, group)
+
+        await member.ask(close)
+        await asyncio.sleep(1)
+        await stage.node.signal("x", "go", {"n": 2})
+        async with asyncio.timeout(3):
+            assert is_right(await waiting)
+
+    assert stage.run(main()) == []
