@@ -28,7 +28,7 @@ FIGURES = {
     "idle_ms_per_s": "ms of CPU a second, idle",
 }
 
-SLICE_S = {"median_ms": 0.2, "steps_per_s": 0.5}
+SLICE_S = {"median_ms": 0.15, "steps_per_s": 0.5}
 IDLE_S = 10
 """A multiple of the periods of a node's regular work."""
 
@@ -66,16 +66,16 @@ def at_once(programs: Sequence[Program], name: str, seconds: float) -> list[floa
     return [each.read() for each in programs]
 
 
-def in_turn(programs: Sequence[Program], name: str, slices: int) -> list[float]:
+def in_turn(programs: Sequence[Program], name: str, seconds: float) -> list[float]:
     """Return the median of a figure for each program, over slices in the order A B B A."""
     seen: list[list[float]] = [[], []]
-    for number in range(slices):
+    for number in range(round(seconds / SLICE_S[name])):
         for side in (1, 0) if number % 2 else (0, 1):
             seen[side] += at_once([programs[side]], name, SLICE_S[name])
     return [median(each) for each in seen]
 
 
-def one_round(pythons: Sequence[Path], nodes: int, slices: int) -> dict[str, list[float]]:
+def one_round(pythons: Sequence[Path], nodes: int, seconds: float) -> dict[str, list[float]]:
     """Return each figure of two new clusters."""
     with ExitStack() as stack:
         programs = []
@@ -89,8 +89,8 @@ def one_round(pythons: Sequence[Path], nodes: int, slices: int) -> dict[str, lis
             "idle_ms_per_s": at_once(programs, "idle_ms_per_s", IDLE_S),
             "memory_mb": at_once(programs, "memory_mb", 0),
         }
-        in_turn(programs, "steps_per_s", 2)  # The warm-up.
-        return figures | {name: in_turn(programs, name, slices) for name in SLICE_S}
+        in_turn(programs, "steps_per_s", 1)  # The warm-up.
+        return figures | {name: in_turn(programs, name, seconds) for name in SLICE_S}
 
 
 def main() -> None:
@@ -98,7 +98,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("revision")
     parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--slices", type=int, default=12)
+    parser.add_argument("--seconds", type=float, default=6, help="for each figure and side")
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3])
     args = parser.parse_args()
     pythons = installed(args.revision), this_tree()
@@ -107,7 +107,7 @@ def main() -> None:
         rounds = []
         for number in range(args.rounds):
             order = slice(None, None, -1 if number % 2 else 1)
-            figures = one_round(pythons[order], nodes, args.slices)
+            figures = one_round(pythons[order], nodes, args.seconds)
             rounds.append({name: pair[order] for name, pair in figures.items()})
         for name, what in FIGURES.items():
             old, new = zip(*(each[name] for each in rounds), strict=True)
