@@ -927,7 +927,8 @@ class RunOwner:
             if wait is None:
                 if path in self._unsent:
                     del self._unsent[path], self._answers[path]
-                if self._release(path):
+                is_tracked = self._attempts or self._permits or self._resumed or self._held_back
+                if is_tracked and self._release(path):
                     drop.append(path)
             elif path not in self._answers and path not in self._held_back:
                 unanswered.append(wait)
@@ -1200,7 +1201,7 @@ class RunOwner:
         path, earlier_attempts = options.outcome_of or (wait.path, 0)
         last = None if wait.last_heartbeat is None else result_as(wait.last_heartbeat)
         keys, key = run.keys, options.token
-        if run.retried:
+        if keys != run.generation:  # `retried`, without the call.
             call = self._stored_call(path, wait.call, wait)
             keys = reuse.key_generation(self._env.reader, run, path, call)
             key = key and reuse.explicit_key(self._env.reader, run, path, key)

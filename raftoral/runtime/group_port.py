@@ -70,7 +70,7 @@ class GroupPort:
     def connected(self) -> bool:
         """Return whether the group can write, and its leader was in contact within the last election timeout."""
         leader = self._host.groups[self._group].raw.leader
-        if not leader or self._is_full():
+        if not leader or (self._engine.services.node_reports.full_groups and self._is_full()):
             return False
         host = self._host
         return leader == host.node or host.heard(leader) <= self._engine.config.election_timeout_s

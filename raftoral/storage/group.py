@@ -398,12 +398,13 @@ class _MachineRange:
     def collect(self, writes: Mapping[bytes, bytes | None], batch: Batch) -> None:
         """Add ``writes`` to ``batch`` and update the caches. A value of None is a deletion."""
         self._range_cache.write(writes)
+        prefix, cache, put = self.prefix, self.cache, batch.put
         for key, value in writes.items():
             if value is None:
-                batch.delete(self.prefix + key)
+                batch.delete(prefix + key)
             else:
-                batch.put(self.prefix + key, value)
-            if key in self.cache:
+                put(prefix + key, value)
+            if key in cache:
                 self._remember(key, value)
 
     def _remember(self, key: bytes, value: bytes | None) -> None:

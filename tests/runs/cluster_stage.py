@@ -115,9 +115,9 @@ class Member:
 
         async def main():
             engine = self.engine = Engine(config, registry, loop, environment)
-            attempts, settle = engine._attempts, engine._attempts._settle
+            attempts, settle = engine._attempts, engine._attempts.settle_part
             attempts._threads = threads
-            attempts._settle = lambda *part: threads.blocking(settle(*part))
+            attempts.settle_part = lambda *part: threads.blocking(settle(*part))
             cluster.network.join(transport)
             try:
                 await engine.start()

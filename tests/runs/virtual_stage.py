@@ -220,8 +220,8 @@ class VirtualStage:
         )
         engine = Engine(node.config, registry, self._loop, machine)
         threads = self._threads = engine._attempts._threads = LockstepThreads(self._loop)
-        settle = engine._attempts._settle
-        engine._attempts._settle = lambda *part: threads.blocking(settle(*part))
+        settle = engine._attempts.settle_part
+        engine._attempts.settle_part = lambda *part: threads.blocking(settle(*part))
         await engine.start()
         node._engine = engine
         self.node = node

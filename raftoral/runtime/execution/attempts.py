@@ -25,7 +25,7 @@ from concurrent.futures import Future
 from contextvars import Context
 from copy import deepcopy
 from functools import partial
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.owner import decisions
@@ -110,6 +110,7 @@ class Attempt:
         "is_withdrawn",
         "job",
         "on_exit",
+        "on_parts",
         "on_start",
         "over",
         "packed",
@@ -131,9 +132,11 @@ class Attempt:
         context: ActivityContext,
         done: OnDone,
         token: Any,
+        on_parts: OnParts,
         on_exit: Callable[[], None] | None = None,
         on_start: Callable[[], None] | None = None,
     ) -> None:
+        self.on_parts = on_parts
         self.on_exit = on_exit
         self.on_start = on_start
         self.effect = effect
@@ -246,6 +249,8 @@ class Attempts:
         self._outcomes = LoopQueue(self.loop, self._end_all)
         self._parts = LoopQueue(self.loop, self._settle_all)
         self._callbacks = LoopQueue(self.loop, _call_all)
+        self.settle_part = self._settle
+        """Bound once. Each attempt binds it again, which creates one object where a `partial` has three."""
         self._threads = Threads(threads)
         self._workers = Workers(processes, working_folder)
         self._is_stopping = False
@@ -283,14 +288,14 @@ class Attempts:
         ``parts`` receives the results that the activity records with `remember`. ``started`` is the run's first
         event, which supplies the workflow and generation for log records and interceptors.
         """
-        attempt = Attempt(self, effect, context, done, token, on_exit, on_start)
+        attempt = Attempt(self, effect, context, done, token, parts, on_exit, on_start)
         attempt.is_probe = is_probe
         workflow, generation = (started.name, started.generation) if started else ("", 0)
         activity = effect.call.activity
         fields = context.run_id, workflow, generation, context.path, activity, context.attempt
         attempt.variables.run(attempting.set, tuple.__new__(Attempting, fields))
         try:
-            self._begin(attempt, parts)
+            self._begin(attempt)
         except Exception as error:
             self._outcomes.send((attempt, _failure_outcome(attempt, error)))
             self._report_exit(attempt)
@@ -300,7 +305,7 @@ class Attempts:
                 attempt.timer = self.loop.call_soon(self._check_limits, attempt)
         return attempt
 
-    def _begin(self, attempt: Attempt, parts: OnParts) -> None:
+    def _begin(self, attempt: Attempt) -> None:
         """Dispatch the attempt to a worker process, the application's loop or a thread."""
         call = attempt.effect.call
         function, process = self._registry.implementation(call)
@@ -308,7 +313,7 @@ class Attempts:
         if process:
             self._start_in_process(attempt, function)
             return
-        attempt.context.memory.settle = partial(self._settle, attempt, parts)
+        attempt.context.memory.settle = MethodType(self.settle_part, attempt)
         attempt.context.memory.activity = function
         args, kwargs = _copy_arguments(call.args, call.kwargs)
         if call.function is None:
@@ -379,24 +384,22 @@ class Attempts:
         self._workers.run(job)
 
     # -------------------------------------------------------------- parts
-    def _settle(self, attempt: Attempt, parts: OnParts, part: str, value: Value) -> Future[None]:
+    def _settle(self, attempt: Attempt, part: str, value: Value) -> Future[None]:
         """Submit the result of a part for settlement. May be called from any thread."""
         future: Future[None] = Future()
-        if not self._parts.send((attempt, parts, part, value, future)):
+        if not self._parts.send((attempt, part, value, future)):
             future.cancel()
         return future
 
-    def _settle_all(
-        self, done: Sequence[tuple[Attempt, OnParts, str, Value, Future[None]]]
-    ) -> None:
+    def _settle_all(self, done: Sequence[tuple[Attempt, str, Value, Future[None]]]) -> None:
         """Pass the queued results of parts to their `OnParts` callbacks, in one batch per callback."""
         by_owner: dict[OnParts, list[tuple[Attempt, str, Value]]] = {}
-        for attempt, parts, part, value, future in done:
+        for attempt, part, value, future in done:
             if attempt.over or attempt.context.memory.is_ending:
                 future.cancel()
             else:
                 attempt.pending_parts[part] = future
-                by_owner.setdefault(parts, []).append((attempt, part, value))
+                by_owner.setdefault(attempt.on_parts, []).append((attempt, part, value))
         for parts, batch in by_owner.items():
             parts(batch)
 
@@ -545,7 +548,8 @@ class Attempts:
         attempt.over = True
         attempt.context.pulse.sink = None
         attempt.context.pulse.cancelled = True
-        attempt.cancel_parts()
+        if attempt.pending_parts:
+            attempt.cancel_parts()
         memory = attempt.context.memory
         if memory.settle is not None:
             memory.settle = _reject_part  # Break the reference cycle with the attempt.
@@ -695,7 +699,7 @@ def _success_outcome(attempt: Attempt, result: object) -> Outcome:
     stored, attempt.packed = stored_result(
         call.activity, call.function, result, attempt.context.rules
     )
-    return Outcome(True, stored)
+    return tuple.__new__(Outcome, (True, stored, None))
 
 
 def _failure_outcome(attempt: Attempt, error: BaseException) -> Outcome:
