@@ -10,7 +10,7 @@ from raftoral.codec import pack
 from raftoral.convert import EXACT_VALUES
 from raftoral.django import project
 from raftoral.errors import UsageError
-from raftoral.machines.runs import check_run_id
+from raftoral.machines.records.runs import check_run_id
 from raftoral.registry.python import caller_input, python_arguments
 from raftoral.replay.effects import Workflow
 from raftoral.transactions.outbox import check_text

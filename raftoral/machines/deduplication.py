@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines.context import Refused
-from raftoral.machines.runs import START_DIGEST_LENGTH
+from raftoral.machines.records.runs import START_DIGEST_LENGTH
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

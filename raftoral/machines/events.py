@@ -9,7 +9,7 @@ from raftoral.machines.base import Unreadable
 
 if TYPE_CHECKING:
     from raftoral.ids import NodeId, Position, RunId
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class CallbackMarked:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An update has a response, which `raftoral.machines.mail.answer_of` returns."""
+    """An update has a response, which `raftoral.machines.runs.mail.answer_of` returns."""
 
     run_id: RunId
     update_id: str
@@ -125,7 +125,7 @@ class QueuesUsed:
 
 @dataclass(frozen=True, slots=True)
 class BarPending:
-    """A transactional step needs a bar; see `raftoral.machines.pending_bars`."""
+    """A transactional step needs a bar; see `raftoral.machines.runs.pending_bars`."""
 
 
 @dataclass(frozen=True, slots=True)

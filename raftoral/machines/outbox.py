@@ -23,15 +23,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import RunId
-from raftoral.machines import commands, keyspace, runs
+from raftoral.machines import commands, keyspace
 from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.events import OutboxGrew
+from raftoral.machines.records import runs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.kv import Reader, Transaction
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
 
 OUTBOX_MAX: Final = 100_000
 """The number of pending messages at which runs can no longer request children."""

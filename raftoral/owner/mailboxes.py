@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.machines import mail
+from raftoral.machines.runs import mail
 from raftoral.replay.waits import (
     SignalWait,
     UpdateWait,

@@ -16,7 +16,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.ids import Millis
-from raftoral.machines import children, runs
+from raftoral.machines.children import children
+from raftoral.machines.records import runs
 from raftoral.machines.retry import outcomes
 from raftoral.owner import decisions, mailboxes
 from raftoral.replay.effects import SleepUntil

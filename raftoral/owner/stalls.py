@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
-from raftoral.machines import callbacks, runs
+from raftoral.machines.records import runs
+from raftoral.machines.runs import callbacks
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,

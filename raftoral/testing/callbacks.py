@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import UsageError
 from raftoral.ids import Millis
-from raftoral.machines.callbacks import overdue
+from raftoral.machines.runs.callbacks import overdue
 from raftoral.replay.effects import as_span
 from raftoral.replay.failures import failure_of
 from raftoral.testing.mocks import Takes, as_takes

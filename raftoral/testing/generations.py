@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.ids import RunId
-from raftoral.machines import runs
+from raftoral.machines.records import runs
 from raftoral.replay.history import RunStarted
 from raftoral.runtime.history.rhx import build_history_view
 

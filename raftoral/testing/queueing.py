@@ -8,9 +8,11 @@ from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.ids import NO_NODE, RunId
-from raftoral.machines import children, queues, runs
+from raftoral.machines.children import children
 from raftoral.machines.commands import AskPermits, PutQueue, TendQueues
-from raftoral.machines.queue_declarations import CALLER
+from raftoral.machines.queues import queues
+from raftoral.machines.queues.queue_declarations import CALLER
+from raftoral.machines.records import runs
 from raftoral.replay.effects.queues import Limits
 
 if TYPE_CHECKING:

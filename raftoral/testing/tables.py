@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from raftoral.ids import RunId
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.waits import ComputeWait
     from raftoral.values import Value

@@ -24,7 +24,7 @@ from raftoral.client.clients import Client
 from raftoral.client.wire import run_blocking
 from raftoral.convert import to_plain
 from raftoral.errors import RaftoralError, RunEnded, Unavailable, UnknownRun
-from raftoral.machines import planner
+from raftoral.machines.cluster import planner
 from tests.bench.processes import Cluster
 from tests.chaos.checks import verify
 from tests.chaos.clients import REQUEST_SECONDS, Caller, Ids, asking, finish

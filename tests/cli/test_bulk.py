@@ -14,8 +14,8 @@ from raftoral import BlockingNode, Client, Registry
 from raftoral.cli import main
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput
-from raftoral.machines import search
-from raftoral.machines.listing import Filter, Range
+from raftoral.machines.records import search
+from raftoral.machines.runs.listing import Filter, Range
 from raftoral.runtime.visibility import counts
 from raftoral.runtime.visibility.filters import Where
 from raftoral.runtime.visibility.planning import sources

@@ -7,7 +7,11 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import children, keyspace, listing, outbox, queues, retention, runs, search
+from raftoral.machines import keyspace, outbox
+from raftoral.machines.children import children
+from raftoral.machines.queues import queues
+from raftoral.machines.records import runs, search
+from raftoral.machines.runs import listing, retention
 
 if TYPE_CHECKING:
     from raftoral.kv import MemoryKeyValue

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 from raftoral.formats import NEWEST
 from raftoral.ids import GroupId, Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, management
-from raftoral.machines.management import (
+from raftoral.machines import commands
+from raftoral.machines.cluster import management
+from raftoral.machines.cluster.management import (
     Management,
 )
 from raftoral.registry.definition import Definition

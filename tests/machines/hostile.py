@@ -10,9 +10,13 @@ import msgpack
 
 from raftoral.codec import pack, pack_record
 from raftoral.ids import SLOTS, Epoch, GroupId, Index, Millis, NodeId, Position, RunId, Version
-from raftoral.machines import callbacks, commands, listing, outbox, queues, runs, schedules
-from raftoral.machines.children import Parent
+from raftoral.machines import commands, outbox
+from raftoral.machines.children.children import Parent
 from raftoral.machines.outbox import Begin, Say
+from raftoral.machines.queues import queues
+from raftoral.machines.records import runs
+from raftoral.machines.runs import callbacks, listing
+from raftoral.machines.schedules import schedules
 from raftoral.replay import history
 from raftoral.replay.effects.queues import NO_LIMIT
 

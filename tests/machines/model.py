@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.codec import pack, unpack, unpack_record
 from raftoral.errors import UsageError
-from raftoral.machines import commands, schedules
-from raftoral.machines.callbacks import token_of
-from raftoral.machines.children import Parent, parent_of
+from raftoral.machines import commands
+from raftoral.machines.children.children import Parent, parent_of
 from raftoral.machines.context import Refused
 from raftoral.machines.outbox import Begin, Say
-from raftoral.machines.schedules import Spec
+from raftoral.machines.runs.callbacks import token_of
+from raftoral.machines.schedules import schedules
+from raftoral.machines.schedules.schedules import Spec
 from raftoral.replay import history
 from raftoral.replay.rules import CURRENT
 

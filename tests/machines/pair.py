@@ -13,10 +13,13 @@ from typing import TYPE_CHECKING, Any
 from raftoral.codec import pack
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import children, commands, events, listing, outbox, runs
+from raftoral.machines import commands, events, outbox
+from raftoral.machines.children import children
 from raftoral.machines.execution import Execution
 from raftoral.machines.outbox import Begin
 from raftoral.machines.placement import slot_of
+from raftoral.machines.records import runs
+from raftoral.machines.runs import listing
 from raftoral.replay import history
 from raftoral.replay.history import ChildEnded, ChildRequested, ContinuedAsNew, RunEnded, encode
 from tests.machines.checks import check_indexes, make_old

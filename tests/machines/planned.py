@@ -6,7 +6,8 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from raftoral.ids import NodeId
-from raftoral.machines import commands, management, planner
+from raftoral.machines import commands
+from raftoral.machines.cluster import management, planner
 from tests.machines.group_zero import Zero
 
 if TYPE_CHECKING:

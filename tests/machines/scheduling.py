@@ -7,8 +7,9 @@ from typing import Any
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Millis
-from raftoral.machines import commands, outbox, schedules
-from raftoral.machines.schedules import Schedule, Spec
+from raftoral.machines import commands, outbox
+from raftoral.machines.schedules import schedules
+from raftoral.machines.schedules.schedules import Schedule, Spec
 from tests.machines.group import Group, command_of
 
 NINE = Millis(1_795_597_200_000)

@@ -6,7 +6,8 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Version
-from raftoral.machines import commands, deduplication, mail
+from raftoral.machines import commands, deduplication
+from raftoral.machines.runs import mail
 from raftoral.replay.history import (
     ActivityEnded,
     RunEnded,

@@ -12,8 +12,8 @@ import pytest
 from raftoral.codec import pack
 from raftoral.ids import Millis, RunId
 from raftoral.machines import commands
-from raftoral.machines.callbacks import Token, token_of
 from raftoral.machines.context import Refused
+from raftoral.machines.runs.callbacks import Token, token_of
 from raftoral.replay.history import (
     CallbackEnded,
     CallbackOpened,

@@ -8,9 +8,11 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import children, commands, outbox, runs
-from raftoral.machines.children import Parent, parent_of
+from raftoral.machines import commands, outbox
+from raftoral.machines.children import children
+from raftoral.machines.children.children import Parent, parent_of
 from raftoral.machines.outbox import Begin, Say
+from raftoral.machines.records import runs
 from raftoral.replay.history import (
     ChildAbandoned,
     ChildEnded,

@@ -8,7 +8,9 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import commands, counters, deletion, keyspace, outbox, purged_runs, runs
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines.records import counters, purged_runs, runs
+from raftoral.machines.runs import deletion
 from raftoral.replay.history import CellSet, ContinuedAsNew, RunEnded
 from tests.machines.group import FAILED, Group, R, command_of
 

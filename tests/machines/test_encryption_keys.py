@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftoral.ids import Index, NodeId
-from raftoral.machines import encryption_keys
+from raftoral.machines.cluster import encryption_keys
 from raftoral.machines.commands import ReportKeys
 from raftoral.machines.rebootstrap import reset_topology
 from tests.machines.group_zero import Zero

@@ -11,25 +11,15 @@ import pytest
 from raftoral.codec import pack, unpack_record
 from raftoral.ids import NO_NODE, SLOTS, Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import (
-    callbacks,
-    children,
-    commands,
-    execution,
-    keyspace,
-    listing,
-    mail,
-    outbox,
-    owners,
-    purged_runs,
-    runs,
-    schedules,
-    search,
-    starting,
-)
+from raftoral.machines import commands, execution, keyspace, outbox
+from raftoral.machines.children import children
 from raftoral.machines.execution import Execution
 from raftoral.machines.placement import preferred_owner, slot_of
+from raftoral.machines.records import purged_runs, runs, search
 from raftoral.machines.retry import reuse
+from raftoral.machines.runs import callbacks, listing, mail, owners
+from raftoral.machines.schedules import schedules
+from raftoral.machines.starts import starting
 from raftoral.replay import history
 from raftoral.replay.history import (
     ActivityEnded,

@@ -7,10 +7,10 @@ import pytest
 
 from raftoral.codec import pack_record
 from raftoral.ids import Index, Millis
-from raftoral.machines import queues
 from raftoral.machines.commands import OutboxDone, PutQueue, Settle, TendQueues, needed_format
 from raftoral.machines.context import CommandContext
 from raftoral.machines.events import Permitted
+from raftoral.machines.queues import queues
 from raftoral.machines.rebootstrap import reconcile
 from raftoral.replay.effects.queues import NO_LIMIT
 from raftoral.replay.history import ChildRequested, encode

@@ -9,7 +9,9 @@ import pytest
 
 from raftoral.codec import pack_record
 from raftoral.ids import Index, Millis, Position, RunId, Version
-from raftoral.machines import commands, keyspace, mail, runs
+from raftoral.machines import commands, keyspace
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
 from raftoral.replay.history import (
     ContinuedAsNew,
     RunEnded,

@@ -14,8 +14,9 @@ from raftoral.errors import ReleaseTooOld
 from raftoral.formats import FEATURES, NEEDS, NEWEST, OLDEST, RELEASES, supports
 from raftoral.ids import Epoch, NodeId, RunId
 from raftoral.lang import verify
-from raftoral.machines import commands, management
+from raftoral.machines import commands
 from raftoral.machines.base import Unreadable
+from raftoral.machines.cluster import management
 from raftoral.replay import history
 from tests.machines.group_zero import Zero
 

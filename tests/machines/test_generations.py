@@ -20,8 +20,11 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.ids import Epoch, Index, Millis, Position, RunId, Version
-from raftoral.machines import commands, generations, mail, runs
+from raftoral.machines import commands
+from raftoral.machines.records import runs
 from raftoral.machines.retry import reuse, truncation
+from raftoral.machines.runs import mail
+from raftoral.machines.starts import generations
 from raftoral.registry.python import start_python
 from raftoral.replay import history
 from raftoral.replay.history import (
@@ -389,7 +392,7 @@ def test_a_retried_child_is_told_again() -> None:
 def test_a_retry_counts_against_the_bound_of_live_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A full group takes no retried run either."""
     group = failed(FAILING)
-    monkeypatch.setattr("raftoral.machines.starting.LIVE_RUNS_MAX", 0)
+    monkeypatch.setattr("raftoral.machines.starts.starting.LIVE_RUNS_MAX", 0)
     assert retry(group)[:2] == ["refused", "unavailable"]
 
 

@@ -2,10 +2,11 @@
 
 from raftoral.ids import Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, group_time, owners, retention
+from raftoral.machines import commands, group_time
+from raftoral.machines.cluster.management import Management
 from raftoral.machines.context import CommandContext
-from raftoral.machines.management import Management
 from raftoral.machines.rebootstrap import reset_topology
+from raftoral.machines.runs import owners, retention
 from tests.machines.group import Group, R
 
 RIGHT, AHEAD = Millis(1_000_000), 9_000_000

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftoral.ids import Index, Millis, RunId
-from raftoral.machines import outbox, queued_runs, queues, restored_runs
+from raftoral.machines import outbox
 from raftoral.machines.commands import (
     Cancel,
     Delivered,
@@ -20,7 +20,9 @@ from raftoral.machines.commands import (
     Terminate,
 )
 from raftoral.machines.context import CommandContext
+from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.rebootstrap import reconcile
+from raftoral.machines.runs import restored_runs
 from raftoral.replay.history import ContinuedAsNew, RunEnded
 from tests.machines.group import Group, R
 from tests.machines.queued import Runs

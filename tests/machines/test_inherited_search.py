@@ -3,7 +3,8 @@
 import pytest
 
 from raftoral.codec import pack
-from raftoral.machines import commands, search
+from raftoral.machines import commands
+from raftoral.machines.records import search
 from raftoral.replay.history import CellSet, ContinuedAsNew, RunEnded
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from tests.machines.group import Group

@@ -8,8 +8,9 @@ import msgpack
 
 from raftoral.codec import pack, pack_record
 from raftoral.ids import NO_NODE, Epoch, NodeId, Position, RunId
-from raftoral.machines import commands, keyspace, runs
+from raftoral.machines import commands, keyspace
 from raftoral.machines.deduplication import REQUESTS_KEPT
+from raftoral.machines.records import runs
 from raftoral.replay import history
 from raftoral.replay.history import CellSet, RunEnded, encode
 from raftoral.replay.rules import CURRENT

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 from raftoral.codec import pack
 from raftoral.ids import SLOTS, Index, Millis, RunId, Version
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, listing, outbox, runs, search
+from raftoral.machines import commands, outbox
 from raftoral.machines.execution import Execution
-from raftoral.machines.listing import Filter
+from raftoral.machines.records import runs, search
+from raftoral.machines.runs import listing
+from raftoral.machines.runs.listing import Filter
 from raftoral.replay.history import CellSet, ContinuedAsNew, RunEnded
 from tests.machines.group import FAILED, Group, R
 from tests.machines.hostile import plausible

@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.codec import pack
 from raftoral.ids import Millis
-from raftoral.machines import commands, mail, runs
+from raftoral.machines import commands
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
 from raftoral.replay.history import (
     ContinuedAsNew,
     RunEnded,

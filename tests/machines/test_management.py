@@ -8,8 +8,9 @@ import pytest
 
 from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, management
-from raftoral.machines.management import (
+from raftoral.machines import commands
+from raftoral.machines.cluster import management
+from raftoral.machines.cluster.management import (
     Deployed,
     Management,
     NodeForgotten,

@@ -2,7 +2,8 @@
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Version
-from raftoral.machines import commands, runs, search
+from raftoral.machines import commands
+from raftoral.machines.records import runs, search
 from raftoral.replay.history import CellSet, ContinuedAsNew, RunEnded
 from tests.machines.group import Group, R
 

@@ -1,6 +1,7 @@
 """The records of bars that have yet to be written."""
 
-from raftoral.machines import commands, pending_bars
+from raftoral.machines import commands
+from raftoral.machines.runs import pending_bars
 from tests.machines.group import Group
 
 

@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from raftoral.ids import GroupId, Index, NodeId
-from raftoral.machines import commands, management, planner
+from raftoral.machines import commands
+from raftoral.machines.cluster import management, planner
 from tests.machines.planned import Planned
 
 

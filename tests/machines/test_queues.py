@@ -10,7 +10,6 @@ import pytest
 
 from raftoral.errors import UsageError
 from raftoral.ids import Index, Millis, NodeId, RunId
-from raftoral.machines import queues
 from raftoral.machines.commands import (
     AskPermits,
     Cancel,
@@ -19,6 +18,7 @@ from raftoral.machines.commands import (
     Terminate,
 )
 from raftoral.machines.context import CommandContext
+from raftoral.machines.queues import queues
 from raftoral.machines.rebootstrap import reconcile
 from raftoral.replay.effects import Compute, Queue
 from raftoral.replay.history import RunEnded

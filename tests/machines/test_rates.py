@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from raftoral.codec import unpack_record
-from raftoral.machines import queues
 from raftoral.machines.commands import TendQueues
 from raftoral.machines.events import Permitted
+from raftoral.machines.queues import queues
 from raftoral.replay.effects.queues import NO_LIMIT
 from tests.machines.queued import Queues
 

@@ -5,7 +5,8 @@ import pytest
 from raftoral.formats import NEWEST
 from raftoral.ids import NO_NODE
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, management, planner
+from raftoral.machines import commands
+from raftoral.machines.cluster import management, planner
 from raftoral.machines.commands import MoveMember, Promoted, SetReplicas
 from raftoral.machines.rebootstrap import reset_topology
 from tests.machines.planned import Planned

@@ -8,10 +8,13 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Millis, RunId, Version
-from raftoral.machines import children, commands, keyspace, retention, runs
-from raftoral.machines.children import Parent
+from raftoral.machines import commands, keyspace
+from raftoral.machines.children import children
+from raftoral.machines.children.children import Parent
 from raftoral.machines.commands import ID_RETENTION_MS, JOIN, REJECT, RETENTION_MS, RETRY_FAILED
 from raftoral.machines.outbox import Begin
+from raftoral.machines.records import runs
+from raftoral.machines.runs import retention
 from raftoral.replay.history import ActivityEnded, ContinuedAsNew, RunEnded
 from tests.machines.checks import generations
 from tests.machines.group import FAILED, Group, R

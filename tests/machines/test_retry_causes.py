@@ -22,7 +22,8 @@ from raftoral import (
     workflow,
 )
 from raftoral.ids import RunId
-from raftoral.machines import commands, runs
+from raftoral.machines import commands
+from raftoral.machines.records import runs
 from raftoral.testing import Takes, World
 
 RUN = RunId("run")

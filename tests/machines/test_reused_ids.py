@@ -6,7 +6,9 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Version
-from raftoral.machines import commands, generation_counters, mail, runs
+from raftoral.machines import commands
+from raftoral.machines.records import generation_counters, runs
+from raftoral.machines.runs import mail
 from raftoral.replay.history import RunEnded
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from tests.machines.group import FAILED, Group, R

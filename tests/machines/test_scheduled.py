@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from raftoral.ids import Index, Millis
-from raftoral.machines import commands, scheduled_runs
-from raftoral.machines.schedules import run_id_of
+from raftoral.machines import commands
+from raftoral.machines.schedules import scheduled_runs
+from raftoral.machines.schedules.schedules import run_id_of
 from raftoral.replay.history import RunEnded
 from tests.machines.group import FAILED, Group
 from tests.machines.scheduling import DAY, NINE, SPEC, carry, daily, fire, known, put

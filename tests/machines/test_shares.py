@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from raftoral.machines import management, planner, shares
+from raftoral.machines.cluster import management, planner, shares
 from raftoral.machines.placement import slot_of
 from tests.machines.planned import Planned
 

@@ -6,8 +6,12 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.ids import Index, Millis, Version
-from raftoral.machines import commands, lineage, mail, queued_runs, runs
-from raftoral.machines.children import Parent
+from raftoral.machines import commands
+from raftoral.machines.children import lineage
+from raftoral.machines.children.children import Parent
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
 from raftoral.replay import history as h
 from raftoral.replay.rules import CURRENT
 from tests.machines.group import FAILED, Group, R

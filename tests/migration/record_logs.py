@@ -14,10 +14,11 @@ import msgpack
 
 sys.path.insert(0, ".")
 
+from raftoral.machines.management import Management
+
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import commands
 from raftoral.machines.execution import Execution
-from raftoral.machines.management import Management
 from raftoral.registry.definition import Definition, Interface
 from raftoral.replay import history
 from tests.machines.hostile import plausible, topology

@@ -9,10 +9,12 @@ import msgpack
 import pytest
 
 from raftoral.kv import MemoryKeyValue, Overlay
-from raftoral.machines import commands, keyspace, retention, runs
+from raftoral.machines import commands, keyspace
+from raftoral.machines.cluster.management import Management
 from raftoral.machines.execution import Execution
 from raftoral.machines.legacy import entries, state
-from raftoral.machines.management import Management
+from raftoral.machines.records import runs
+from raftoral.machines.runs import retention
 from raftoral.replay import history, legacy
 from tests.machines.checks import check_indexes
 

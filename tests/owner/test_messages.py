@@ -23,7 +23,8 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import commands, mail
+from raftoral.machines import commands
+from raftoral.machines.runs import mail
 from raftoral.owner.snapshot import Change, Snapshot
 from raftoral.replay.history import TimerFired, is_kind
 from raftoral.replay.rules import CURRENT

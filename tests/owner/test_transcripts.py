@@ -19,8 +19,9 @@ import pytest
 from raftoral.codec import pack
 from raftoral.errors import WorkflowFailed
 from raftoral.ids import NodeId, RunId
-from raftoral.machines import commands, runs
+from raftoral.machines import commands
 from raftoral.machines.events import OwnerChanged, Settled, Signalled
+from raftoral.machines.records import runs
 from raftoral.owner import interruptions, protocol
 from raftoral.owner.core import RunOwner
 from raftoral.registry.python import start_python

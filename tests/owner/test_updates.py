@@ -26,7 +26,8 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import commands, mail
+from raftoral.machines import commands
+from raftoral.machines.runs import mail
 from raftoral.owner import capacity
 from raftoral.replay import history as h
 from raftoral.replay.rules import CURRENT, RELEASE_0_4

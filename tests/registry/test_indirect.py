@@ -9,7 +9,7 @@ import pytest
 
 from raftoral import BlockingNode, DefinitionRefused
 from raftoral.lint.check import check_paths
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 

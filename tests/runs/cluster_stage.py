@@ -18,8 +18,8 @@ from types import SimpleNamespace
 
 from raftoral import NodeStopped, Unavailable
 from raftoral.ids import MANAGEMENT, GroupId, NodeId, Term
-from raftoral.machines import runs
 from raftoral.machines.commands import AddNode
+from raftoral.machines.records import runs
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.environment import Environment

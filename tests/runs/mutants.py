@@ -19,21 +19,14 @@ from raftoral import (
     UnknownRun,
     otel,
 )
-from raftoral.machines import (
-    children,
-    deletion,
-    earlier_children,
-    generation_counters,
-    keyspace,
-    mail,
-    outbox,
-    purged_runs,
-    queues,
-    schedules,
-    settling,
-    signal_starts,
-)
+from raftoral.machines import keyspace, outbox, settling
+from raftoral.machines.children import children, earlier_children
+from raftoral.machines.queues import queues
+from raftoral.machines.records import generation_counters, purged_runs
 from raftoral.machines.retry import outcomes
+from raftoral.machines.runs import deletion, mail
+from raftoral.machines.schedules import schedules
+from raftoral.machines.starts import signal_starts
 from raftoral.owner import capacity, decisions
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs

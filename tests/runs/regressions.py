@@ -1,6 +1,7 @@
 """Bugs of release 0.4 that left runs hanging, as mutants: ``with planted(on_newest_waits_for_idle()): ...``."""
 
-from raftoral.machines import callbacks, queues
+from raftoral.machines.queues import queues
+from raftoral.machines.runs import callbacks
 from raftoral.owner import decisions
 from raftoral.replay.history import CallbackEnded
 from raftoral.runtime.execution.version_changes import VersionChanges

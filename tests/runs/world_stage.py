@@ -11,8 +11,10 @@ from functools import partial
 from types import SimpleNamespace
 
 from raftoral import RunConflict, RunEnded, UnknownRun, UpdateRefused, UsageError, WorkflowFailed
-from raftoral.machines import mail, queued_runs, runs
 from raftoral.machines.commands import Resume, Terminate
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
 from raftoral.replay.context import current
 from raftoral.replay.history import AttemptFailed, RunStarted
 from raftoral.runtime.execution.step_counts import pending_steps_of

@@ -25,7 +25,6 @@ from raftoral.errors import (
 )
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
-from raftoral.machines import runs
 from raftoral.machines.commands import (
     ID_RETENTION_MS,
     RETENTION_MS,
@@ -36,6 +35,7 @@ from raftoral.machines.commands import (
     TakeOver,
 )
 from raftoral.machines.execution import Execution
+from raftoral.machines.records import runs
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader

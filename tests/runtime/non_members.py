@@ -2,7 +2,7 @@
 
 from unittest.mock import patch
 
-from raftoral.machines import planner
+from raftoral.machines.cluster import planner
 
 
 def without_seats():

@@ -26,8 +26,9 @@ from raftoral import (
     workflow,
 )
 from raftoral.formats import NEWEST, OLDEST, PEER_FIELDS, accepted_fields, supports
-from raftoral.machines import counters, management
-from raftoral.machines.listing import Filter
+from raftoral.machines.cluster import management
+from raftoral.machines.records import counters
+from raftoral.machines.runs.listing import Filter
 from raftoral.runtime import views
 from raftoral.runtime.control import requests
 from raftoral.runtime.execution import step_counts

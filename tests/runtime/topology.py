@@ -17,11 +17,12 @@ from raftoral.formats import OLDEST
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, RunId, Term, Version
-from raftoral.machines import management, runs
+from raftoral.machines.cluster import management
+from raftoral.machines.cluster.management import Management
 from raftoral.machines.commands import AddNode, FormCluster, RemoveNode, StartRun, TakeOver
 from raftoral.machines.execution import Execution
-from raftoral.machines.management import Management
 from raftoral.machines.placement import slot_of
+from raftoral.machines.records import runs
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.config import NodeConfig

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, cast
 
 from raftoral.ids import MANAGEMENT, Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue, Overlay
+from raftoral.machines.cluster.management import Management
 from raftoral.machines.commands import AddNode
-from raftoral.machines.management import Management
 from raftoral.runtime.cluster.names import Names
 from tests.security.authorities import Authority
 from tests.security.wires import ONE, THREE, TWO, Peer, Wire, introduce, on

@@ -25,7 +25,7 @@ from raftoral import (
 )
 from raftoral.api.app import ENDPOINTS
 from raftoral.codec import pack, unpack
-from raftoral.machines.runs import NOBODY_YET
+from raftoral.machines.records.runs import NOBODY_YET
 from raftoral.raft.membership import ConfChangeError
 from raftoral.runtime import views
 from raftoral.runtime.marks import Mark, Public

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Final
 from unittest.mock import patch
 
 from raftoral.ids import GroupId, RunId
-from raftoral.machines import management, runs
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import REPLICAS, Settle
 from raftoral.machines.placement import slot_of
+from raftoral.machines.records import runs
 from raftoral.replay.history import CellSet
 from raftoral.replay.history import encode as event_of
 from raftoral.runtime.config import GROUPS

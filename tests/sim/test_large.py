@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from raftoral.machines import planner
+from raftoral.machines.cluster import planner
 from tests.sim.soak import quiet
 from tests.sim.stack.large import LargeCluster
 

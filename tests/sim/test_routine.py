@@ -3,7 +3,7 @@
 import pytest
 
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import MoveMember
 from tests.sim.cluster import Options
 from tests.sim.soak import hunt, quiet

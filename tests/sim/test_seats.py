@@ -5,7 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raftoral.machines import commands, management
+from raftoral.machines import commands
+from raftoral.machines.cluster import management
 from tests.machines.planned import Planned
 from tests.sim.cluster import Options
 from tests.sim.soak import hunt, quiet

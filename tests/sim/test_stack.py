@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.ids import NodeId
-from raftoral.machines import runs
+from raftoral.machines.records import runs
 from raftoral.registry.app import Registry
 from raftoral.replay.effects import Workflow
 from tests.sim.cluster import Options

@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftoral.ids import MANAGEMENT
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.replay.history import RunEnded
 from tests.sim.stack.service import Attempt, Service
 

@@ -14,12 +14,15 @@ from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.ids import RunId
 from raftoral.kv import Overlay
-from raftoral.machines import commands, keyspace, outbox, runs, schedules, search, starting
-from raftoral.machines.appends import end_run
-from raftoral.machines.children import parent_of
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines.children.children import parent_of
 from raftoral.machines.context import CommandContext, Refused
-from raftoral.machines.generations import FORK_BYTES_MAX
 from raftoral.machines.legacy import retrying, state
+from raftoral.machines.records import runs, search
+from raftoral.machines.runs.appends import end_run
+from raftoral.machines.schedules import schedules
+from raftoral.machines.starts import starting
+from raftoral.machines.starts.generations import FORK_BYTES_MAX
 from raftoral.replay import history, legacy
 
 if TYPE_CHECKING:

@@ -6,10 +6,14 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import pack
 from raftoral.errors import UsageError
-from raftoral.machines import children, generations, mail, outbox, owners, runs
+from raftoral.machines import outbox
+from raftoral.machines.children import children
 from raftoral.machines.context import get_run
+from raftoral.machines.records import runs
 from raftoral.machines.retry.truncation import open_steps
-from raftoral.machines.starting import check_capacity
+from raftoral.machines.runs import mail, owners
+from raftoral.machines.starts import generations
+from raftoral.machines.starts.starting import check_capacity
 from raftoral.replay import history
 from raftoral.replay.history import ActivityEnded, CallbackEnded, CancelRequested, ChildEnded
 

@@ -12,15 +12,18 @@ from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError
 from raftoral.formats import MIGRATED_TO
 from raftoral.ids import Position, RunId
-from raftoral.machines import commands, group_time, keyspace, management, outbox, runs, schedules
-from raftoral.machines.runs import NOBODY_YET
+from raftoral.machines import commands, group_time, keyspace, outbox
+from raftoral.machines.cluster import management
+from raftoral.machines.records import runs
+from raftoral.machines.records.runs import NOBODY_YET
+from raftoral.machines.schedules import schedules
 from raftoral.replay import history, legacy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.kv import Reader
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
 
 _RUN_FIELDS: Final = runs.Run._fields.index("request") + 1
 """The number of fields in a run's record in a8fbda7."""

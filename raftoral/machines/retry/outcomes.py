@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.kv import Reader, Transaction
+    from raftoral.machines.records.runs import Run
     from raftoral.machines.retry.truncation import Cut
-    from raftoral.machines.runs import Run
     from raftoral.replay.history import Event
 
 ACTIVITY, STOPPED, VALUE, TIMER, MESSAGE, CALLBACK, CHILD = (

@@ -15,7 +15,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import normalize_packed, pack_record, unpack_record
-from raftoral.machines import keyspace, runs
+from raftoral.machines import keyspace
+from raftoral.machines.records import runs
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import outcome_unknown
 from raftoral.replay.history import (
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from raftoral.ids import Millis, RunId
     from raftoral.kv import Reader
     from raftoral.machines.context import CommandContext
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
     from raftoral.replay.history import Event
     from raftoral.replay.rules import Rules
 

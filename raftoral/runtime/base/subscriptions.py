@@ -24,7 +24,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftoral.errors import NodeStopped, Unavailable
 from raftoral.ids import GroupId, NodeId, RunId
-from raftoral.machines import execution, runs
+from raftoral.machines import execution
+from raftoral.machines.records import runs
 from raftoral.replay.history import Resumed, is_kind
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.errors import RaftoralError
 from raftoral.ids import MANAGEMENT, NodeId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 
 if TYPE_CHECKING:
     from raftoral.groups.host import Host

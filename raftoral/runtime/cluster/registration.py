@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from raftoral.errors import Unavailable, UsageError
 from raftoral.formats import MIGRATED, NEWEST
 from raftoral.ids import MANAGEMENT
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import REPLICAS, AddNode, FormCluster, MoveNode
 from raftoral.runtime.cluster.joining import FOUNDER
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.errors import Unavailable, UnknownNode, UsageError
 from raftoral.ids import MANAGEMENT, NodeId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import RemoveNode
 from raftoral.values import millis_of
 

@@ -1,4 +1,4 @@
-"""Looks for the descendants of purged runs, so that `raftoral.machines.generation_counters` can drop their counters."""
+"""Looks for the descendants of purged runs, so that `raftoral.machines.records.generation_counters` can drop their counters."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RaftoralError
-from raftoral.machines import deletion, generation_counters, retention
 from raftoral.machines.commands import SurveyedCounters
+from raftoral.machines.records import generation_counters
+from raftoral.machines.runs import deletion, retention
 from raftoral.runtime.base.routing import from_wire
 
 if TYPE_CHECKING:

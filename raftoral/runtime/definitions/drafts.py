@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import MANAGEMENT, NodeId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import Enact
 from raftoral.registry import catalog
 from raftoral.runtime.base.tasks import BackgroundTasks

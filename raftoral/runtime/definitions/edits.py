@@ -11,7 +11,8 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.machines import management, runs
+from raftoral.machines.cluster import management
+from raftoral.machines.records import runs
 from raftoral.registry import catalog
 from raftoral.registry.definition import describe_changes
 from raftoral.replay.divergence import explain

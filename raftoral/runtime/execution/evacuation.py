@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftoral.machines import runs
 from raftoral.machines.commands import TakeOver
 from raftoral.machines.placement import preferred_owner
+from raftoral.machines.records import runs
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Takes up the bars that a group has recorded as pending; see `raftoral.machines.pending_bars`.
+"""Takes up the bars that a group has recorded as pending; see `raftoral.machines.runs.pending_bars`.
 
 Every member does, since the node that recorded a bar may be gone, and others may lack the code.
 """
@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError
 from raftoral.ids import NO_NODE
-from raftoral.machines import keyspace, pending_bars, runs
+from raftoral.machines import keyspace
+from raftoral.machines.records import runs
+from raftoral.machines.runs import pending_bars
 from raftoral.owner.core import RunOwner
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.history import ActivityEnded, decode, is_kind
@@ -24,8 +26,8 @@ from raftoral.runtime.execution.vault import Vault
 if TYPE_CHECKING:
     import asyncio
 
-    from raftoral.machines.pending_bars import PendingBar
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
+    from raftoral.machines.runs.pending_bars import PendingBar
     from raftoral.owner.protocol import OwnerEnvironment
     from raftoral.runtime.execution.fences import Fences
     from raftoral.runtime.execution.port import Port

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftoral.ids import Index, Millis
     from raftoral.kv import Reader
     from raftoral.machines.base import Result
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects.queues import Place
     from raftoral.runtime.base.sealing import Sealer

@@ -24,7 +24,7 @@ from raftoral.owner.stalls import CRASH_REASON
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
 
 log = logging.getLogger("raftoral.executor")
 

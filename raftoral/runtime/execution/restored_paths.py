@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.machines import lineage, runs
+from raftoral.machines.children import lineage
+from raftoral.machines.records import runs
 from raftoral.machines.retry import reuse
 from raftoral.owner import mailboxes
 from raftoral.replay.effects.sagas import UNDO

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack_trusted
 from raftoral.errors import CodecFailed
-from raftoral.machines import lineage
+from raftoral.machines.children import lineage
 from raftoral.replay.failures import as_error, failure_of, to_stored_failure
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import pack_result

@@ -10,7 +10,7 @@ from raftoral.replay.text import visible
 
 if TYPE_CHECKING:
     from raftoral.machines.events import Warned
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
     from raftoral.runtime.execution.driver import CachedRun
 
 log = logging.getLogger("raftoral.executor")

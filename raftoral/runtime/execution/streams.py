@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import pack
 from raftoral.errors import CodecFailed, RaftoralError
 from raftoral.formats import first_format, upgrade_required_message
-from raftoral.machines import runs, streams
 from raftoral.machines.commands import Emit, Many
+from raftoral.machines.records import runs
+from raftoral.machines.runs import streams
 from raftoral.owner.core import EVENT_FRAME_BYTES, SETTLE_BYTES_MAX
 from raftoral.replay.streams import Buffer, encode_batch
 
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import Epoch, RunId
     from raftoral.machines.base import Result
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
     from raftoral.replay.context import ActivityContext
     from raftoral.runtime.execution.port import Port
 

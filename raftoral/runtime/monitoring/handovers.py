@@ -8,7 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftoral.machines import management, runs
+from raftoral.machines.cluster import management
+from raftoral.machines.records import runs
 
 if TYPE_CHECKING:
     from raftoral.runtime.monitoring.observed import Observed

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import normalize_packed, pack, unpack
 from raftoral.convert import to_json
 from raftoral.errors import InvalidInput, RaftoralError
-from raftoral.machines import search
+from raftoral.machines.records import search
 from raftoral.tagged import flatten
 from raftoral.values import EXACT, Money, instant_of, millis_since_epoch, parse_span
 

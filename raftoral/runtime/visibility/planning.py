@@ -16,14 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput, RaftoralError
 from raftoral.ids import RunId
-from raftoral.machines import keyspace, runs, search
-from raftoral.machines.listing import Range
+from raftoral.machines import keyspace
+from raftoral.machines.records import runs, search
+from raftoral.machines.runs.listing import Range
 from raftoral.runtime.visibility.attributes import with_trailing_zeros
 from raftoral.runtime.visibility.filters import CELL, Condition, parse_instant
 from raftoral.values import Money, instant_of, millis_of
 
 if TYPE_CHECKING:
-    from raftoral.machines.listing import Filter
+    from raftoral.machines.runs.listing import Filter
     from raftoral.runtime.base.sealing import Sealer
     from raftoral.runtime.visibility.filters import Where
 

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from itertools import combinations, pairwise
 from typing import NamedTuple
 
-from raftoral.machines import queued_runs
+from raftoral.machines.queues import queued_runs
 from raftoral.owner.capacity import FAILURE_EVENTS_MAX
 from raftoral.replay import history as h
 from tests.runs.record import NEVER, is_scheduled

@@ -10,7 +10,8 @@ import pytest
 
 from raftoral.errors import NodeStopped, ProposalUnknown, Unavailable, UnknownRun
 from raftoral.ids import Epoch, GroupId, Index, Millis, NodeId, Position, RunId, Version
-from raftoral.machines import execution, runs
+from raftoral.machines import execution
+from raftoral.machines.records import runs
 from raftoral.replay.history import CellSet, Paused, Resumed, RunEnded, encode
 from raftoral.runtime.base.subscriptions import STATE, STEPS, Subscriptions, Topic
 from tests.virtual import run

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.ids import MANAGEMENT, NodeId
-from raftoral.machines import runs
+from raftoral.machines.records import runs
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader

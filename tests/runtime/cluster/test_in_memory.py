@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.ids import NodeId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.runtime.cluster.members import MEMORY_LOST_S
 from tests.bench.processes import Cluster
 from tests.runtime.cluster.inspection import count_runs, owners, zero

@@ -13,7 +13,6 @@ from raftoral.codec import pack
 from raftoral.errors import ProposalDropped
 from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import retention, runs
 from raftoral.machines.commands import (
     Command,
     Forget,
@@ -25,6 +24,8 @@ from raftoral.machines.commands import (
     decode,
 )
 from raftoral.machines.execution import Execution
+from raftoral.machines.records import runs
+from raftoral.machines.runs import retention
 from raftoral.replay.history import RunEnded, encode
 from raftoral.runtime.cluster.manager import (
     FORGET_EVERY_TICKS,

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.machines import management, runs
+from raftoral.machines.cluster import management
+from raftoral.machines.records import runs
 from raftoral.raft.messages import ConfOp
 from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.cluster.members import LEADER_TENURE_S, PROMOTION_WAIT_S

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import MoveMember
 from raftoral.runtime.cluster import members
 from tests.runtime.cluster.inspection import count_runs, owners, zero

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import patch
 
 from raftoral import Registry
-from raftoral.machines import planner
+from raftoral.machines.cluster import planner
 from raftoral.runtime.cluster.members import PLAN_EVERY_S, Members
 from tests.runs.cluster_stage import ClusterStage
 

@@ -19,7 +19,7 @@ from raftoral.errors import DefinitionRefused, NodeStopped, ReleaseTooOld, Usage
 from raftoral.formats import NEWEST, OLDEST, RELEASES
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.lang.verify import decode as decode_program
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.runtime.cluster.releases import Release
 from tests.bench import app
 from tests.bench.processes import Cluster, free_port

@@ -6,7 +6,7 @@ import pytest
 
 from raftoral.errors import UsageError
 from raftoral.ids import GroupId, NodeId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.runtime.cluster.removal import check_quorums
 from tests.machines.group_zero import Zero
 

@@ -4,8 +4,9 @@ import pytest
 
 from raftoral.formats import NEWEST
 from raftoral.ids import MANAGEMENT, GroupId
-from raftoral.machines import management, runs
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import MoveMember, TakeOver
+from raftoral.machines.records import runs
 from raftoral.raft.messages import ConfChange, ConfOp
 from raftoral.runtime.cluster import members
 from tests.runtime.cluster.inspection import count_runs, owners, zero

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import patch
 
 from raftoral import Compute, Registry, activity, workflow
-from raftoral.machines import runs
+from raftoral.machines.records import runs
 from raftoral.runtime.group_port import GroupPort
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node

@@ -17,7 +17,7 @@ from raftoral import (
     Update,
     workflow,
 )
-from raftoral.machines import runs
+from raftoral.machines.records import runs
 from raftoral.owner.core import RunOwner
 from raftoral.owner.protocol import NOTHING
 from raftoral.replay.history import TimerFired, is_kind

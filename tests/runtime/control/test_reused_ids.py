@@ -23,7 +23,9 @@ from raftoral import (
     workflow,
 )
 from raftoral.errors import from_fields, to_fields
-from raftoral.machines import generation_counters, keyspace, mail
+from raftoral.machines import keyspace
+from raftoral.machines.records import generation_counters
+from raftoral.machines.runs import mail
 from raftoral.runtime.redaction import redact_error
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node

@@ -27,7 +27,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.errors import DiskFull
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.replay import history as h
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node

@@ -17,9 +17,9 @@ import pytest
 
 from raftoral.errors import Cancelled, ProposalUnknown, WorkflowFailed
 from raftoral.ids import Millis, NodeId, RunId
-from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Publish, TakeOver
 from raftoral.machines.execution import Signalled
+from raftoral.machines.records import runs
 from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import current

@@ -14,7 +14,6 @@ import pytest
 from raftoral.codec import pack
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.ids import NodeId, RunId
-from raftoral.machines import mail, runs
 from raftoral.machines.commands import (
     BeatCallback,
     Cancel,
@@ -24,6 +23,8 @@ from raftoral.machines.commands import (
     Resume,
     Update,
 )
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
 from raftoral.replay.context import current
 from raftoral.replay.effects import (
     Callback,

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftoral.ids import RunId
-from raftoral.machines import runs
 from raftoral.machines.commands import Cancel
+from raftoral.machines.records import runs
 from raftoral.registry.app import Registry
 from raftoral.replay.effects import (
     Compute,

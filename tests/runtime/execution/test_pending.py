@@ -11,8 +11,9 @@ import pytest
 from raftoral import Node, Parallel, Sleep
 from raftoral.codec import pack
 from raftoral.ids import NodeId, RunId
-from raftoral.machines import mail, runs
 from raftoral.machines.commands import HandOver, Pause, Resume, Signal, StartRun, TakeOver, Update
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
 from raftoral.replay.context import current
 from raftoral.replay.effects import (
     Checkpoint,

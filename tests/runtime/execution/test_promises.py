@@ -15,8 +15,8 @@ import pytest
 from raftoral.codec import pack
 from raftoral.errors import WorkflowFailed
 from raftoral.ids import NodeId, RunId
-from raftoral.machines import mail
 from raftoral.machines.commands import HandOver, Signal, Update
+from raftoral.machines.runs import mail
 from raftoral.registry.app import Registry
 from raftoral.replay import history, pending_events
 from raftoral.replay.effects import (

@@ -7,8 +7,9 @@ import pytest
 from raftoral import CallWorkflow, Compute, Queue, Registry, workflow
 from raftoral.cli.runs import _suggested_commands
 from raftoral.errors import ProposalDropped
-from raftoral.machines import children, runs
+from raftoral.machines.children import children
 from raftoral.machines.commands import HandOver, Many, Migrate, Settle, decode
+from raftoral.machines.records import runs
 from raftoral.owner import stalls
 from raftoral.owner.core import RunOwner
 from raftoral.runtime.control.stalled_parents import OVERDUE_MS

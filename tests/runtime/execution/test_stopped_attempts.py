@@ -12,8 +12,8 @@ import pytest
 from raftoral import Compute, ForEach, Saga, WorkflowFailed, activity, current_attempt, workflow
 from raftoral.cli.runs import _attempt_line
 from raftoral.codec import pack
-from raftoral.machines import runs
 from raftoral.machines.commands import Cancel, Pause, Resume, RetryRun, StartRun
+from raftoral.machines.records import runs
 from raftoral.replay.effects import Activity
 from raftoral.replay.failures import outcome_unknown
 from raftoral.replay.history import ActivityEnded, AttemptFailed

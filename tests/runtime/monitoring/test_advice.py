@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral.ids import Millis
-from raftoral.machines import encryption_keys, restored_runs
+from raftoral.machines.cluster import encryption_keys
+from raftoral.machines.runs import restored_runs
 from raftoral.owner import stalls
 from raftoral.runtime.explanations import parked_commands, why
 from raftoral.runtime.monitoring import metrics

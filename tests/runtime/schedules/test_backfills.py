@@ -14,7 +14,8 @@ from raftoral import (
     WorkflowFailed,
     workflow,
 )
-from raftoral.machines import lineage, runs
+from raftoral.machines.children import lineage
+from raftoral.machines.records import runs
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 

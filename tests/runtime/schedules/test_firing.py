@@ -13,9 +13,10 @@ from raftoral.codec import pack
 from raftoral.errors import DiskFull, ProposalDropped, ProposalUnknown
 from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines import commands, execution, outbox, schedules
+from raftoral.machines import commands, execution, outbox
 from raftoral.machines.outbox import Begin, Say
-from raftoral.machines.schedules import Spec, run_id_of
+from raftoral.machines.schedules import schedules
+from raftoral.machines.schedules.schedules import Spec, run_id_of
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.schedules.firing import ScheduleRunner
 from raftoral.values import instant_of, millis_since_epoch

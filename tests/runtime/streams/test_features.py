@@ -32,7 +32,9 @@ from raftoral import (
 )
 from raftoral.errors import CodecFailed
 from raftoral.formats import first_format
-from raftoral.machines import keyspace, runs, streams
+from raftoral.machines import keyspace
+from raftoral.machines.records import runs
+from raftoral.machines.runs import streams
 from raftoral.replay.streams import STREAM_BYTES_MAX
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.cluster.node_reports import Condition

@@ -11,7 +11,7 @@ import pytest
 
 from raftoral import Money
 from raftoral.errors import InvalidInput
-from raftoral.machines.listing import Filter
+from raftoral.machines.runs.listing import Filter
 from raftoral.runtime.visibility.filters import Where
 from raftoral.runtime.visibility.planning import sources
 from raftoral.tagged import MOMENT, tagged

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from raftoral import Registry
-from raftoral.machines import planner
+from raftoral.machines.cluster import planner
 from tests.sim.stack.service import Service, work
 
 

@@ -20,7 +20,7 @@ from raftoral import (
     current_attempt,
     workflow,
 )
-from raftoral.machines import planner
+from raftoral.machines.cluster import planner
 from tests.runtime import executors
 from tests.runtime.virtual_node import virtual_node
 from tests.sim.stack.service import Service

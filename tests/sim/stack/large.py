@@ -9,8 +9,10 @@ from functools import partial
 from raftoral import Checkpoint, Compute, Flow, Registry, activity, scope, workflow
 from raftoral.groups.config import HostConfig
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.machines import listing, management, runs
+from raftoral.machines.cluster import management
 from raftoral.machines.placement import slot_of
+from raftoral.machines.records import runs
+from raftoral.machines.runs import listing
 from raftoral.raft.messages import ConfState
 from raftoral.runtime.config import GROUPS
 from raftoral.transport.frame import encode

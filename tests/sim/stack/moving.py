@@ -11,7 +11,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId
-from raftoral.machines import commands, management, planner
+from raftoral.machines import commands
+from raftoral.machines.cluster import management, planner
 from tests.sim.stack.cluster import StackCluster
 
 if TYPE_CHECKING:

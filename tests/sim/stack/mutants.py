@@ -6,7 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.groups.host import Host
-from raftoral.machines import management, owners
+from raftoral.machines.cluster import management
+from raftoral.machines.runs import owners
 from raftoral.owner import decisions
 from raftoral.owner.core import RunOwner
 from raftoral.runtime.cluster.liveness import Liveness

@@ -21,17 +21,12 @@ from raftoral import (
 )
 from raftoral.errors import RunEnded, Unavailable, UnknownDefinition
 from raftoral.ids import MANAGEMENT, RunId
-from raftoral.machines import (
-    encryption_keys,
-    events,
-    execution,
-    lifecycle,
-    outbox,
-    queued_runs,
-    restored_runs,
-)
+from raftoral.machines import events, execution, outbox
+from raftoral.machines.cluster import encryption_keys
 from raftoral.machines.commands import JOIN, Grant
 from raftoral.machines.context import get_run
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.runs import lifecycle, restored_runs
 from raftoral.owner.core import RunOwner
 from raftoral.replay.effects.queues import Place
 from raftoral.security.keys import ID_BYTES, KEY_BYTES, KeyRing

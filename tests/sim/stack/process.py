@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed
 from raftoral.ids import MANAGEMENT, GroupId
-from raftoral.machines import management
+from raftoral.machines.cluster import management
 from raftoral.machines.commands import TakeOver, decode
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine

@@ -14,7 +14,8 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.machines import events as told
-from raftoral.machines import listing, runs
+from raftoral.machines.records import runs
+from raftoral.machines.runs import listing
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,

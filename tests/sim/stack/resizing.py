@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import Unavailable
 from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId
-from raftoral.machines import commands, management
+from raftoral.machines import commands
+from raftoral.machines.cluster import management
 from raftoral.runtime.views import ClusterView
 from tests.sim.cluster import CONVERGES
 from tests.sim.stack.moving import MovingCluster

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Final
 from raftoral import Compute, Flow, Registry, activity, current_attempt, remember, workflow
 from raftoral.errors import NodeRemoved
 from raftoral.ids import GroupId, NodeId, RunId
-from raftoral.machines import owners, runs
+from raftoral.machines.records import runs
+from raftoral.machines.runs import owners
 from tests.sim.faults import CALM
 from tests.sim.stack.moving import MovingCluster
 from tests.sim.stack.process import StackProcess

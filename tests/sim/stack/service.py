@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, remember, workflow
 from raftoral.ids import NodeId, RunId
-from raftoral.machines import runs
 from raftoral.machines.commands import JOIN
+from raftoral.machines.records import runs
 from raftoral.replay.context import current
 from raftoral.replay.history import Event, decode
 from tests.sim.cluster import Options
@@ -18,7 +18,7 @@ from tests.sim.stack.cluster import EXECUTION, StackCluster
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from raftoral.machines.runs import Run
+    from raftoral.machines.records.runs import Run
     from raftoral.runtime.engine import Engine
 
 

@@ -28,7 +28,8 @@ from raftoral import (
 )
 from raftoral.convert import result_as
 from raftoral.errors import Unavailable
-from raftoral.machines import runs, streams
+from raftoral.machines.records import runs
+from raftoral.machines.runs import streams
 from raftoral.replay import streams as buffers
 from raftoral.runtime.execution.streams import StreamWriter
 from raftoral.runtime.group_port import GroupPort

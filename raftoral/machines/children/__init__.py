@@ -1,0 +1,1 @@
+"""Parent and child runs: their requests, their ends and their lineage."""

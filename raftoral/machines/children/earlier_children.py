@@ -1,0 +1,196 @@
+"""Records of the children that a run started before a retry, and that it may request again.
+
+A child expires by its own retention and leaves no tombstone, so only its parent knows that it has existed.
+
+Invariant: a retried parent that makes the same call again never starts that child from the beginning. If the child
+has expired, its start is refused. A child whose end stays (`raftoral.machines.retry.outcomes`) is not requested at all.
+A child that must start from the beginning gets a generation, and so idempotency keys, that no earlier one has had.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack, unpack_record
+from raftoral.ids import Index, Millis, RunId
+from raftoral.kv import Overlay
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines.children import children
+from raftoral.machines.outbox import Begin
+from raftoral.machines.records import runs
+from raftoral.machines.retry import deferred, outcomes, truncation
+from raftoral.replay.history import ChildEnded, ChildRequested
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.history import Event
+
+_NEVER_STARTED: Final = b"never started"
+"""Stored in place of a record if the child's start was refused."""
+
+_START_ERRORS: Final = ("UnknownDefinition", "InvalidInput")
+"""The failures by which a refused start is recognized in a run from before format 4."""
+
+GENERATIONS_PER_RETRY: Final = 1_000_000
+"""The generations that are reserved for a child per retry of its parent, which does not know how many it has used."""
+
+
+class EarlierChild(NamedTuple):
+    """The `outcomes.request_digest` of a child, and the log index of the first retry after its request."""
+
+    request: bytes
+    since: Index
+
+
+def _decode(data: bytes | None) -> EarlierChild | None:
+    return None if data is None or data == _NEVER_STARTED else EarlierChild(*unpack_record(data))
+
+
+def requested_again(
+    events: Sequence[Event], cut: truncation.Cut, prefix: str, *, marks_refusals: bool
+) -> Iterator[ChildRequested]:
+    """Yield the requests that a retry with this cut repeats.
+
+    ``prefix`` starts the ids of the run's own children; the others belong to the source of a fork. Unless the run's
+    group ``marks_refusals``, a child whose end looks like a refused start is left out.
+    """
+    ends = {each.path: each for each in events if isinstance(each, ChildEnded)}
+    reopened = truncation.open_steps(events[at] for at in cut.kept).values()
+    for event in (*reopened, *(events[at] for at in cut.dropped)):
+        if isinstance(event, ChildRequested) and event.id == prefix + event.path:
+            match ends.get(event.path):
+                case ChildEnded(_, False, [name, *_]) if (
+                    name in _START_ERRORS and not marks_refusals
+                ):
+                    pass
+                case _:
+                    yield event
+
+
+def _repeated(
+    reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut
+) -> list[tuple[ChildRequested, bool]]:
+    """Return the requests that a retry repeats, each with whether it continues an earlier child."""
+    marks_refusals = runs.rules_of(reader, run).retries_undo_end
+    requests = requested_again(events, cut, f"{run.id}/{run.keys}/", marks_refusals=marks_refusals)
+    return [
+        (
+            event,
+            event.path not in cut.cleanup
+            and reader.get(keyspace.earlier_child_key(run.id, event.path)) != _NEVER_STARTED,
+        )
+        for event in requests
+    ]
+
+
+def store(context: CommandContext, run: Run, events: Sequence[Event], cut: truncation.Cut) -> None:
+    """Record the children that the retry of ``run``, whose history is ``events``, may request again."""
+    for event, continues in _repeated(context.txn, run, events, cut):
+        key, request = (
+            keyspace.earlier_child_key(run.id, event.path),
+            outcomes.request_digest(event),
+        )
+        record = _decode(context.txn.get(key))
+        if not continues:
+            context.txn.delete(key)
+        elif record is None or record.request != request:
+            context.txn.put(key, pack_record(EarlierChild(request, context.index)))
+
+
+def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut) -> list[str]:
+    """Return the children that must still exist for a retry to continue: the awaited ones whose end does not stay."""
+    trial = Overlay(reader)  # It is never committed.
+    if runs.rules_of(reader, run).retries_keep_outcomes:
+        outcomes.record(trial, run, events, runs.event_times(reader, run.id), cut)
+    return [
+        event.id
+        for event, continues in _repeated(reader, run, events, cut)
+        if continues
+        and not (event.detached or outcomes.find(trial, run, event.path, outcomes.CHILD))
+    ]
+
+
+def on_refused(context: CommandContext, begin: Begin, parent: children.Parent) -> None:
+    """Note that the start of a child was refused, so that a retry of its parent may start it."""
+    run = runs.find(context.txn, RunId(parent.id))
+    if run is None or run.keys != parent.generation or begin.policy == commands.REVIVE:
+        return
+    key = keyspace.earlier_child_key(run.id, parent.path)
+    record = _decode(context.txn.get(key))
+    if record is None:
+        context.txn.put(key, _NEVER_STARTED)
+    elif record.since > parent.asked:  # The parent was retried while this start was in flight.
+        context.txn.delete(key)
+
+
+def must_exist(reader: Reader, begin: Begin) -> bool:
+    """Return whether ``begin`` repeats a request that has started a child before a retry."""
+    if begin.policy not in (commands.RESUME, commands.RESUME_ANEW):
+        return False
+    parent = children.parent_of(begin.parent)
+    assert parent is not None, "only a parent resumes a run"
+    record = _decode(reader.get(keyspace.earlier_child_key(RunId(parent.id), parent.path)))
+    if record is None or record.since > parent.asked:
+        return False
+    return record.request == outcomes.request_digest(_as_request(begin, parent.path))
+
+
+def _as_request(begin: Begin, path: str) -> ChildRequested:
+    """Return a request with the workflow and the input of ``begin``."""
+    return ChildRequested(path, "", begin.name, 0, unpack(begin.input), "", detached=False)
+
+
+def is_changed(reader: Reader, run_id: RunId, request: ChildRequested) -> bool:
+    """Return whether a retried run requests a child with another workflow or input than before."""
+    record = _decode(reader.get(keyspace.earlier_child_key(run_id, request.path)))
+    return record is not None and record.request != outcomes.request_digest(request)
+
+
+def has_other_call(reader: Reader, begin: Begin) -> bool:
+    """Return whether ``begin`` replaces an earlier child, because a retry has changed its workflow or input."""
+    parent = children.parent_of(begin.parent)
+    if parent is None or begin.policy not in (commands.RESUME, commands.RESUME_ANEW):
+        return False
+    return is_changed(reader, RunId(parent.id), _as_request(begin, parent.path))
+
+
+def first_generation(reader: Reader, begin: Begin) -> int:
+    """Return the generation for a child that replaces an earlier one, in case that has expired; 0 for other runs."""
+    if begin.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
+        return 0
+    parent = children.parent_of(begin.parent)
+    assert parent is not None, "only a parent resumes or restarts a run"
+    run = runs.find(reader, RunId(parent.id))
+    if run is None or not (begin.policy == commands.RESTART or has_other_call(reader, begin)):
+        return 0
+    return (run.generation - parent.generation) * GENERATIONS_PER_RETRY
+
+
+def retry_time(reader: Reader, begin: Begin) -> Millis:
+    """Return the `StartRun.retried_at` for a start from this group's outbox; 0 unless it may retry a child."""
+    if begin.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.REVIVE):
+        return Millis(0)
+    parent = children.parent_of(begin.parent)
+    assert parent is not None, "only a parent resumes or revives a run"
+    return deferred.retry_time(reader, RunId(parent.id))
+
+
+def first_starts(reader: Reader) -> dict[str, int]:
+    """Return the number of the oldest start in the outbox for each run that has one."""
+    numbers: dict[str, int] = {}
+    for number, message in outbox.messages(reader):
+        if isinstance(message, Begin):
+            numbers.setdefault(message.run_id, number)
+    return numbers
+
+
+def expired_message(child: str) -> str:
+    """Return the message of the failure of a step whose child is gone."""
+    return (
+        f"child {child} has expired since its parent first called it; it is not started again, "
+        "because that would repeat its completed steps"
+    )

@@ -1,0 +1,121 @@
+"""The *lineage* of a run: what distinguishes it from other runs that had or will have its id.
+
+The keys of transactional steps contain it, so it must be the same when a restored cluster starts a run again. A run
+that a caller started has its start time as its lineage. A child, a scheduled run and a run from an application's
+outbox are given one (docs/design/transactions.md). It is stored in `Run.request`, so that the record stays short.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import RunId
+from raftoral.machines import group_time, keyspace
+from raftoral.machines.children.children import parent_of
+from raftoral.machines.commands import JOIN
+from raftoral.machines.records import runs
+from raftoral.values import millis_since_epoch
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import StartRun
+    from raftoral.machines.records.runs import Run
+
+_PREFIX: Final = "~lineage:"
+_RESTORED: Final = "~restored"
+_SCHEDULED: Final = re.compile("schedule ([0-9]{1,19})")
+
+PERIOD_MAX_MS: Final = 30 * 86_400_000
+"""The longest period of `of_scheduled`. It is the default id retention, which therefore needs no record."""
+
+
+def as_request(lineage: str, *, restored: bool = False) -> str:
+    """Return the request id that gives a new run this lineage. With ``restored``, a lost cluster has started it."""
+    return _PREFIX + lineage + _RESTORED * restored
+
+
+def split_request(request: str) -> tuple[str, bool]:
+    """Return the id by which a start is deduplicated, and the ``restored`` of `as_request`."""
+    is_restored = request.startswith(_PREFIX) and request.endswith(_RESTORED)
+    return request.removesuffix(_RESTORED) if is_restored else request, is_restored
+
+
+def of_run(run: Run) -> str:
+    """Return the lineage of a run. Stored rows depend on this formula."""
+    request = runs.split_start(run.request)[0]
+    first = request.removeprefix(_PREFIX) if request.startswith(_PREFIX) else str(run.started_at)
+    # After a restore, a signal may start other work under a generation's number than in the lost cluster.
+    return f"{first}@{run.restarted_at}" if run.restarted_at else first
+
+
+def is_inherited(run: Run) -> bool:
+    """Return whether a run was given its lineage. A child that started before format 4 was not."""
+    return run.request.startswith(_PREFIX)
+
+
+def of_top_level(lineage: str) -> str:
+    """Return the part of a lineage that all members of a family share, whatever their retries and restarts."""
+    return lineage.partition("+")[0].partition("@")[0]
+
+
+def of_start(reader: Reader, start: StartRun) -> str:
+    """Return the lineage for a run that a parent or a schedule starts; empty if the parent has been purged.
+
+    ``reader`` is the state of their group. The run's group completes the lineage of a schedule, in `of_scheduled`.
+    """
+    parent = parent_of(start.parent)
+    assert parent is not None, "only parents and schedules send starts"
+    if not parent.path:
+        return f"schedule {_age_of_time(reader, parent.id, start)}"
+    run = runs.find(reader, RunId(parent.id))
+    if run is None:
+        return ""
+    if start.policy == JOIN:
+        return of_run(run)
+    # If the first child was purged, the one that a retry starts must not find the rows of compensated steps.
+    retried_as = run.generation if run.keys == parent.generation else run.keys - 1
+    return f"{of_run(run)}+{retried_as}"
+
+
+def _age_of_time(reader: Reader, schedule: str, start: StartRun) -> int:
+    """Return the milliseconds since the time of a backfilled or triggered run; 0 for a firing."""
+    if reader.get(keyspace.scheduled_key(schedule, start.run_id)) is None:
+        return 0
+    due = millis_since_epoch(datetime.fromisoformat(start.run_id.rpartition("@")[2]))
+    return max(0, group_time.now(reader) - due)
+
+
+def of_scheduled(txn: Transaction, start: StartRun) -> str:
+    """Return the lineage to store for a new run, in its own group. That of a schedule's run has an age so far.
+
+    The age is counted in periods that are no longer than any earlier run has reserved the id for. So a run that
+    finds the id free gets a higher number than they had, however the retention has changed.
+    """
+    scheduled = _SCHEDULED.fullmatch(start.lineage)
+    if scheduled is None or "/" in start.run_id:
+        return start.lineage
+    period = _shorten_period(txn, start.run_id, max(start.retention, start.id_retention))
+    return f"schedule {int(scheduled[1]) // period}"
+
+
+def note_purge(txn: Transaction, run: Run) -> None:
+    """Record for how long a purged run of a schedule reserves its id, since its retention may have been changed."""
+    if run.request.startswith(f"{_PREFIX}schedule ") and "/" not in run.id:
+        _shorten_period(txn, run.id, max(run.retention, run.id_retention))
+
+
+def _shorten_period(txn: Transaction, run_id: str, reserved: int) -> int:
+    """Return the period of a run's schedule, after lowering it to ``reserved`` milliseconds.
+
+    The record outlives the schedule, whose id can be used again. So schedules share 65,536 keys.
+    """
+    schedule = run_id.rpartition("@")[0]
+    key = keyspace.REUSE_PERIODS + blake2b(schedule.encode(), digest_size=2).digest()
+    period = keyspace.number_of(txn.get(key)) or PERIOD_MAX_MS
+    if 0 < reserved < period:
+        txn.put(key, keyspace.u64(reserved))
+        return reserved
+    return period

@@ -1,0 +1,1 @@
+"""Queues: limits, permits, and the runs that wait for one."""

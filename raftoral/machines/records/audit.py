@@ -1,0 +1,65 @@
+"""A run's audit trail: the nodes that owned it, and the users who changed it.
+
+Both lists are stored outside the history, so they do not affect its bytes. Release 0.2 stores neither. To keep
+the states of mixed releases equal, a group records owners only after `KeepOwners`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import group_time, keyspace
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+KEEPS_OWNERS: Final = keyspace.count_key("owners")
+ENTRIES_MAX: Final = 32
+"""How many of the most recent owners, and of the most recent actions, are kept per run."""
+
+
+def keep_owners(context: CommandContext, _command: object) -> Result:
+    """Start recording the owners of runs."""
+    context.txn.put(KEEPS_OWNERS, b"\1")
+    return ["ok"]
+
+
+def owner_history(reader: Reader, run: Run) -> list[Any]:
+    """Return ``[history position, node, time]`` for each owner of a run, the current owner last."""
+    data = reader.get(keyspace.run_prefix(run.id) + b"o")
+    return [[0, run.owner, run.started_at]] if data is None else unpack_record(data)
+
+
+def record_owner(txn: Transaction, new: Run, old: Run) -> None:
+    """Record a change of owner or generation. Nothing is stored for a run that has had only one owner."""
+    if txn.get(KEEPS_OWNERS) is None:
+        return
+    is_new_history = new.keys != old.keys  # Continue-as-new changes `keys`; a retry does not.
+    entries = (
+        []
+        if is_new_history
+        else [each for each in owner_history(txn, old) if each[0] <= new.length]
+    )
+    if not entries or entries[-1][1] != new.owner:
+        entries.append([new.length, new.owner, group_time.now(txn)])
+    key = keyspace.run_prefix(new.id) + b"o"
+    if len(entries) > 1 or (entries[0][0] and not is_new_history):
+        txn.put(key, pack_record(entries[-ENTRIES_MAX:]))
+    else:
+        txn.delete(key)
+
+
+def user_actions(reader: Reader, run_id: str) -> list[Any]:
+    """Return ``[time, user, action]`` for each change that a named user made to a run, oldest first."""
+    data = reader.get(keyspace.run_prefix(run_id) + b"b")
+    return [] if data is None else unpack_record(data)
+
+
+def record_action(context: CommandContext, run_id: str, who: str, what: str) -> None:
+    """Record that ``who`` has just changed a run."""
+    entries = [*user_actions(context.txn, run_id), [context.now, who[:200], what]]
+    context.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(entries[-ENTRIES_MAX:]))

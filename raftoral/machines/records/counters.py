@@ -1,0 +1,115 @@
+"""Counters of runs by version and status, and of stopped runs by cause, so that reading them needs no scan.
+
+A group starts counting at its first `CountRuns` command. Each such command backfills a batch of existing runs in
+order of start time, which includes those stored by older releases. The *cursor* is the index key of the last run
+counted. Changes to runs after the cursor are ignored until the backfill reaches them.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import group_time, keyspace
+from raftoral.replay.describe import step_name
+from raftoral.replay.history import StepEnd, decode
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.records.runs import Run
+
+CURSOR: Final = keyspace.count_key("cursor")
+ALL: Final = b"\xff"
+"""The value of the cursor once all runs are counted."""
+_TOTALS: Final = "total/"
+_CAUSES: Final = keyspace.count_key("cause/")
+_RUNS_OF_CAUSE: Final = keyspace.count_key("runs/")
+_CAUSE_OF_RUN: Final = keyspace.count_key("run/")
+
+EVENTS_SEARCHED: Final = 200
+"""How many events before the end of a history are searched for the failed step."""
+
+
+class Cause(NamedTuple):
+    """Why a set of runs has the status ``kind``: failed, parked or paused. ``detail`` is the error name or reason."""
+
+    kind: str
+    workflow: str
+    version: int
+    step: str
+    detail: str
+
+
+def add(txn: Transaction, run: Run, delta: int) -> None:
+    """Add a run to the counters (1) or remove it (-1), if the cursor has passed it."""
+    cursor = txn.get(CURSOR)
+    if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
+        return
+    keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
+    if run.status in ("failed", "parked", "paused"):
+        (_add_cause if delta > 0 else _remove_cause)(txn, run)
+
+
+def _add_cause(txn: Transaction, run: Run) -> None:
+    """Count a run under its cause, and index it in both directions: cause by run, and runs by cause and time."""
+    step, detail = "", run.reason[:200]
+    if not run.live:
+        detail, event = find_failure(txn, run)
+        step = "" if event is None else step_name(event)
+    cause = pack_record([run.status, run.name, run.version, step, detail])
+    since = run.ended_at or group_time.now(txn)
+    entry = cause + keyspace.u64(since)
+    txn.put(_CAUSE_OF_RUN + run.id.encode(), entry)
+    txn.put(_RUNS_OF_CAUSE + entry + run.id.encode(), b"")
+    txn.put(_CAUSES + cause, keyspace.u64(keyspace.number_of(txn.get(_CAUSES + cause)) + 1))
+
+
+def _remove_cause(txn: Transaction, run: Run) -> None:
+    """Undo `_add_cause`, using the cause that it stored for the run."""
+    entry = txn.get(_CAUSE_OF_RUN + run.id.encode())
+    assert entry is not None, "a counted run has no stored cause"
+    txn.delete(_CAUSE_OF_RUN + run.id.encode())
+    txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
+    key = _CAUSES + entry[:-8]
+    if remaining := keyspace.number_of(txn.get(key)) - 1:
+        txn.put(key, keyspace.u64(remaining))
+    else:
+        txn.delete(key)
+
+
+def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
+    """Return a failed run's error name, and the event of the step that caused the error, if any."""
+    stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
+    events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)
+    name = next(events).value[0]
+    for event in islice(events, EVENTS_SEARCHED):
+        has_failed = isinstance(event, StepEnd) and not event.ok
+        if has_failed and name in (event.value[0], "CompensationFailed"):
+            return name, event
+    return name, None
+
+
+def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
+    """Return the number of runs by status, workflow and version. Complete once the cursor is `ALL`."""
+    prefix, totals = keyspace.count_key(_TOTALS), {}
+    for key, data in reader.scan(prefix):
+        status, version, name = key[len(prefix) :].decode().split("/", 2)
+        totals[status, name, int(version)] = keyspace.number_of(data)
+    return totals
+
+
+def causes(reader: Reader) -> Iterator[tuple[Cause, int]]:
+    """Yield each cause with its number of runs, the causes of failed runs first."""
+    for key, data in reader.scan(_CAUSES):
+        yield Cause(*unpack_record(key[len(_CAUSES) :])), keyspace.number_of(data)
+
+
+def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
+    """Yield ``(since, run id)`` for each run that has this cause, oldest first."""
+    prefix = _RUNS_OF_CAUSE + pack_record([*cause])
+    for key, _ in reader.scan(prefix):
+        rest = key[len(prefix) :]
+        yield keyspace.number_of(rest[:8]), rest[8:].decode()

@@ -1,0 +1,110 @@
+"""Tombstones of purged runs, which keep an id reserved after the run's history and result are deleted.
+
+A tombstone holds digests of the id, the workflow and the input, and the run's final status. It guarantees that an
+id names one run for the whole ``id_retention`` that the run started with. Children have no tombstones: only a
+message from the parent can start a child, and `raftoral.machines.outbox` drops late duplicates of those.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.codec import pack_record, trim_defaults, unpack_record
+from raftoral.ids import Millis, RunId
+from raftoral.machines import keyspace
+from raftoral.machines.records import runs
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.records.runs import Run
+
+
+class Tombstone(NamedTuple):
+    """The tombstone of a purged run.
+
+    ``work`` is the `work_digest` of its workflow and input, and ``request`` is the digest of the request that
+    started it. The id is released when the group's age (its total uptime) reaches ``free_at``. A run that was
+    ``deleted`` did not expire; a user deleted it.
+    """
+
+    work: bytes
+    request: bytes
+    status: str
+    generation: int
+    free_at: Millis
+    deleted: bool = False
+
+
+def digest(text: str) -> bytes:
+    """Return an eight-byte digest of a string, or empty bytes for an empty string."""
+    return blake2b(text.encode(), digest_size=8).digest() if text else b""
+
+
+def work_digest(name: str, input_hash: bytes) -> bytes:
+    """Return an eight-byte digest of a run's workflow and input."""
+    return blake2b(pack_record([name, input_hash]), digest_size=8).digest()
+
+
+def _id_digest(run_id: RunId) -> bytes:
+    return blake2b(run_id.encode(), digest_size=16).digest()
+
+
+def add_tombstone(txn: Transaction, run: Run, *, deleted: bool = False) -> None:
+    """Store a tombstone for a run that is being purged, if its id stays reserved for longer than its history.
+
+    The id of a ``deleted`` run stays reserved for as long as it would have been without the deletion.
+    """
+    if "/" in run.id or run.unstarted or (run.id_retention <= run.retention and not deleted):
+        return
+    work, request = work_digest(run.name, run.input_hash), digest(runs.split_start(run.request)[0])
+    free_at = Millis(run.ended_age + run.id_retention)
+    if deleted:
+        free_at = max(free_at, runs.expiry(run, run.ended_age))
+    tombstone = Tombstone(work, request, run.status, run.generation, free_at, deleted)
+    txn.put(keyspace.REMOVED_IDS + _id_digest(run.id), pack_record(trim_defaults(tombstone)))
+    txn.put(keyspace.FREE_IDS + keyspace.u64(free_at) + _id_digest(run.id), b"")
+
+
+def find(reader: Reader, run_id: RunId) -> Tombstone | None:
+    """Return the tombstone of a purged run, or None."""
+    data = reader.get(keyspace.REMOVED_IDS + _id_digest(run_id))
+    return None if data is None else Tombstone(*unpack_record(data))
+
+
+def release(txn: Transaction, run_id: RunId, tombstone: Tombstone) -> None:
+    """Delete a tombstone, which releases its id."""
+    _delete(txn, keyspace.u64(tombstone.free_at) + _id_digest(run_id))
+
+
+def release_expired(txn: Transaction, age: Millis, limit: int) -> int:
+    """Delete at most ``limit`` expired tombstones; return the number deleted."""
+    keys = (key[len(keyspace.FREE_IDS) :] for key, _ in txn.scan(keyspace.FREE_IDS))
+    expired = list(takewhile(lambda key: keyspace.number_of(key[:8]) <= age, islice(keys, limit)))
+    for key in expired:
+        _delete(txn, key)
+    return len(expired)
+
+
+def _delete(txn: Transaction, key: bytes) -> None:
+    txn.delete(keyspace.FREE_IDS + key)
+    txn.delete(keyspace.REMOVED_IDS + key[8:])
+
+
+def missing_run_error(reader: Reader, run_id: RunId) -> tuple[str, str]:
+    """Return the error code and message for a run that has no record."""
+    tombstone = find(reader, run_id)
+    if tombstone is None:
+        return (
+            "unknown_run",
+            f"run {run_id!r} not found; finished runs are deleted after their retention time",
+        )
+    return purged_run_error(run_id, tombstone)
+
+
+def purged_run_error(run_id: RunId, tombstone: Tombstone) -> tuple[str, str]:
+    """Return the error code and message for a purged run."""
+    about = f"run {run_id} has ended ({tombstone.status})"
+    when = "on request" if tombstone.deleted else "after their retention time"
+    return "result_expired", f"{about}; its history and result were deleted {when}"

@@ -1,0 +1,1 @@
+"""Handlers for an existing run: its history, messages, owner, end and removal."""

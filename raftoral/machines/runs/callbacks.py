@@ -1,0 +1,380 @@
+"""Callbacks: steps that an external system completes by presenting a token.
+
+A token identifies its run and step and contains a secret, so its holder can complete that step and no other. A
+callback is completed only once: repeating the same completion succeeds, and a different one is rejected.
+
+The run's *owner*, the node that executes it, opens callbacks and proposes their timeouts. The token's *holder* sends
+heartbeats and the result. The functions here apply both kinds of command to the Raft group's state.
+"""
+
+from __future__ import annotations
+
+from base64 import b32decode, b32encode
+from binascii import Error as Base32Error
+from dataclasses import astuple, dataclass, replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import normalize_packed, pack, pack_record, unpack_record
+from raftoral.errors import CorruptionError, UsageError
+from raftoral.ids import Millis, Position, RunId
+from raftoral.machines import keyspace
+from raftoral.machines.children import children
+from raftoral.machines.context import Refused, check_sealed, unpack_canonical
+from raftoral.machines.events import CallbackMarked
+from raftoral.machines.records import runs
+from raftoral.machines.retry import outcomes
+from raftoral.machines.runs.appends import append_arrival
+from raftoral.replay import history
+from raftoral.replay.history import EVENT_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines import commands
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.history import CallbackEnded, CallbackOpened, Event
+    from raftoral.values import Value
+
+SECRET_BYTES: Final = 16
+
+TIMEOUT, HEARTBEAT_TIMEOUT = "Timeout", "HeartbeatTimeout"
+"""The names of the only failures with which an owner may end a callback."""
+
+ABANDONED: Final = b"abandoned"
+"""The `Open.outcome` of a callback whose result the code cannot read. It is not part of the history."""
+
+
+# ------------------------------------------------------------------ tokens
+@dataclass(frozen=True, slots=True)
+class Token:
+    """The contents of a callback token. ``secret`` is 16 random bytes."""
+
+    run_id: RunId
+    generation: int
+    path: str
+    secret: bytes
+
+    def encode(self) -> str:
+        """Return the token as a string of lower-case letters and digits.
+
+        It starts with ``rcb9``, and another ``9`` (not a base32 digit) precedes the secret. This lets
+        `history.without_secrets` find tokens anywhere in a value.
+        """
+        return f"rcb9{_to_base32(pack_record([self.run_id, self.generation, self.path]))}9{_to_base32(self.secret)}"
+
+
+def _to_base32(data: bytes) -> str:
+    return b32encode(data).decode().rstrip("=").lower()
+
+
+def _from_base32(text: str) -> bytes:
+    return b32decode(text.upper() + "=" * (-len(text) % 8))
+
+
+def token_of(text: str) -> Token:
+    """Parse a token; raise `Refused` if it is invalid."""
+    try:
+        if "9" not in text:
+            return _legacy_token(text)
+        _, head, secret = text.split("9")
+        match unpack_record(_from_base32(head)):
+            case [str(run_id), int(generation), str(path)] if type(generation) is int:
+                token = Token(RunId(run_id), generation, path, _from_base32(secret))
+                # Accept only the canonical spelling, so that each callback has exactly one token.
+                if token.encode() == text and len(token.secret) == SECRET_BYTES:
+                    return token
+    except (CorruptionError, Base32Error, ValueError):
+        pass
+    raise Refused("unknown_callback", "this is not a valid callback token")
+
+
+def _legacy_token(text: str) -> Token:
+    """Parse a token in the legacy format (commit a8fbda7): a single record that includes the secret."""
+    match unpack_record(data := _from_base32(text)):
+        case [str(run_id), int(generation), str(path), bytes(secret)] if (
+            type(generation) is int and len(secret) == SECRET_BYTES and _to_base32(data) == text
+        ):
+            return Token(RunId(run_id), generation, path, secret)
+        case _:
+            raise ValueError("no token")
+
+
+# ------------------------------------------------------------------ records
+@dataclass(frozen=True, slots=True)
+class Open:
+    """The stored state of a callback that has been opened, whether it is pending or completed.
+
+    - ``token``: the SHA-256 of its token.
+    - ``due``, ``beat``: its deadline and its heartbeat timeout; 0 means none.
+    - ``beaten_at``: the time of the last heartbeat.
+    - ``outcome``: the digest of its completion, `ABANDONED`, or empty while it is pending.
+    """
+
+    token: bytes
+    due: Millis
+    beat: int
+    beaten_at: Millis
+    outcome: bytes = b""
+
+    def overdue(self, now: Millis) -> str:
+        """Return the name of the timeout that has expired at ``now``, or an empty string."""
+        return overdue(self.due or None, self.beaten_at + self.beat if self.beat else None, now)
+
+
+def overdue(due: int | None, heartbeat_due: int | None, now: Millis) -> str:
+    """Return the name of the timeout that has expired at ``now``, or an empty string. `TIMEOUT` has precedence.
+
+    The owner and the group must both use this rule: the group refuses a failure with any other name.
+    """
+    if due is not None and now >= due:
+        return TIMEOUT
+    if heartbeat_due is not None and now >= heartbeat_due:
+        return HEARTBEAT_TIMEOUT
+    return ""
+
+
+def find(reader: Reader, run_id: RunId, path: str) -> Open | None:
+    """Return a step's callback, pending or completed; None if it was never opened."""
+    data = reader.get(keyspace.callback_key(run_id, path))
+    return None if data is None else Open(*unpack_record(data))
+
+
+def _put(txn: Transaction, run_id: RunId, path: str, record: Open) -> None:
+    txn.put(keyspace.callback_key(run_id, path), pack_record(astuple(record)))
+
+
+def _digest(ok: bool, value: Value) -> bytes:
+    return sha256(
+        normalize_packed(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))
+    ).digest()
+
+
+def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
+    """Store the record for a `CallbackOpened` event."""
+    record = Open(
+        sha256(event.token.encode()).digest(), event.due, event.beat, context.time_of(run)
+    )
+    _put(context.txn, run.id, event.path, record)
+
+
+def record_completed(txn: Transaction, run: Run, event: CallbackEnded) -> None:
+    """Store the digest of a callback's completion, so that a duplicate can be recognized."""
+    record = find(txn, run.id, event.path)
+    if record is not None:
+        _put(txn, run.id, event.path, replace(record, outcome=_digest(event.ok, event.value)))
+
+
+def still_abandoned(reader: Reader, run: Run, kept: Sequence[Event]) -> list[str]:
+    """Return the abandoned callbacks whose branches are closed in the events that a retry keeps."""
+    closed = tuple(
+        event.path + separator
+        for event in kept
+        if isinstance(event, history.BranchesClosed)
+        for separator in "[/"
+    )
+    opened = (event.path for event in kept if isinstance(event, history.CallbackOpened))
+    return [
+        path
+        for path in opened
+        if (record := find(reader, run.id, path))
+        and record.outcome == ABANDONED
+        and path.startswith(closed)
+    ]
+
+
+def restore_marks(txn: Transaction, run: Run, paths: Iterable[str]) -> None:
+    """Mark rebuilt callbacks as abandoned, so that their holders are refused before the run has an owner again."""
+    for path in paths:
+        if (record := find(txn, run.id, path)) and not record.outcome:
+            _put(txn, run.id, path, replace(record, outcome=ABANDONED))
+
+
+# ------------------------------------------------------------------ commands from the owner
+def open_callback(context: CommandContext, run: Run, event: CallbackOpened) -> None:
+    """Open a callback, after checking that the token belongs to this step, or did before a retry."""
+    token, digest = token_of(event.token), sha256(event.token.encode()).digest()
+    is_new = (token.run_id, token.generation, token.path) == (run.id, run.generation, event.path)
+    if not (is_new or _before_retry(context.txn, run, event.path, digest)):
+        raise UsageError(f"the token of `{event.path}` belongs to another step")
+    if find(context.txn, run.id, event.path) is not None:
+        raise UsageError(f"the callback `{event.path}` was opened before")
+    record_opened(context, run, event)
+
+
+def _before_retry(reader: Reader, run: Run, path: str, token: bytes) -> outcomes.Outcome | None:
+    """Return what a retry has recorded about a callback, if its token has the SHA-256 ``token``."""
+    outcome = outcomes.find(reader, run, path, outcomes.CALLBACK) if run.retried else None
+    return outcome if outcome and sha256(outcome.token.encode()).digest() == token else None
+
+
+def _digest_of(outcome: outcomes.Outcome) -> bytes:
+    event = history.decode(outcome.event)
+    assert isinstance(event, history.CallbackEnded), "the outcome of a callback is its end"
+    return _digest(event.ok, event.value)
+
+
+def end(context: CommandContext, run: Run, event: CallbackEnded) -> None:
+    """End a callback for its owner: as it ended before a retry, or else with a timeout."""
+    record = find(context.txn, run.id, event.path)
+    outcome = record and _before_retry(context.txn, run, event.path, record.token)
+    if record and outcome and outcome.event and record.outcome in (b"", ABANDONED):
+        _put(context.txn, run.id, event.path, replace(record, outcome=_digest_of(outcome)))
+    else:
+        time_out(context, run, event)
+
+
+def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
+    """Fail a callback with a timeout, after checking on the group's clock that it has expired."""
+    record = find(context.txn, run.id, event.path)
+    if record is None or record.outcome:
+        raise Refused("stale", f"no callback `{event.path}` waits")
+    match event.value:
+        case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, HEARTBEAT_TIMEOUT):
+            if record.overdue(context.time_of(run)) != name:
+                raise Refused("early", f"callback `{event.path}` is not due for {name}")
+        case _:
+            raise UsageError("an owner completes a callback only because its time is up")
+    record_completed(context.txn, run, event)
+
+
+def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
+    """Mark a pending callback as abandoned, so that its holder is refused, or remove that mark.
+
+    A child that had lost before a retry counts as marked, and removing its mark starts it. Removing a mark also
+    releases a callback that a retry has withheld.
+    """
+    run = runs.find(context.txn, command.run_id)
+    if run is None or not run.live or run.epoch != command.epoch:
+        return ["refused", "stale", "the run has another owner"]
+    if (
+        run.retried
+        and not command.abandoned
+        and children.start_withheld(context, run, command.path)
+    ):
+        context.events.append(CallbackMarked(run.id, command.path))
+        return ["ok", "marked"]
+    if (
+        run.retried
+        and not command.abandoned
+        and outcomes.release_callback(context.txn, run, command.path)
+    ):
+        context.events.append(CallbackMarked(run.id, command.path))
+    record = find(context.txn, run.id, command.path)
+    old, new = (b"", ABANDONED) if command.abandoned else (ABANDONED, b"")
+    if record is None or record.outcome != old:
+        return ["ok", "unchanged"]
+    # Heartbeats are refused while it is marked, so that time does not count as silence.
+    _put(
+        context.txn,
+        run.id,
+        command.path,
+        replace(record, outcome=new, beaten_at=context.time_of(run)),
+    )
+    context.events.append(CallbackMarked(run.id, command.path))
+    return ["ok", "marked"]
+
+
+# ------------------------------------------------------------------ commands from the token's holder
+def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
+    """Complete a callback. A duplicate of the same completion changes nothing."""
+    run, path, record = _find_by_token(context, command.token)
+    value = unpack_canonical(command.value, "the result of a callback")
+    check_sealed(run, value)
+    event = history.CallbackEnded(path, command.ok, value)
+    try:
+        history.check(event)
+    except CorruptionError:
+        raise UsageError("a failure must be a list of a name, a message and a map") from None
+    if record.outcome == _digest(command.ok, value):
+        return ["ok", "seen"]
+    _check_pending(context.txn, run, path, record)
+    if (outcome := _before_retry(context.txn, run, path, record.token)) and outcome.is_withheld:
+        raise _not_reached(run, path)
+    record_completed(context.txn, run, event)
+    append_arrival(context, run, run, event)
+    return ["ok", "completed"]
+
+
+def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result:
+    """Record a heartbeat from the token's holder."""
+    run, path, record = _find_by_token(context, command.token)
+    _check_pending(context.txn, run, path, record)
+    _put(context.txn, run.id, path, replace(record, beaten_at=context.time_of(run)))
+    return ["ok", "beaten"]
+
+
+def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
+    """Return the run, step path and callback that a token identifies; raise `Refused` if there is none."""
+    token = token_of(text)
+    run = runs.find(context.txn, token.run_id)
+    record = None if run is None else find(context.txn, run.id, token.path)
+    if run is None:
+        raise Refused(
+            "unknown_callback",
+            f"run {token.run_id} not found; finished runs are deleted after their retention time",
+        )
+    digest = sha256(text.encode()).digest()
+    if outcome := _before_retry(context.txn, run, token.path, digest):
+        # While a carrier may be executed again, the holder may be responding to that new request.
+        is_pending = record is not None and not record.outcome and not outcome.carriers
+        if outcome.event and (record is None or is_pending):
+            return run, token.path, Open(digest, Millis(0), 0, Millis(0), _digest_of(outcome))
+        if record is None and run.live:
+            raise _not_reached(run, token.path)
+    if record is None or record.token != digest:
+        if token.generation < run.generation:
+            raise Refused(
+                "callback_done",
+                f"run {run.id} is in a new generation and no longer waits for this callback",
+            )
+        raise Refused(
+            "unknown_callback",
+            f"run {run.id} has no callback with this token; histories show tokens without their "
+            "secret, so use the token that the workflow handed out",
+        )
+    return run, token.path, record
+
+
+def _not_reached(run: Run, path: str) -> Refused:
+    return Refused(
+        "unavailable",
+        f"run {run.id} was retried and has not reached callback `{path}` yet; try again",
+    )
+
+
+def _check_pending(reader: Reader, run: Run, path: str, record: Open) -> None:
+    """Raise `Refused` with the reason why a callback is over, if it is."""
+    name = f"callback `{path}` of run {run.id}"
+    if record.outcome not in (b"", ABANDONED):
+        why = f"{name} {_how_it_ended(reader, run, path, record)}"
+    elif not run.live:
+        why = f"run {run.id} has ended and no longer waits for this callback: it is {run.status}"
+    elif record.outcome:
+        why = (
+            f"{name} is no longer awaited: the branch that opened it lost a race, was cancelled "
+            "or failed"
+        )
+    else:
+        return
+    raise Refused("callback_done", why)
+
+
+def _how_it_ended(reader: Reader, run: Run, path: str, record: Open) -> str:
+    """Describe the end of a callback, which is usually among the last events of the history."""
+    for position in map(Position, reversed(range(run.length))):
+        data = runs.event(reader, run, position)
+        event = history.decode(data) if history.is_kind(data, history.CallbackEnded) else None
+        if not isinstance(event, history.CallbackEnded) or event.path != path:
+            continue
+        if event.ok:
+            break
+        expired = record.overdue(runs.settled_at(reader, run, position))
+        if not (expired and isinstance(event.value, list) and event.value[0] == expired):
+            return "was already completed with a failure"
+        what = "a result" if expired == TIMEOUT else "a heartbeat"
+        return f"has timed out: it did not receive {what} in time"
+    return "was already completed"

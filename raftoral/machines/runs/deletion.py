@@ -1,0 +1,264 @@
+"""Delete a *family* on request: a top-level run with all its generations and descendants.
+
+The members of a family are in many groups. The proposer surveys all groups until the family has ended and is
+*quiescent*: no message about it is in flight. It locks the descendants against retries, and proposes `Delete` to the
+group of the top-level run. That entry decides. It removes the run, and posts `DeleteDescendants` to the other groups,
+so a crash cannot leave half a family. docs/design/retention.md has the reasons.
+
+Invariants:
+
+- A run that is live, or that was started or retried after the survey, is never deleted. Both give it a new *epoch*,
+  which is a log index, and each command names the index that was surveyed.
+- A run is not deleted while the message that started it may arrive again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.errors import InvalidInput, RunConflict, UnknownRun, UsageError
+from raftoral.ids import Index, RunId
+from raftoral.machines import commands, deduplication, keyspace, outbox
+from raftoral.machines.context import Refused, check_slot
+from raftoral.machines.outbox import Begin, Say
+from raftoral.machines.records import generation_counters, notes, purged_runs, runs
+from raftoral.machines.runs import retention
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+KEYS_MAX: Final = 1_000
+"""About how many keys one command deletes, so that it applies quickly."""
+
+LOCK_MS: Final = 30_000
+"""How long descendants stay locked if the proposer dies before it deletes or unlocks them."""
+
+RECEIPT_MS: Final = 86_400_000
+"""The shortest time for which a request's id is remembered. It is also kept while the run's id stays reserved."""
+
+DONE, UNFINISHED = "done", "unfinished"
+
+
+def top_level_id(run_id: str) -> RunId:
+    """Return the id of the top-level run in a run's family."""
+    return RunId(run_id.partition("/")[0])
+
+
+def _descendants(reader: Reader, run_id: str, after: str = "") -> Iterator[Run]:
+    """Yield a run's descendants in this group, in the order of their keys. The caller may write between items."""
+    prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
+    last = after
+    while True:
+        # The byte after "/" skips the other keys of the last run.
+        start = keyspace.run_prefix(last)[:-1] + b"0" if last else b""
+        if (pair := next(reader.scan(prefix, start), None)) is None:
+            return
+        last = pair[0].split(b"/")[1].decode().replace("\x01", "/")
+        if (run := runs.find(reader, RunId(last))) is not None:
+            yield run
+
+
+# ------------------------------------------------------------------ surveying
+class Survey(NamedTuple):
+    """What one group has of a family, at log position ``applied`` or later.
+
+    - ``runs``, ``epoch``: the number of members, and their highest epoch. Any start or retry changes the second.
+    - ``descendant``: the id of one descendant; empty if there is none.
+    - ``live``, ``status``: the id and the status of one live member; empty if there is none.
+    - ``is_quiescent``: whether no message about the members is in flight.
+    - ``is_deleting``: whether a `DeleteDescendants` is in the outbox.
+    - ``generation``: that of the top-level run, if it is here. ``has_tombstone``: it was here, and is gone.
+    - ``receipt``: how many runs the request has deleted, if it has taken effect.
+    """
+
+    applied: int
+    runs: int = 0
+    epoch: int = 0
+    descendant: str = ""
+    live: str = ""
+    status: str = ""
+    is_quiescent: bool = True
+    is_deleting: bool = False
+    generation: int | None = None
+    has_tombstone: bool = False
+    receipt: int | None = None
+
+    def with_member(self, run: Run) -> Survey:
+        """Return the survey with one more member."""
+        return self._replace(
+            runs=self.runs + 1,
+            epoch=max(self.epoch, run.epoch),
+            descendant=run.id if "/" in run.id else self.descendant,
+            live=run.id if run.live else self.live,
+            status=run.status if run.live else self.status,
+            is_quiescent=self.is_quiescent and not run.held,
+        )
+
+
+def survey(
+    reader: Reader, applied: int, run_id: RunId, request: str, *, members: bool = True
+) -> Iterator[Survey]:
+    """Survey a family in one group, yielding after each step so that the caller can pause. The last item counts.
+
+    Without ``members``, only the outbox is read.
+    """
+    found = Survey(applied)
+    if members:
+        receipt = notes.find(reader, notes.receipt(run_id, request))
+        found = found._replace(receipt=None if receipt is None else receipt.number)
+        if (run := runs.find(reader, run_id)) is not None:
+            found = found.with_member(run)._replace(generation=run.generation)
+        else:
+            found = found._replace(has_tombstone=purged_runs.find(reader, run_id) is not None)
+        for descendant in _descendants(reader, run_id):
+            if found.live:
+                break
+            yield (found := found.with_member(descendant))
+    for _, message in outbox.messages(reader) if outbox.count(reader) else ():
+        if _is_about(message, run_id):
+            is_deleting = isinstance(message, Say) and isinstance(
+                commands.decode(message.command), commands.DeleteDescendants
+            )
+            found = found._replace(is_quiescent=False, is_deleting=found.is_deleting or is_deleting)
+        yield found
+    yield found
+
+
+def _is_about(message: outbox.Message, run_id: RunId) -> bool:
+    """Return whether a message starts a member of a family, is for a descendant, or reports a member's end."""
+    if isinstance(message, Begin):
+        return top_level_id(message.run_id) == run_id
+    return message.to.startswith(f"{run_id}/") or top_level_id(message.about) == run_id
+
+
+def ancestors(reader: Reader, run_ids: Sequence[str]) -> Iterator[str]:
+    """Yield those top-level ``run_ids`` that have a descendant in this group, or a message for one.
+
+    Each other id and message yields an empty string, so that the caller can pause.
+    """
+    for run_id in run_ids:
+        prefix = keyspace.run_prefix(f"{run_id}/")[:-1]
+        yield "" if next(reader.scan(prefix), None) is None else run_id
+    wanted = {*run_ids}
+    for _, message in outbox.messages(reader) if outbox.count(reader) else ():
+        receiver = message.run_id if isinstance(message, Begin) else message.to
+        run_id, is_descendant, _ = receiver.partition("/")
+        yield run_id if is_descendant and run_id in wanted else ""
+
+
+def check_top_level(run_id: str) -> RunId:
+    """Return ``run_id`` if it can name a top-level run; raise `InvalidInput` for a child."""
+    if "/" in runs.check_known_id(run_id):
+        raise InvalidInput(
+            f"run {run_id} is a child, and its parent may need it for a retry; delete the top-level run "
+            f"{top_level_id(run_id)}, which takes its descendants with it"
+        ).quoting("")
+    return RunId(run_id)
+
+
+def check_deletable(run_id: RunId, surveys: Sequence[Survey], generation: int | None) -> None:
+    """Raise `UnknownRun` or `RunConflict` unless a family can be deleted. ``generation`` is the expected one."""
+    if not any(each.runs or each.has_tombstone or not each.is_quiescent for each in surveys):
+        raise UnknownRun(f"run {run_id!r} not found, so there is nothing to delete").quoting("")
+    for each in sorted(surveys, key=lambda each: each.generation is None):
+        if each.live:
+            who = f"run {run_id}" if each.live == run_id else f"its descendant {each.live}"
+            problem = f"{who} is {each.status}. Wait until it has ended, or cancel or terminate it"
+        elif None not in (generation, each.generation) and generation != each.generation:
+            problem = f"it is at generation {each.generation}, not {generation}. Check its state"
+        else:
+            continue
+        raise RunConflict(f"run {run_id} cannot be deleted: {problem}").quoting("")
+
+
+def command_for(
+    run_id: RunId, request: str, home: Survey, surveys: Sequence[Survey]
+) -> commands.Delete:
+    """Return the command that deletes a surveyed family. ``home`` is the survey of the top-level run's group."""
+    others = [each for each in surveys if each.descendant]
+    return commands.Delete(
+        run_id,
+        Index(home.applied),
+        request,
+        sum(each.runs for each in surveys),
+        [each.descendant for each in others],
+        [each.applied for each in others],
+    )
+
+
+# ------------------------------------------------------------------ commands
+def lock(context: CommandContext, command: commands.LockFamily) -> Result:
+    """Lock or unlock the descendants of a run in this group."""
+    name = notes.lock(runs.check_run_id(command.run_id))
+    if command.locked:
+        notes.put(context.txn, name, 0, retention.age(context) + LOCK_MS)
+    else:
+        notes.drop(context.txn, name)
+    return ["ok"]
+
+
+def check_unlocked(reader: Reader, run_id: RunId) -> None:
+    """Raise a temporary refusal for the retry of a descendant whose family is about to be deleted."""
+    if "/" in run_id and notes.find(reader, notes.lock(top_level_id(run_id))) is not None:
+        raise Refused("unavailable", f"run {run_id} is being deleted with its family; try again")
+
+
+def delete(context: CommandContext, command: commands.Delete) -> Result:
+    """Delete a top-level run, and post the messages that delete its descendants."""
+    txn, run_id = context.txn, runs.check_run_id(command.run_id)
+    check_slot(txn, run_id)
+    if len(command.descendants) != len(command.indexes) or not all(
+        runs.check_child_id(each).startswith(f"{run_id}/") for each in command.descendants
+    ):
+        raise UsageError(f"expected descendants of run {run_id}, each with an index")
+    receipt = notes.receipt(run_id, deduplication.check_request(command.request))
+    budget = KEYS_MAX - retention.continue_deletion(txn, KEYS_MAX)
+    if (earlier := notes.find(txn, receipt)) is None:
+        run = runs.find(txn, run_id)
+        if run is not None and not _is_as_surveyed(run, command.index):
+            raise Refused("run_conflict", f"run {run_id} was retried or started again just now")
+        if budget <= 0:
+            return ["ok", UNFINISHED, 0]
+        until = retention.age(context) + RECEIPT_MS
+        if run is not None:
+            retention.delete_now(context, run, budget)
+            until = max(until, run.ended_age + run.id_retention)
+        generation_counters.drop(txn, run_id)
+        notes.put(txn, receipt, command.runs, until)
+        for descendant, index in zip(command.descendants, command.indexes, strict=True):
+            rest = commands.DeleteDescendants(run_id, Index(index))
+            outbox.post(context, Say(descendant, rest.encode()))
+    state = UNFINISHED if retention.is_being_removed(txn, run_id) else DONE
+    return ["ok", state, command.runs if earlier is None else earlier.number]
+
+
+def delete_descendants(context: CommandContext, command: commands.DeleteDescendants) -> Result:
+    """Delete a batch of a run's descendants. If some may remain, post a message that continues here."""
+    txn, run_id = context.txn, runs.check_run_id(command.run_id)
+    if command.after and not runs.check_child_id(command.after).startswith(f"{run_id}/"):
+        raise UsageError(f"{command.after:.200} is no descendant of run {run_id}")
+    budget = KEYS_MAX - retention.continue_deletion(txn, KEYS_MAX)
+    # A message is routed by an id, which must be one of this group.
+    after = here = command.after
+    for run in _descendants(txn, run_id, after):
+        here = run.id
+        if budget <= 0:
+            break
+        after = run.id
+        is_due = _is_as_surveyed(run, command.index)
+        budget -= retention.delete_now(context, run, budget) if is_due else 1
+    if budget <= 0 and here:
+        outbox.post(context, Say(here, replace(command, after=after).encode()))
+        return ["ok", UNFINISHED]
+    notes.drop(txn, notes.lock(run_id))
+    return ["ok", DONE]
+
+
+def _is_as_surveyed(run: Run, index: Index) -> bool:
+    return not run.live and not run.held and run.epoch <= index

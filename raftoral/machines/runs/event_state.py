@@ -1,0 +1,81 @@
+"""State that a group derives from single events: timers, searchable checkpoints and attempts in flight.
+
+These functions run when a run's owner appends events, and when the state is rebuilt from a whole history. Only
+`check_timer_due` can refuse an event.
+
+To keep histories short, heartbeats and some failed attempts are stored outside ("beside") the history, under the
+step's path, until the step ends. `Run.beside` counts them, and the refused updates that the history omits.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import keyspace
+from raftoral.machines.context import Refused
+from raftoral.machines.records import search
+from raftoral.replay.history import AttemptFailed, encode, is_beside, is_kind
+
+if TYPE_CHECKING:
+    from raftoral.kv import Transaction
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.history import ActivityEnded, CellSet, HeartbeatNoted, TimerStarted
+
+
+def index_checkpoint(context: CommandContext, run: Run, event: CellSet) -> Run:
+    """Update the search index if the checkpoint is searchable."""
+    if event.path in run.search:
+        search.put(context, run, event.path, event.value)
+    return run
+
+
+def start_timer(context: CommandContext, run: Run, event: TimerStarted) -> Run:
+    """Store a timer's due time."""
+    context.txn.put(keyspace.timer_key(run.id, event.path), keyspace.u64(event.due))
+    return run
+
+
+def check_timer_due(context: CommandContext, run: Run, path: str) -> None:
+    """Raise `Refused` if the timer is not set or not yet due."""
+    due = context.txn.get(keyspace.timer_key(run.id, path))
+    if due is None:
+        raise Refused("stale", f"no timer `{path}` is set")
+    if keyspace.number_of(due) > context.time_of(run):
+        raise Refused("early", f"timer `{path}` is not due yet")
+
+
+def delete_timer(txn: Transaction, run: Run, path: str) -> None:
+    """Delete a timer, if it exists."""
+    txn.delete(keyspace.timer_key(run.id, path))
+
+
+def record_failure(context: CommandContext, run: Run, event: AttemptFailed) -> Run:
+    """Store a failure if it belongs outside the history. Any failure discards the last heartbeat."""
+    data = encode(event, floats=True)
+    if is_beside(data):
+        return _store_outside_history(context.txn, run, event.path, [data])
+    return clear_attempts(context, run, event)
+
+
+def record_heartbeat(context: CommandContext, run: Run, event: HeartbeatNoted) -> Run:
+    """Store an attempt's latest heartbeat, keeping the previous attempt's failure."""
+    stored = context.txn.get(keyspace.attempts_key(run.id, event.path))
+    events = [] if stored is None else unpack_record(stored)
+    failed = [data for data in events if is_kind(data, AttemptFailed)]
+    return _store_outside_history(
+        context.txn, run, event.path, [*failed, encode(event, floats=True)]
+    )
+
+
+def _store_outside_history(txn: Transaction, run: Run, path: str, events: list[bytes]) -> Run:
+    txn.put(keyspace.attempts_key(run.id, path), pack_record(events))
+    return run._replace(beside=run.beside + 1)
+
+
+def clear_attempts(context: CommandContext, run: Run, event: ActivityEnded | AttemptFailed) -> Run:
+    """Delete the events of a step that are stored outside the history."""
+    if run.beside:
+        context.txn.delete(keyspace.attempts_key(run.id, event.path))
+    return run

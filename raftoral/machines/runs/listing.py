@@ -1,0 +1,160 @@
+"""List a group's runs by filter, newest first, and count them.
+
+A list is read from the narrowest applicable index. An index can contain runs that do not match, so the caller
+must check each run with `Filter.matches`. There is one index per *facet*: the hash of a property, such as a
+status, a workflow name or the value of a checkpoint (a replicated variable of a workflow).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import normalize_packed
+from raftoral.ids import Millis, RunId
+from raftoral.machines import keyspace, outbox
+from raftoral.machines.records import counters, runs, search
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.commands import CountRuns
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+
+class Range(NamedTuple):
+    """The runs of one facet that started in a period, with bounds as in `Filter`."""
+
+    facet: bytes
+    started_from: int | None = None
+    started_before: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """Conditions that a run must meet. A field that is None matches any run.
+
+    ``started_from`` is inclusive and ``started_before`` is exclusive. ``cells`` maps the paths of searchable
+    checkpoints to their required packed values.
+    """
+
+    status: str | None = None
+    name: str | None = None
+    version: int | None = None
+    started_from: int | None = None
+    started_before: int | None = None
+    cells: dict[str, bytes] = field(default_factory=dict)
+    where: str = ""
+    """An expression for `raftoral.runtime.visibility.filters`. It needs a run's view, so `matches` ignores it."""
+
+    def matches(self, reader: Reader, run: Run) -> bool:
+        """Return whether a run matches."""
+        return (
+            self.status in (None, run.status)
+            and self.name in (None, run.name)
+            and self.version in (None, run.version)
+            and (self.started_from is None or run.started_at >= self.started_from)
+            and (self.started_before is None or run.started_at < self.started_before)
+            and (
+                not self.cells
+                or self.cells.items()
+                <= {
+                    (path, normalize_packed(data))
+                    for path, data in search.cells(reader, run).items()
+                }
+            )
+        )
+
+    def facet(self) -> bytes:
+        """Return the narrowest facet that all matching runs have."""
+        for path, data in sorted(self.cells.items()):
+            return search.facet(path, data)
+        if self.status is not None and self.status != runs.COMPLETED:
+            return keyspace.facet("status", self.status)
+        if self.name is not None:
+            return keyspace.facet("name", self.name)
+        if self.status is not None:
+            return keyspace.facet("status", self.status)
+        return keyspace.EVERYTHING
+
+    def range(self) -> Range:
+        """Return the narrowest range that contains all matching runs."""
+        return Range(self.facet(), self.started_from, self.started_before)
+
+
+ALL_RUNS: Final = Filter()
+
+
+def newest_first(
+    reader: Reader, wanted: Filter = ALL_RUNS, before: tuple[Millis, RunId] | None = None
+) -> Iterator[Run]:
+    """Yield the candidate runs for a filter, most recently started first.
+
+    ``before`` is a paging cursor, ``(started_at, run id)``: only runs that sort before it are yielded. It need
+    not name a run of this group. The caller checks each run with `Filter.matches`, and may pause between runs.
+    """
+    return runs_in(reader, wanted.range(), before)
+
+
+def runs_in(reader: Reader, wanted: Range, before: tuple[Millis, RunId] | None) -> Iterator[Run]:
+    """Yield the runs of a range, as `newest_first` does."""
+    prefix = keyspace.LISTS + wanted.facet
+    start = b""
+    if before is not None:
+        start = prefix + keyspace.u64(before[0]) + before[1].encode()
+    if wanted.started_before is not None:
+        # The bare timestamp sorts before every run that started at that time.
+        last = prefix + keyspace.u64(wanted.started_before)
+        start = min(start or last, last)
+    for key, _ in reader.scan(prefix, start, reverse=True):
+        if before is not None and key == prefix + keyspace.u64(before[0]) + before[1].encode():
+            continue
+        started = keyspace.number_of(key[len(prefix) : len(prefix) + 8])
+        if wanted.started_from is not None and started < wanted.started_from:
+            return
+        run = runs.find(reader, RunId(key[len(prefix) + 8 :].decode()))
+        if run is not None:
+            yield run
+
+
+@dataclass(frozen=True, slots=True)
+class Counts:
+    """A group's totals. ``runs`` has a count per status, and ``outbox`` counts pending messages."""
+
+    runs: dict[str, int]
+    outbox: int
+    schedules: int
+
+    @property
+    def live(self) -> int:
+        """Return the number of runs that have not ended."""
+        return sum(self.runs[each] for each in runs.LIVE)
+
+
+def counts(reader: Reader) -> Counts:
+    """Return a group's totals. Each is read from a single key."""
+
+    def read_count(name: str) -> int:
+        return keyspace.number_of(reader.get(keyspace.count_key(name)))
+
+    by_status = {each: read_count(each) for each in (*runs.LIVE, *runs.ENDED)}
+    return Counts(by_status, outbox.count(reader), read_count("schedules"))
+
+
+def count_runs(context: CommandContext, command: CountRuns) -> Result:
+    """Count the next batch of runs after the cursor; see `raftoral.machines.records.counters`."""
+    txn, prefix = context.txn, keyspace.LISTS + keyspace.EVERYTHING
+    cursor = txn.get(counters.CURSOR) or prefix
+    if cursor != counters.ALL:
+        limit = max(1, min(command.limit, 10_000))
+        keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
+        txn.put(counters.CURSOR, keys[-1] if len(keys) == limit else counters.ALL)
+        for key in keys:
+            run = runs.find(txn, RunId(key[len(prefix) + 8 :].decode()))
+            assert run is not None, "an index refers to a missing run"
+            counters.add(txn, run, 1)
+    return ["ok"]

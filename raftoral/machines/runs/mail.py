@@ -1,0 +1,526 @@
+"""A run's mailboxes, which hold its pending signals and updates. An update also gets a response.
+
+There is one mailbox per name, in arrival order. Invariants:
+
+- Messages are deduplicated by id until the run is purged. An id is refused for another name, and an update's id
+  also for another payload.
+- Only the oldest message of a mailbox can be received, and only once.
+- An update's response is kept, and a refused update stays refused after a retry.
+- An acknowledged message that the run never received stays in its mailbox, where `describe_unread` finds it.
+
+The cluster's *format* is the version of what its nodes may write. Before format 4, commands do not set the
+fields of `_MessageRecord` after ``response``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import islice
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import normalize_packed, pack, pack_record, trim_defaults, unpack, unpack_record
+from raftoral.errors import UsageError
+from raftoral.machines import keyspace
+from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
+from raftoral.machines.events import Answered, Signalled, Warned
+from raftoral.machines.records import idle_runs, runs
+from raftoral.replay import history
+from raftoral.replay.effects import check_key
+from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived, TimerFired
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.ids import Millis, RunId
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines import commands
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.history import UpdateAnswered
+    from raftoral.values import Value
+
+MAILBOX_MAX: Final = 1_000
+REASON_LENGTH_MAX: Final = 500
+ID_LENGTH_MAX: Final = 200
+
+MAILBOX_FULL: Final = "which is the limit; try again when the run has received some"
+"""The end of the refusal by a full mailbox. In every release, only this tells it from a permanent limit."""
+
+AFTER_TIMER: Final = "after_timer"
+"""Last item of a signal's result if it arrived directly after a timer fired, and so may be too late (`is_late`)."""
+
+
+class _MessageRecord(NamedTuple):
+    """The stored record of a message id. ``number`` is the message's position in the mailbox ``name``."""
+
+    name: str
+    number: int
+    ok: bool | None = None
+    """Whether the handler accepted the update; None until it has responded."""
+    response: bytes | None = None
+    log_index: int = 0
+    """The log entry that delivered the message; 0 before format 4."""
+    digests: Sequence[bytes] = ()
+    """Digests of an update's payload, as it was sent and as it is stored."""
+    after_timer: Sequence[int] = ()
+    """The run's generation and length when a signal arrived, if its last event was `TimerFired`."""
+    outlived: bool = False
+    """Whether the run's end refused the message, and the run was then retried or restarted."""
+    with_start: bool = False
+    """Whether the signal restarts a run that completes without receiving it (`raftoral.machines.starts.signal_starts`)."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Kind:
+    """The kind of message (signal or update), and the sections of a run's keys that store it.
+
+    ``box`` is the key prefix of the mailboxes, and ``seen`` that of the records of message ids.
+    """
+
+    noun: str
+    box: bytes
+    seen: bytes
+
+    def seen_key(self, run_id: RunId, mail_id: str) -> bytes:
+        """Return the key that records a message id as seen."""
+        return keyspace.run_prefix(run_id) + self.seen + b"/" + mail_id.encode()
+
+    def find(self, reader: Reader, run_id: RunId, mail_id: str) -> _MessageRecord | None:
+        """Return the record of a message id, or None if it is new."""
+        data = reader.get(self.seen_key(run_id, mail_id))
+        return None if data is None else _MessageRecord(*unpack_record(data))
+
+    def put(self, txn: Transaction, run_id: RunId, mail_id: str, seen: _MessageRecord) -> None:
+        """Store the record of a message id."""
+        txn.put(self.seen_key(run_id, mail_id), pack_record(trim_defaults(seen)))
+
+    def pending(self, reader: Reader, run_id: RunId) -> Iterator[tuple[str, _MessageRecord]]:
+        """Yield the id and record of each message in the run's mailboxes of this kind."""
+        for _, data in reader.scan(keyspace.run_prefix(run_id) + self.box + b"/"):
+            mail_id = unpack_record(data)[0]
+            seen = self.find(reader, run_id, mail_id)
+            assert seen is not None, "a message is stored with the record of its id"
+            yield mail_id, seen
+
+    def mail_key(self, run_id: RunId, name: str, number: int) -> bytes:
+        """Return the key of a pending message."""
+        return runs.mailbox_prefix(run_id, name, self.box) + keyspace.u64(number)
+
+    def count_key(self, run_id: RunId, name: str) -> bytes:
+        """Return the key of the total number of messages that a mailbox has received."""
+        return keyspace.run_prefix(run_id) + b"f/" + self.box + b"/" + name.encode()
+
+
+SIGNAL: Final = _Kind("signal", b"m", b"i")
+UPDATE: Final = _Kind("update", b"u", b"j")
+
+
+# ------------------------------------------------------------------ delivering
+def signal(context: CommandContext, command: commands.Signal) -> Result:
+    """Add a signal to its mailbox, unless it is a duplicate."""
+    run = get_run(context, command.run_id)
+    seen = SIGNAL.find(context.txn, run.id, command.signal_id)
+    if seen is not None:
+        _check_name(run, SIGNAL, command.signal_id, seen, command.name)
+        if is_late(context.txn, run, command.signal_id):
+            raise Refused("run_ended", late_message(run.id, command.name))
+        return ["ok", "seen", AFTER_TIMER] if seen.after_timer and run.live else ["ok", "seen"]
+    seen = _MessageRecord(command.name, 0)
+    if command.ordered:
+        seen = seen._replace(log_index=context.index)
+        if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
+            seen = seen._replace(after_timer=(run.generation, run.length))
+    _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
+    return ["ok", "delivered", AFTER_TIMER] if seen.after_timer else ["ok", "delivered"]
+
+
+def is_duplicate_with_start(reader: Reader, run: Run, command: commands.SignalWithStart) -> bool:
+    """Return whether a signal with start has nothing left to do.
+
+    If its id was first sent without a start, that signal may have been refused as late, or may be left unread.
+    """
+    seen = SIGNAL.find(reader, run.id, command.signal_id)
+    if seen is None:
+        return False
+    _check_name(run, SIGNAL, command.signal_id, seen, command.name)
+    is_unread = reader.get(SIGNAL.mail_key(run.id, seen.name, seen.number)) is not None
+    return seen.with_start or not (is_unread or seen.outlived)
+
+
+def deliver_with_start(
+    context: CommandContext, run: Run, command: commands.SignalWithStart, *, bounded: bool
+) -> None:
+    """Add a signal with start to a live run's mailbox, or mark the unread signal that has its id as one.
+
+    Unless ``bounded``, the mailbox may exceed its limit.
+    """
+    signal_id = command.signal_id
+    seen = SIGNAL.find(context.txn, run.id, signal_id)
+    if seen is not None and not seen.outlived:
+        SIGNAL.put(context.txn, run.id, signal_id, seen._replace(after_timer=(), with_start=True))
+        return
+    if seen is not None:
+        context.txn.delete(_aside_prefix(run.id) + signal_id.encode())
+    seen = _MessageRecord(command.name, 0, log_index=context.index, with_start=True)
+    _deliver(context, run, SIGNAL, seen, signal_id, command.payload, bounded=bounded)
+
+
+def update(context: CommandContext, command: commands.Update) -> Result:
+    """Add an update to its mailbox. For a duplicate, return the stored response if there is one."""
+    run = get_run(context, command.run_id)
+    seen = UPDATE.find(context.txn, run.id, command.update_id)
+    if seen is None:
+        seen = _MessageRecord(command.name, 0)
+        if command.sent:
+            seen = seen._replace(log_index=context.index, digests=_payload_digests(command))
+        _deliver(context, run, UPDATE, seen, command.update_id, command.payload)
+        return ["ok", "delivered"]
+    _check_name(run, UPDATE, command.update_id, seen, command.name)
+    if seen.digests and set(seen.digests).isdisjoint(_payload_digests(command)):
+        raise Refused(
+            "run_conflict",
+            f"run {run.id} already has an update {seen.name} with the id {command.update_id} and another "
+            "payload; use a new id for a new update",
+        )
+    if seen.outlived:
+        raise Refused("run_ended", outlived_message(run.id, command.update_id))
+    response = _stored_response(context.txn, run, command.update_id)
+    if response is not None:
+        return ["ok", "answered", *response]
+    if not run.live:
+        raise Refused("run_ended", f"run {run.id} has ended without answering this update")
+    return ["ok", "seen"]
+
+
+def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _MessageRecord, name: str) -> None:
+    """Raise `Refused` if a message id was already used with another name."""
+    if seen.name != name:
+        raise Refused(
+            "run_conflict",
+            f"run {run.id} already has the {kind.noun} {seen.name} with the id {mail_id}; "
+            f"use another id for {name:.200}",
+        )
+
+
+def _payload_digests(command: commands.Update) -> list[bytes]:
+    """Return two digests of an update's payload. A duplicate has at least one of them.
+
+    Validation may fill in a random default, and two clients may spell one value differently.
+    """
+    unpack_canonical(command.payload, f"the payload of a {UPDATE.noun}")
+    return [command.sent, payload_digest(command.payload)]
+
+
+def payload_digest(data: bytes) -> bytes:
+    """Return a digest of a packed value that ignores type tags and the random part of a ciphertext."""
+    return blake2b(normalize_packed(data), digest_size=16).digest()
+
+
+def _deliver(
+    context: CommandContext,
+    run: Run,
+    kind: _Kind,
+    seen: _MessageRecord,
+    mail_id: str,
+    payload: bytes,
+    *,
+    bounded: bool = True,
+) -> None:
+    """Validate a message, append it to its mailbox, and store ``seen`` as the record of its id."""
+    name = seen.name
+    if not run.live:
+        raise Refused("run_ended", f"run {run.id} has ended; it accepts no more {kind.noun}s")
+    check_key(name)
+    if len(mail_id) > ID_LENGTH_MAX:
+        raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
+    check_sealed(run, unpack_canonical(payload, f"the payload of a {kind.noun}"))
+    count_key = kind.count_key(run.id, name)
+    number = keyspace.number_of(context.txn.get(count_key))
+    if bounded and number - _oldest_number(context.txn, run.id, kind, name, number) >= MAILBOX_MAX:
+        raise Refused(
+            "limit_exceeded",
+            f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} unread {kind.noun}s, "
+            + MAILBOX_FULL,
+        )
+    context.txn.put(count_key, keyspace.u64(number + 1))
+    kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
+    context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
+    idle_runs.wake(context.txn, run)
+    context.events.append(Signalled(run.id, name))
+
+
+def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: int) -> int:
+    """Return the number of the oldest pending message, or ``end`` if there is none. Numbers are consecutive."""
+    for key, _ in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
+        return keyspace.number_of(key[-8:])
+    return end
+
+
+# ------------------------------------------------------------------ receiving
+def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> None:
+    """Remove a received signal from its mailbox; refuse unless it is the oldest."""
+    _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
+
+
+def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
+    """Remove a handled update, which must be the oldest in its mailbox, and store its response."""
+    seen = _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
+    data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
+    UPDATE.put(context.txn, run.id, event.update_id, seen._replace(ok=event.ok, response=data))
+    context.events.append(Answered(run.id, event.update_id))
+
+
+def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
+    """Move a signal that the code cannot accept out of its mailbox, so that the run can receive the next one."""
+    run = get_run(context, command.run_id)
+    if not run.live or run.epoch != command.epoch:
+        return ["refused", "stale", "the run has another owner"]
+    seen = context.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
+    name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
+    key = SIGNAL.mail_key(run.id, name, number)
+    waiting = context.txn.get(key)
+    if waiting is None or unpack_record(waiting)[0] != command.signal_id:
+        return ["ok", "taken"]
+    _move_aside(context, run, name, number, command.reason)
+    text = f"signal {name} ({command.signal_id}) is invalid and was set aside: {command.reason}"
+    context.events += [Warned(run.id, text), Signalled(run.id, name)]
+    return ["ok", "aside"]
+
+
+def _move_aside(context: CommandContext, run: Run, name: str, number: int, reason: str) -> None:
+    """Move the signal at position ``number`` of the mailbox ``name`` to those that were set aside."""
+    key = SIGNAL.mail_key(run.id, name, number)
+    waiting = context.txn.get(key)
+    assert waiting is not None, "only an unread signal is set aside"
+    signal_id, payload = unpack_record(waiting)
+    context.txn.delete(key)
+    record = [name, payload, reason[:REASON_LENGTH_MAX], context.now]
+    context.txn.put(_aside_prefix(run.id) + signal_id.encode(), pack_record(record))
+
+
+def _remove_oldest(
+    txn: Transaction, run_id: RunId, kind: _Kind, mail_id: str, value: Value
+) -> _MessageRecord:
+    """Remove a message and return its record; raise `Refused` unless it is the oldest and has this ``value``."""
+    seen = kind.find(txn, run_id, mail_id)
+    oldest = None if seen is None else runs.oldest_mail(txn, run_id, seen.name, kind.box)
+    # Compare bytes, because `True == 1` in Python.
+    if seen is None or oldest is None or _pack_message(*oldest) != _pack_message(mail_id, value):
+        raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
+    txn.delete(kind.mail_key(run_id, seen.name, seen.number))
+    return seen
+
+
+def _pack_message(mail_id: str, payload: Value) -> bytes:
+    return normalize_packed(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
+
+
+def mailbox_name(kind: _Kind, name: str) -> str:
+    """Return the name of a mailbox in `commands.Settle.empty`."""
+    return f"{kind.box.decode()}/{name}"
+
+
+def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
+    """Return whether the mailbox with this `mailbox_name` has no message."""
+    box, _, name = mailbox.partition("/")
+    return next(reader.scan(runs.mailbox_prefix(run_id, name, box.encode())), None) is None
+
+
+def unread_numbers(reader: Reader, run_id: RunId, mailbox: str) -> range:
+    """Return the numbers of the messages in the mailbox with this `mailbox_name`."""
+    box, _, name = mailbox.partition("/")
+    kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
+    end = keyspace.number_of(reader.get(kind.count_key(run_id, name)))
+    return range(_oldest_number(reader, run_id, kind, name, end), end)
+
+
+def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
+    """Return the log index of a mailbox's oldest message, or None if it is empty. Before format 4 it is 0."""
+    box, _, name = mailbox.partition("/")
+    kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
+    for _, data in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
+        seen = kind.find(reader, run_id, unpack_record(data)[0])
+        return 0 if seen is None else seen.log_index
+    return None
+
+
+# ------------------------------------------------------------------ retrying
+def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> None:
+    """Remove the updates that an ended run never responded to, because their senders got `RunEnded`.
+
+    Updates stored before format 4 stay in their mailboxes, unless ``of_any_format`` is set.
+    """
+    for update_id, seen in [*UPDATE.pending(txn, run_id)]:
+        if seen.ok is None and (seen.log_index or of_any_format):
+            txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
+            UPDATE.put(txn, run_id, update_id, seen._replace(outlived=True))
+
+
+def refuse_late_signals(context: CommandContext, run: Run) -> None:
+    """Set aside the signals of a completed run whose senders got `RunEnded`, before the run is restarted."""
+    for signal_id, seen in [*SIGNAL.pending(context.txn, run.id)]:
+        if seen.after_timer and is_late(context.txn, run, signal_id):
+            _move_aside(
+                context, run, seen.name, seen.number, "it arrived after the code had returned"
+            )
+            SIGNAL.put(context.txn, run.id, signal_id, seen._replace(outlived=True))
+
+
+def set_aside_unread(context: CommandContext, run: Run, reason: str) -> None:
+    """Set aside all unread signals of a run, because the run that replaces it cannot receive them."""
+    for _, seen in [*SIGNAL.pending(context.txn, run.id)]:
+        _move_aside(context, run, seen.name, seen.number, reason)
+
+
+def signal_prefixes(run_id: RunId) -> tuple[bytes, ...]:
+    """Return the prefixes of all keys that store a run's signals and signal ids."""
+    boxes = keyspace.run_prefix(run_id) + SIGNAL.box + b"/"
+    return boxes, SIGNAL.seen_key(run_id, ""), SIGNAL.count_key(run_id, ""), _aside_prefix(run_id)
+
+
+def restore(
+    txn: Transaction,
+    run_id: RunId,
+    event: SignalReceived | UpdateAnswered,
+    *,
+    of_any_format: bool = False,
+) -> None:
+    """Return a message to its mailbox, because a retry drops the event that received it.
+
+    From format 4 on, an update keeps its response, and one that its handler rejected is not returned.
+    ``of_any_format`` applies this to updates stored earlier too.
+    """
+    kind, mail_id = UPDATE, event[1]
+    if isinstance(event, SignalReceived):
+        kind = SIGNAL
+    seen = kind.find(txn, run_id, mail_id)
+    if seen is None:
+        raise UsageError(
+            f"{kind.noun} {mail_id} came with the history that this run was forked from, so it cannot "
+            "be taken again; fork anew, before it was taken"
+        )
+    if not (seen.log_index or of_any_format):
+        kind.put(txn, run_id, mail_id, _MessageRecord(seen.name, seen.number))
+    elif seen.ok is False:
+        return
+    payload = pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX)
+    txn.put(kind.mail_key(run_id, seen.name, seen.number), pack_record([mail_id, payload]))
+
+
+# ------------------------------------------------------------------ reading
+def has_leftovers(reader: Reader, run_id: RunId) -> bool:
+    """Return whether a run has unread or set-aside messages. For an ended run, this is one short scan."""
+    prefix = keyspace.run_prefix(run_id)
+    sections = (prefix + SIGNAL.box + b"/", prefix + UPDATE.box + b"/", _aside_prefix(run_id))
+    for key, _ in reader.scan(prefix, min(sections)):  # noqa: SIM110 - `any` costs a call per key
+        if key.startswith(sections):
+            return True
+    return False
+
+
+def has_signal_with_start(reader: Reader, run: Run) -> bool:
+    """Return whether a run has an unread signal with start."""
+    return any(seen.with_start for _, seen in SIGNAL.pending(reader, run.id))
+
+
+def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[str]:
+    """Describe the messages in a run's mailboxes, oldest first. With a ``limit``, return only some of them.
+
+    An update that an ended run never responded to is left out: it was refused.
+    """
+    messages = (
+        (seen.log_index, f"{kind.noun} {seen.name} ({mail_id})")
+        for kind in (SIGNAL, UPDATE)
+        for mail_id, seen in kind.pending(reader, run.id)
+        if kind is SIGNAL or run.live or seen.ok
+    )
+    return [text for _, text in sorted(islice(messages, limit), key=itemgetter(0))]
+
+
+def unread_signals(reader: Reader, run_id: RunId) -> Iterator[tuple[str, Value]]:
+    """Yield the name and the stored payload of each signal in a run's mailboxes."""
+    for _, seen in SIGNAL.pending(reader, run_id):
+        data = reader.get(SIGNAL.mail_key(run_id, seen.name, seen.number))
+        assert data is not None, "a pending message is in its mailbox"
+        yield seen.name, unpack(unpack_record(data)[1])
+
+
+def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
+    """Return whether a signal arrived after the workflow's last timer fired, but before its result was committed.
+
+    No code could have received such a signal, so its sender gets `RunEnded`.
+    """
+    is_completed = run.status == runs.COMPLETED
+    seen = SIGNAL.find(reader, run.id, signal_id) if is_completed or run.restartable else None
+    if seen is None or not seen.after_timer:
+        return False
+    if not is_completed or seen.after_timer[0] != run.generation:
+        return seen.outlived
+    later = range(seen.after_timer[1], run.length)
+    events = (history.decode(runs.event(reader, run, position)) for position in later)
+    return all(
+        isinstance(event, history.Yielded | history.Paused | history.Resumed) for event in events
+    )
+
+
+def late_message(run_id: RunId, name: str) -> str:
+    """Return the message for the sender of a signal that `is_late`."""
+    return f"run {run_id} has ended; the signal {name} arrived after its code had returned, and was not received"
+
+
+def is_outlived(reader: Reader, run_id: RunId, update_id: str) -> bool:
+    """Return whether an update was refused by the end of a run that has been retried since."""
+    seen = UPDATE.find(reader, run_id, update_id)
+    return seen is not None and seen.outlived
+
+
+def outlived_message(run_id: RunId, update_id: str) -> str:
+    """Return the message for the sender of an update that `is_outlived`."""
+    return (
+        f"run {run_id} ended without responding to update {update_id}, and a retry does not receive it; "
+        "send it again with a new id"
+    )
+
+
+class Aside(NamedTuple):
+    """A signal that was set aside because it was not what the code expected."""
+
+    id: str
+    name: str
+    payload: Value
+    reason: str
+    at: Millis
+
+
+def _aside_prefix(run_id: RunId) -> bytes:
+    return keyspace.run_prefix(run_id) + b"x/"
+
+
+def set_aside_of(reader: Reader, run_id: RunId) -> list[Aside]:
+    """Return the signals of a run that were set aside, ordered by id."""
+    prefix = _aside_prefix(run_id)
+    signals = []
+    for key, data in reader.scan(prefix):
+        name, payload, reason, at = unpack_record(data)
+        signals.append(Aside(key[len(prefix) :].decode(), name, unpack(payload), reason, at))
+    return signals
+
+
+def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Value] | None:
+    """Return ``(accepted, response or failure)`` for an update; None while it has no response.
+
+    A response becomes visible only once the checkpoints that result from the update are committed.
+    """
+    run = runs.find(reader, run_id)
+    response = None if run is None else _stored_response(reader, run, update_id)
+    return None if response is None else (response[0], unpack(response[1]))
+
+
+def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
+    seen = UPDATE.find(reader, run.id, update_id)
+    if seen is None or seen.response is None or run.behind == update_id:
+        return None
+    return bool(seen.ok), seen.response

@@ -1,0 +1,195 @@
+"""Purge finished runs in batches, once their retention has expired.
+
+Retention is measured by the group's *age*, which is how long the group has been up. A jump of the clock therefore
+purges nothing early. No entry deletes more keys than its limit.
+"""
+
+from __future__ import annotations
+
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import Millis, RunId
+from raftoral.machines import keyspace, outbox
+from raftoral.machines.children import lineage
+from raftoral.machines.context import Refused
+from raftoral.machines.events import Forgotten
+from raftoral.machines.records import generation_counters, notes, purged_runs, runs, search
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines import commands
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+AGEING_MAX: Final = 60_000
+"""The most that a group ages between two `Forget` commands, in milliseconds.
+
+Leaders propose one every ten seconds. Setting the clock forward by a week thus ages the group by only a minute.
+"""
+
+
+def age(context: CommandContext) -> Millis:
+    """Return the group's current age in milliseconds."""
+    stored = context.txn.get(keyspace.AGE) or bytes(16)
+    last_age, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
+    return Millis(last_age + min(context.log_time - at, AGEING_MAX))
+
+
+def stored_age(reader: Reader) -> Millis:
+    """Return the group's age at its last `Forget`."""
+    return Millis(keyspace.number_of((reader.get(keyspace.AGE) or b"")[:8]))
+
+
+def has_expiring(reader: Reader) -> bool:
+    """Return whether anything is waiting to expire. If not, a `Forget` would do nothing."""
+    prefixes = (
+        keyspace.REMOVABLE,
+        keyspace.FREE_IDS,
+        keyspace.DUE_COUNTERS,
+        keyspace.STARTED_BY,
+        keyspace.MIGRATED,
+        keyspace.EXPIRING_NOTES,
+    )
+    return reader.get(keyspace.PARTIAL_DELETE) is not None or any(
+        any(True for _ in reader.scan(prefix)) for prefix in prefixes
+    )
+
+
+def lacks_retention(reader: Reader) -> bool:
+    """Return whether any migrated run still needs `retain`. `Forget` must not be proposed until none does."""
+    return any(True for _ in reader.scan(keyspace.MIGRATED))
+
+
+def retain(context: CommandContext, command: commands.Retain) -> Result:
+    """Set the retention of a batch of migrated runs. Before the migration it was a setting of the nodes."""
+    txn = context.txn
+    keys = [key for key, _ in islice(txn.scan(keyspace.MIGRATED), command.limit)]
+    for key in keys:
+        txn.delete(key)
+        run = runs.find(txn, RunId(key[len(keyspace.MIGRATED) :].decode()))
+        if run is None:
+            continue
+        retention = command.retention
+        if runs.oldest_generation(txn, run) < run.generation:
+            retention = max(retention, run.retention)  # A run outlives its earlier generations.
+        runs.remove(txn, run)
+        runs.put(txn, run._replace(retention=retention, id_retention=command.id_retention), None)
+    return ["ok", len(keys)]
+
+
+def with_retention(context: CommandContext, run: Run, history: Millis, id_: Millis) -> Run:
+    """Return a live run with new retention periods for its ``history`` and its id (``id_``).
+
+    The id stays reserved for at least as long as before.
+    """
+    if history < run.retention and runs.oldest_generation(context.txn, run) < run.generation:
+        # A run outlives its earlier generations, whose expiry is already fixed.
+        run = run._replace(kept_until=Millis(max(run.kept_until, age(context) + run.retention)))
+    return run._replace(retention=history, id_retention=max(id_, run.id_retention))
+
+
+def forget(context: CommandContext, command: commands.Forget) -> Result:
+    """Delete expired histories, runs and id reservations.
+
+    Runs that another group still depends on are not in the expiry index: a child whose end has not been reported
+    yet, and a run whose start message may arrive again.
+    """
+    outbox.release_runs(context)
+    now = age(context)
+    context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.log_time))
+    budget = command.limit - continue_deletion(context.txn, command.limit)
+    due = takewhile(
+        lambda each: each[0] <= now, islice(runs.expiring_histories(context.txn), max(budget, 0))
+    )
+    for at, generation, run_id in list(due):
+        if budget <= 0:
+            break
+        is_valid = is_valid_expiry(context.txn, at, generation, run_id)
+        context.txn.delete(keyspace.removable_key(at, generation, run_id))
+        budget -= _remove(context, run_id, generation, budget) if is_valid else 1
+    budget -= purged_runs.release_expired(context.txn, now, max(budget, 0))
+    budget -= notes.drop_expired(context.txn, now, max(budget, 0))
+    return ["ok", command.limit - budget]
+
+
+def record_survey(context: CommandContext, command: commands.SurveyedCounters) -> Result:
+    """Drop the generation counters that no descendant needs any more."""
+    generation_counters.record_survey(context.txn, command, age(context))
+    return ["ok"]
+
+
+def is_valid_expiry(reader: Reader, due: Millis, generation: int, run_id: RunId) -> bool:
+    """Return False for an entry of the expiry index that a deleted run has left. Its id may name another run now."""
+    mark = runs.expiry_mark(reader, run_id)
+    if not mark or reader.get(keyspace.removable_key(due, generation, run_id)) == mark:
+        return True
+    run = runs.find(reader, run_id)
+    return (
+        run is not None
+        and not (run.live or run.held)
+        and (due, generation) == (runs.expiry(run, run.ended_age), run.generation)
+    )
+
+
+def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int) -> int:
+    """Delete one generation's history, and the whole run if it is the last; return the number of keys deleted."""
+    run = runs.find(context.txn, run_id)
+    assert run is not None, "an index refers to a missing run"
+    if run.generation != generation:
+        return 1 + _delete_prefix(
+            context.txn, keyspace.history_prefix(run_id, generation), limit - 1
+        )
+    return _remove_run(context, run, limit)
+
+
+def delete_now(context: CommandContext, run: Run, limit: int) -> int:
+    """Delete an ended run with all its generations, before they expire; return the number of keys deleted.
+
+    No other deletion may be unfinished; see `continue_deletion`.
+    """
+    if runs.oldest_generation(context.txn, run) < run.generation:
+        # They expire no later than the run would have.
+        until = runs.expiry(run, run.ended_age)
+        notes.put(context.txn, notes.deleted_generations(run.id), context.index, until)
+    return _remove_run(context, run, limit, deleted=True)
+
+
+def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool = False) -> int:
+    search.clear(context.txn, run)
+    runs.remove(context.txn, run)
+    purged_runs.add_tombstone(context.txn, run, deleted=deleted)
+    generation_counters.keep(context.txn, run)
+    lineage.note_purge(context.txn, run)
+    context.events.append(Forgotten(run.id))
+    return 1 + _delete_prefix(context.txn, keyspace.run_prefix(run.id), limit - 1)
+
+
+def continue_deletion(txn: Transaction, limit: int) -> int:
+    """Delete at most ``limit`` keys of the unfinished deletion. If it returns fewer, none is unfinished."""
+    unfinished = txn.get(keyspace.PARTIAL_DELETE)
+    return 0 if unfinished is None else _delete_prefix(txn, unfinished, limit)
+
+
+def _delete_prefix(txn: Transaction, prefix: bytes, limit: int) -> int:
+    """Delete at most ``limit`` keys under a prefix. If more may remain, the next `Forget` continues there."""
+    keys = [key for key, _ in islice(txn.scan(prefix), limit)]
+    for key in keys:
+        txn.delete(key)
+    if len(keys) < limit:
+        txn.delete(keyspace.PARTIAL_DELETE)
+    else:
+        txn.put(keyspace.PARTIAL_DELETE, prefix)
+    return len(keys)
+
+
+def is_being_removed(reader: Reader, run_id: RunId) -> bool:
+    """Return whether some keys of a removed run are still to be deleted."""
+    return reader.get(keyspace.PARTIAL_DELETE) == keyspace.run_prefix(run_id)
+
+
+def check_cleared(reader: Reader, run_id: RunId) -> None:
+    """Raise a temporary refusal while an earlier run with this id is still being deleted."""
+    if is_being_removed(reader, run_id):
+        raise Refused("unavailable", f"an old run {run_id} is being removed just now; try again")

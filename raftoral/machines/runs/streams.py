@@ -1,0 +1,123 @@
+"""Store the streams of runs: append batches, trim the oldest, and read pages.
+
+An item's *offset* is the number of items that were emitted before it, including dropped ones. A batch is stored under
+the offset at which it ends, and is opaque here, since it may be encrypted. The keys are below the run's prefix, so a
+stream is deleted with its run, and a run that never emits has none.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import VALUE_BYTES_MAX, pack_record, unpack_record
+from raftoral.errors import UsageError
+from raftoral.machines import keyspace
+from raftoral.machines.context import check_sealed, unpack_value
+from raftoral.machines.events import Emitted
+from raftoral.machines.records import runs
+from raftoral.replay.streams import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, STREAM_BYTES_MAX
+from raftoral.values import INT_MAX
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines import commands
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+
+BATCHES_MAX: Final = 20_000
+"""How many batches a stream keeps."""
+
+STORED_BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX
+"""The size limit of a batch, which lets a codec double it."""
+
+
+class Head(NamedTuple):
+    """The record of a stream. All fields are 0 before the first `Emit`.
+
+    ``created`` is the log index of that command, which differs between the streams of runs with the same id.
+    No batch ends at or before the offset ``trimmed``. ``size`` is the bytes of the stored keys and batches.
+    """
+
+    created: int = 0
+    end: int = 0
+    trimmed: int = 0
+    size: int = 0
+    batches: int = 0
+
+
+def head_of(reader: Reader, run_id: RunId) -> Head:
+    """Return the record of a run's stream."""
+    data = reader.get(keyspace.stream_key(run_id))
+    return Head() if data is None else Head(*unpack_record(data))
+
+
+def append(context: CommandContext, command: commands.Emit) -> Result:
+    """Append a batch to the stream of a live run, and return the stream's new end."""
+    txn, end = context.txn, command.base + command.count
+    if not command.base < end <= INT_MAX or len(command.batch) > STORED_BATCH_BYTES_MAX:
+        raise UsageError(f"a batch counts items, and has at most {STORED_BATCH_BYTES_MAX:,} bytes")
+    run = runs.find(txn, command.run_id)
+    if run is None or not run.live or not run.owner or run.epoch != command.epoch:
+        return ["refused", "stale", "the run has ended, or has another owner"]
+    head = head_of(txn, run.id)
+    if head.end != command.base:
+        return ["refused", "stale", "the stream has another length"]
+    head = head._replace(created=head.created or context.index, end=end)
+    if command.batch:
+        if run.encrypted:
+            check_sealed(run, unpack_value(command.batch))
+        key = keyspace.batch_key(run.id, end)
+        size = head.size + len(key) + len(command.batch)
+        head = _trim(txn, run.id, head._replace(size=size, batches=head.batches + 1))
+        txn.put(key, command.batch)
+        context.events.append(Emitted(run.id))
+    txn.put(keyspace.stream_key(run.id), pack_record(head))
+    return ["ok", end]
+
+
+def _trim(txn: Transaction, run_id: RunId, head: Head) -> Head:
+    """Delete the oldest batches until the stream is within its limits."""
+    _, _, trimmed, size, batches = head
+    if size <= STREAM_BYTES_MAX and batches <= BATCHES_MAX:
+        return head
+    oldest = []
+    for key, batch in txn.scan(
+        keyspace.batches_prefix(run_id), keyspace.batch_key(run_id, trimmed + 1)
+    ):
+        oldest.append(key)
+        trimmed, size, batches = _end_of(key), size - len(key) - len(batch), batches - 1
+        if size <= STREAM_BYTES_MAX and batches <= BATCHES_MAX:
+            break
+    for key in oldest:
+        txn.delete(key)
+    return head._replace(trimmed=trimmed, size=size, batches=batches)
+
+
+def has_applied(reader: Reader, command: commands.Emit) -> bool:
+    """Return whether an `Emit` was applied, provided that its proposer has sent no later one."""
+    end = command.base + command.count
+    if command.batch:
+        return reader.get(keyspace.batch_key(command.run_id, end)) == command.batch
+    return head_of(reader, command.run_id).end == end
+
+
+def page(reader: Reader, run_id: RunId, head: Head, offset: int) -> list[tuple[int, bytes]]:
+    """Return the first batches that end after ``offset``, each after its end. Empty only if there are none."""
+    start = max(offset, head.trimmed)
+    batches: list[tuple[int, bytes]] = []
+    if start >= head.end:
+        return batches
+    size = 0
+    for key, batch in reader.scan(
+        keyspace.batches_prefix(run_id), keyspace.batch_key(run_id, start + 1)
+    ):
+        end, size = _end_of(key), size + len(batch)
+        batches.append((end, batch))
+        if end == head.end or size >= BATCH_BYTES_MAX or end - start >= BATCH_ITEMS_MAX:
+            break
+    return batches
+
+
+def _end_of(key: bytes) -> int:
+    return keyspace.number_of(key[-8:])

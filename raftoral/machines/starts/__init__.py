@@ -1,0 +1,1 @@
+"""Handlers that start a run, or a new generation of one."""

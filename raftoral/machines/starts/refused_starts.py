@@ -1,0 +1,122 @@
+"""Record a start that was refused with no caller waiting: that of a detached child, or of a schedule.
+
+The record is a run that has failed with `START_REFUSED`, so it is shown, listed, counted and purged like any other.
+It has no code and no owner, and it does not reserve its id: the next start with that id replaces it. If a child was
+refused because its id names another run, the record has that id with a suffix.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RunConflict
+from raftoral.ids import NO_NODE, Epoch, Index, Millis, Position, RunId, Version
+from raftoral.machines import commands
+from raftoral.machines.children import children
+from raftoral.machines.context import check_slot, unpack_value
+from raftoral.machines.events import Settled
+from raftoral.machines.records import purged_runs, runs
+from raftoral.machines.runs import retention
+from raftoral.machines.starts import starting
+from raftoral.replay import history
+from raftoral.replay.failures import failure_of
+from raftoral.replay.rules import CURRENT
+
+if TYPE_CHECKING:
+    from raftoral.errors import RaftoralError
+    from raftoral.kv import Reader
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.outbox import Begin
+
+START_REFUSED: Final = "StartRefused"
+
+TEXT_LENGTH_MAX: Final = 200
+MESSAGE_LENGTH_MAX: Final = 2_000
+
+
+def command_for(
+    reader: Reader, begin: Begin, error: RaftoralError, keep: Millis
+) -> commands.RefuseStart | None:
+    """Return the `RefuseStart` for the outbox message ``begin``, which was refused with ``error``.
+
+    ``keep`` is the retention of the record. Return None if a parent awaits the run and so receives the error, or if
+    the message only revives an existing child.
+    """
+    parent = children.parent_of(begin.parent)
+    assert parent is not None, "only a run or a schedule posts a start"
+    is_awaited = parent.path and parent.awaited and _is_open(reader, parent)
+    if is_awaited or begin.policy == commands.REVIVE:
+        return None
+    if parent.path and isinstance(error, RunConflict):
+        parent = replace(parent, path=f"{parent.path}~refused-{parent.asked}", awaited=False)
+        begin = replace(begin, run_id=parent.child(), parent=parent.encode())
+    cause, message, _ = failure_of(error)
+    return commands.RefuseStart(
+        begin.run_id,
+        begin.name[:TEXT_LENGTH_MAX],
+        Version(begin.version),
+        begin.input,
+        begin.parent,
+        str(cause),
+        str(message)[:MESSAGE_LENGTH_MAX],
+        keep,
+    )
+
+
+def _is_open(reader: Reader, parent: children.Parent) -> bool:
+    """Return whether the parent still has its record of this child."""
+    return children.find(reader, RunId(parent.id), parent.path) is not None
+
+
+def record(context: CommandContext, command: commands.RefuseStart) -> Result:
+    """Store a refused start as a failed run, unless its id is in use."""
+    parent = children.parent_of(command.parent)
+    starting.check_id(command.run_id, parent)
+    check_slot(context.txn, command.run_id)
+    if runs.find(context.txn, command.run_id) or purged_runs.find(context.txn, command.run_id):
+        return ["ok", "known"]
+    retention.check_cleared(context.txn, command.run_id)
+    name, given = command.name[:TEXT_LENGTH_MAX], unpack_value(command.input)
+    started = history.RunStarted(
+        name,
+        command.version,
+        "",
+        given,
+        context.now,
+        parent.id if parent else "",
+        0,
+        CURRENT.number,
+    )
+    failure: history.Failure = [START_REFUSED, command.message, {"cause": command.cause}]
+    events = [
+        history.encode(started, floats=True),
+        history.encode(history.RunEnded(runs.FAILED, failure)),
+    ]
+    run = runs.Run(
+        command.run_id,
+        name,
+        command.version,
+        "",
+        b"",
+        Index(0),
+        runs.FAILED,
+        NO_NODE,
+        Epoch(0),
+        Position(0),
+        0,
+        context.now,
+        context.now,
+        parent=command.parent,
+        retention=command.retention,
+        id_retention=command.retention,
+        ended_age=retention.age(context),
+        encrypted=bool(history.sealed_in(given)),
+        unstarted=True,
+        clock_offset=context.offset,
+    )
+    run = runs.append(context.txn, run, events, context.now)
+    runs.put(context.txn, run, None)
+    context.events.append(Settled(run, Position(0), events))
+    return ["ok", "recorded"]

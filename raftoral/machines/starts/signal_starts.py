@@ -1,0 +1,198 @@
+"""Signal with start: deliver a signal to a run, and start the run first if it is absent or has completed.
+
+A completed run is *restarted*: it gets its next generation, and keeps its mailboxes and the message ids that it has
+seen. A run that completes while such a signal is unread is restarted by the same log entry, with the start that the
+latest of these signals carried. So no state is ever visible in which the run has ended and the signal is lost.
+
+The exception is a run that has made no *progress* since it was last started: it has not received any signal, and no
+signal with start has arrived. It would only complete again, forever. Each restart thus uses up a receipt or an arrival.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import UsageError
+from raftoral.ids import Epoch, Index
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines.children.children import parent_of
+from raftoral.machines.context import (
+    Refused,
+    check_sealed,
+    check_slot,
+    get_run,
+    unpack_canonical,
+    unpack_value,
+)
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records import runs, search
+from raftoral.machines.runs import lifecycle, mail, owners, retention
+from raftoral.machines.schedules import scheduled_runs
+from raftoral.machines.starts import generations, starting
+from raftoral.replay import history
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+
+class _NextStart(NamedTuple):
+    """How to restart a run: ``start`` and ``pinned`` of its latest `commands.SignalWithStart`.
+
+    ``marked_at`` is the log index at which an existing run became `Run.restartable`, or 0 if it always was.
+    """
+
+    start: bytes
+    pinned: bool
+    marked_at: Index
+
+
+def signal(context: CommandContext, command: commands.SignalWithStart) -> Result:
+    """Deliver a signal with start. The result is ``["ok", what happened, _NextStart.marked_at]``."""
+    start, txn = _decode_start(command), context.txn
+    check_slot(txn, command.run_id)
+    run = runs.find(txn, command.run_id)
+    if run is None or run.unstarted:
+        starting.start(context, start, reuses_id=True)
+        outcome, marked_at, run = "started", Index(0), get_run(context, command.run_id)
+    else:
+        if run.name != start.name:
+            raise Refused(
+                "run_conflict",
+                f"run {run.id} belongs to workflow {run.name}, not {start.name}; use another id",
+            )
+        stored = _next_start(txn, run.id)
+        if mail.is_duplicate_with_start(txn, run, command):
+            return ["ok", "seen", 0 if stored is None else stored.marked_at]
+        marked_at = context.index if stored is None else stored.marked_at
+        if run.live:
+            outcome = "delivered"
+            note_progress(txn, run)
+        else:
+            outcome, run = "restarted", _restart_completed(context, run, start)
+    check_sealed(run, unpack_value(start.input))
+    if not run.restartable:
+        runs.put(txn, run._replace(restartable=True), run)
+        run = get_run(context, run.id)
+    next_start = _NextStart(command.start, command.pinned, marked_at)
+    txn.put(keyspace.next_start_key(run.id), pack_record(next_start))
+    # Only a running generation can empty a full mailbox, so the signal that starts one is always accepted.
+    mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
+    return ["ok", outcome, marked_at]
+
+
+def _decode_start(command: commands.SignalWithStart) -> commands.StartRun:
+    """Return the start that a signal carries. It is checked in full now, as it may be applied much later."""
+    start = commands.decode(command.start)
+    if not isinstance(start, commands.StartRun) or start.run_id != command.run_id or start.parent:
+        raise UsageError("a signal can start only its own run, and no child")
+    runs.check_run_id(start.run_id)
+    search.check_names(start.search)
+    starting.check_rules(start.rules)
+    unpack_canonical(start.input, "the input of a run")
+    if start.queue:
+        starting.check_place(start.queue, start.priority)
+    return start
+
+
+def _next_start(reader: Reader, run_id: RunId) -> _NextStart | None:
+    data = reader.get(keyspace.next_start_key(run_id))
+    return None if data is None else _NextStart(*unpack_record(data))
+
+
+def note_progress(txn: Transaction, run: Run) -> None:
+    """Record that a run has received a signal, or that a signal with start has arrived while it was live."""
+    txn.put(keyspace.progress_key(run.id), b"")
+
+
+def _restart_completed(context: CommandContext, run: Run, start: commands.StartRun) -> Run:
+    """Restart a run that callers may have seen as ended. What its end has refused stays refused."""
+    if run.status != runs.COMPLETED:
+        raise Refused(
+            "run_ended",
+            f"run {run.id} has ended: it is {run.status}, and a signal starts only a completed run again; "
+            "retry the run or delete it, then send the signal again",
+        )
+    starting.check_capacity(context.txn)
+    mail.refuse_updates(context.txn, run.id, of_any_format=True)
+    mail.refuse_late_signals(context, run)
+    next_run = run._replace(newest=False, restarted_at=context.log_time)
+    if history.sealed_in(unpack_value(start.input)) and not mail.describe_unread(
+        context.txn, run, 1
+    ):
+        next_run = next_run._replace(encrypted=True)  # No plain message is carried over.
+    return _restart(context, run, next_run, start)
+
+
+def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -> Run:
+    """Restart a run that this entry has completed, if it has an unread signal with start and has made progress.
+
+    Messages and a user's ``pause`` carry over, as if the run had continued as new.
+    """
+    txn = context.txn
+    if txn.get(keyspace.progress_key(run.id)) is None or not mail.has_signal_with_start(txn, run):
+        return run
+    stored = _next_start(txn, run.id)
+    assert stored is not None, "a signal with start is stored with its start"
+    start = commands.decode(stored.start)
+    assert isinstance(start, commands.StartRun), "checked when it was stored"
+    # The signal may be old, so the owner looks up the version for new runs again.
+    next_run = run._replace(newest=not stored.pinned)
+    _restart(context, run, next_run, replace(start, owner=run.owner))
+    if pause is not None:
+        lifecycle.pause(context, commands.Pause(run.id, pause, separate=True))
+    return get_run(context, run.id)
+
+
+def _restart(context: CommandContext, old: Run, run: Run, start: commands.StartRun) -> Run:
+    """Store the next generation of the completed run ``old``: the record ``run``, with the settings of ``start``."""
+    txn, generation = context.txn, old.generation + 1
+    generations.clear_derived_state(context, old)
+    generations.clear_retry_records(txn, old)
+    txn.delete(keyspace.progress_key(old.id))
+    outbox.drop(txn, old.untold)
+    owner = owners.choose_owner(txn, start)
+    run = run._replace(
+        version=start.version,
+        meaning_hash=start.meaning_hash,
+        catalog_index=start.catalog_index,
+        search=tuple(start.search),
+        status=lifecycle.status_of(owner, None),
+        reason="" if owner else runs.NOBODY_YET,
+        owner=owner,
+        epoch=Epoch(context.index),
+        refused=(),
+        generation=generation,
+        keys=generation,
+        ended_at=runs.NEVER,
+        ended_age=runs.NEVER,
+        resumed_at=runs.NEVER,
+        untold=0,
+        cancel_asked=False,
+        queue=(),
+        clock_offset=context.offset,
+    )
+    run = retention.with_retention(context, run, start.retention, start.id_retention)
+    scheduled_runs.notify_live(context, run)
+    parent = parent_of(run.parent)
+    events: list[history.Event] = [
+        history.RunStarted(
+            run.name,
+            run.version,
+            run.meaning_hash,
+            unpack_value(start.input),
+            context.now,
+            "" if parent is None else parent.id,
+            generation,
+            start.rules,
+        )
+    ]
+    if start.queue:
+        run = starting.enqueue(context, run, start.queue, start.key, start.priority)
+        events.append(history.Paused(queued_runs.reason_of(run)))
+    return generations.store_history(context, old, run, events, [context.now] * len(events))
