@@ -233,7 +233,7 @@ def replay_by_shape(
     With ``http``, so does code that changes the type of a live run's unread signal.
     """
     from raftoral.replay.history import decode
-    from raftoral.runtime.execution.watchdog import Watchdog
+    from raftoral.runtime.execution.replays.watchdog import Watchdog
     from raftoral.testing.histories import problem_after_replay, replay_problems
 
     by_key: dict[Hashable, Shape] = {}

@@ -33,7 +33,7 @@ REASON: Final = "it has stalled: "
 """The prefix of the reason of every stalled run."""
 
 CRASH_REASON: Final = "its workflow code may be what ends the nodes' processes: "
-"""The prefix of the reason of a run that no node replays; see `raftoral.runtime.execution.replay_crashes`."""
+"""The prefix of the reason of a run that no node replays; see `raftoral.runtime.execution.replays.replay_crashes`."""
 
 REFUSALS_MIN: Final = 100
 REFUSED_FOR_MS: Final = 30_000

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_origin, get_typ
 from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records.runs import NOBODY_YET
-from raftoral.runtime.execution.step_counts import PENDING_STEPS_MAX
+from raftoral.runtime.execution.driver.step_counts import PENDING_STEPS_MAX
 from raftoral.runtime.marks import Mark, PublicKeys
 from raftoral.runtime.views import (
     AttemptView,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.errors import UsageError
 from raftoral.owner.decisions import timeout_failure
 from raftoral.replay.effects import Span, as_span, invocation_of
-from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.activities import django_support
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.replay.context import attempt_context
 from raftoral.replay.transactional import SETTLE, Barred, is_transactional
-from raftoral.runtime.execution import django_support
-from raftoral.runtime.execution.results import PlainResults, step_info
+from raftoral.runtime.execution.activities import django_support
+from raftoral.runtime.execution.activities.results import PlainResults, step_info
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

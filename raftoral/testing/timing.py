@@ -13,7 +13,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.activities import django_support
 from raftoral.testing.mocks import Takes
 from raftoral.values import millis_of
 

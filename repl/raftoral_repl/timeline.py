@@ -28,7 +28,7 @@ from raftoral.replay.describe import (
 from raftoral.replay.failures import as_error
 from raftoral.replay.notation import PYTHON
 from raftoral.runtime.base.sealing import ENCRYPTED
-from raftoral.runtime.execution.step_counts import kind_of
+from raftoral.runtime.execution.driver.step_counts import kind_of
 from raftoral.runtime.explanations import duration_text
 from raftoral.runtime.views import BranchView, LaneView, PartView, ReplayView, StopView
 from raftoral_repl.trace import Trace, path_of

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftoral import Node
-from raftoral.runtime.execution.executor import CACHED_RUNS_MAX
+from raftoral.runtime.execution.driver.executor import CACHED_RUNS_MAX
 from tests.bench.app import doze, registry
 from tests.bench.processes import free_port
 

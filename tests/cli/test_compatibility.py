@@ -18,7 +18,7 @@ from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import encode
 from raftoral.replay.interpreter import Replay
-from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
+from raftoral.runtime.execution.replays.watchdog import StepTooLong, Watchdog
 from raftoral.runtime.views import HistoryView
 from raftoral.testing import World
 from raftoral.testing.histories import begin_of

@@ -36,7 +36,8 @@ from raftoral import (
 )
 from raftoral.api import roles, workers
 from raftoral.django import nodes, project, recording
-from raftoral.runtime.execution import django_support, threads
+from raftoral.runtime.execution import threads
+from raftoral.runtime.execution.activities import django_support
 from raftoral.testing import run
 from tests.frameworks import contract
 from tests.frameworks.contract import *  # noqa: F403

@@ -25,9 +25,9 @@ from raftoral import (
     activity,
     workflow,
 )
-from raftoral.runtime.execution.fences import Fences
-from raftoral.runtime.execution.restored_paths import RestoredPaths, Verdict
-from raftoral.runtime.execution.restored_sagas import RestoredSagas
+from raftoral.runtime.execution.driver.fences import Fences
+from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
+from raftoral.runtime.execution.restores.restored_sagas import RestoredSagas
 from raftoral.sqlalchemy import Transactions
 
 ACCOUNTS = 50

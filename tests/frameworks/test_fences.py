@@ -18,9 +18,9 @@ from raftoral import (
     workflow,
 )
 from raftoral.replay.context import ActivityContext
-from raftoral.runtime.execution import pending_bars
-from raftoral.runtime.execution.fences import Fences
-from raftoral.runtime.execution.results import NodeResults
+from raftoral.runtime.execution.activities.results import NodeResults
+from raftoral.runtime.execution.driver import pending_bars
+from raftoral.runtime.execution.driver.fences import Fences
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run

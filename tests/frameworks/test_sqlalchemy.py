@@ -18,7 +18,7 @@ from raftoral import Compute, Flow, UsageError, WorkflowFailed, activity, rememb
 from raftoral.replay.context import ActivityContext, attempt_context
 from raftoral.replay.rules import EARLIER
 from raftoral.replay.transactional import StepInfo
-from raftoral.runtime.execution.results import PlainResults
+from raftoral.runtime.execution.activities.results import PlainResults
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run

@@ -43,8 +43,8 @@ from raftoral.runtime.control.deletion import Deletions
 from raftoral.runtime.control.family import Family
 from raftoral.runtime.control.forking import ForkService
 from raftoral.runtime.definitions.canaries import Canaries
-from raftoral.runtime.execution.attempts import Attempts
-from raftoral.runtime.execution.streams import StreamWriter
+from raftoral.runtime.execution.activities.attempts import Attempts
+from raftoral.runtime.execution.activities.streams import StreamWriter
 from raftoral.runtime.facade import RunCalls
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.history import histories

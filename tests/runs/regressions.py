@@ -4,7 +4,7 @@ from raftoral.machines.queues import queues
 from raftoral.machines.runs import callbacks
 from raftoral.owner import decisions
 from raftoral.replay.history import CallbackEnded
-from raftoral.runtime.execution.version_changes import VersionChanges
+from raftoral.runtime.execution.replays.version_changes import VersionChanges
 from raftoral.runtime.queues.leader import QueueLeader
 from tests.sim.mutants import Mutant
 

@@ -17,7 +17,7 @@ from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
 from raftoral.replay.context import current
 from raftoral.replay.history import AttemptFailed, RunStarted
-from raftoral.runtime.execution.step_counts import pending_steps_of
+from raftoral.runtime.execution.driver.step_counts import pending_steps_of
 from raftoral.runtime.remembering import remember
 from raftoral.runtime.visibility.lookup import Lookup
 from raftoral.testing import Takes, World

@@ -41,9 +41,9 @@ from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.history import ActivityEnded, Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
-from raftoral.runtime.execution.attempts import Attempts
-from raftoral.runtime.execution.executor import CACHED_RUNS_MAX, Executor
-from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT, Watchdog
+from raftoral.runtime.execution.activities.attempts import Attempts
+from raftoral.runtime.execution.driver.executor import CACHED_RUNS_MAX, Executor
+from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT, Watchdog
 from tests import virtual
 from tests.virtual import VirtualLoop
 
@@ -82,7 +82,7 @@ class PlainLoader(Loader):
 
 
 class Port:
-    """What one node sees of the group: `raftoral.runtime.execution.port.Port`."""
+    """What one node sees of the group: `raftoral.runtime.execution.driver.port.Port`."""
 
     def __init__(self, cluster: Cluster, node: NodeId) -> None:
         self._cluster = cluster

@@ -31,7 +31,7 @@ from raftoral.machines.records import counters
 from raftoral.machines.runs.listing import Filter
 from raftoral.runtime import views
 from raftoral.runtime.control import requests
-from raftoral.runtime.execution import step_counts
+from raftoral.runtime.execution.driver import step_counts
 from raftoral.runtime.peer_records import read_request, read_response, to_map, to_request, to_row
 from raftoral.runtime.visibility import lookup
 from raftoral.transport.tcp import TcpTransport

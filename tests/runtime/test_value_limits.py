@@ -26,7 +26,7 @@ from raftoral import (
 )
 from raftoral.codec import VALUE_BYTES_MAX, VALUE_DEPTH_MAX
 from raftoral.registry.loader import Loader
-from raftoral.runtime.execution.attempts import Attempts
+from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.testing import World
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftoral import Node
 from raftoral.runtime.base.sealing import Sealer
-from raftoral.runtime.execution.driver import Driver
+from raftoral.runtime.execution.driver.driver import Driver
 from raftoral.security import keys
 from raftoral.security.keys import KeyRing, create_ring
 from tests.bench.app import registry, ten

@@ -22,7 +22,8 @@ from raftoral.errors import CodecFailed, InvalidInput
 from raftoral.groups.config import HostConfig
 from raftoral.replay.history import decode
 from raftoral.runtime import engine
-from raftoral.runtime.execution import driver, executor, vault
+from raftoral.runtime.execution.driver import driver, executor
+from raftoral.runtime.execution.replays import vault
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
 from raftoral.testing.histories import find_divergence, load

@@ -14,7 +14,7 @@ import pytest
 from raftoral import Node
 from raftoral.cli import main
 from raftoral.replay.history import decode
-from raftoral.runtime.execution import vault
+from raftoral.runtime.execution.replays import vault
 from raftoral.security.keys import ID_BYTES, KeyRing, create_ring, merge_rings, rotate_ring
 from tests.bench.processes import free_port
 from tests.security import secrets_app as app

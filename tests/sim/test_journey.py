@@ -26,7 +26,7 @@ from raftoral.replay.history import decode
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.control.requests import Requests
-from raftoral.runtime.execution.attempts import Attempts
+from raftoral.runtime.execution.activities.attempts import Attempts
 from tests import transcript
 from tests.sim.calls import Calls
 from tests.sim.cluster import Options

@@ -15,8 +15,8 @@ from tests.systems.imitate import LINUX_ONLY, UNIX_MODULES, UNIX_ONLY
 ROOT = Path(__file__).parents[2]
 
 NODE_ONLY = {
-    "raftoral/runtime/execution/process_group.py",
-    "raftoral/runtime/execution/replay_crashes.py",
+    "raftoral/runtime/execution/activities/process_group.py",
+    "raftoral/runtime/execution/replays/replay_crashes.py",
     "raftoral/api/connections.py",
     "raftoral/api/server.py",
     "raftoral/security/keys.py os.chown",  # Only if owners differ, and Windows reports none.

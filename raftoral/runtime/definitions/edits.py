@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.execution.watchdog import Watchdog
+    from raftoral.runtime.execution.replays.watchdog import Watchdog
 
 log = logging.getLogger("raftoral.dev")
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftoral.codec import record_reader, unpack_record
 from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable
 from raftoral.ids import GroupId, RunId
-from raftoral.runtime.execution import django_support
-from raftoral.runtime.execution.workers import LENGTH, encode_frame
+from raftoral.runtime.execution.activities import django_support
+from raftoral.runtime.execution.activities.workers import LENGTH, encode_frame
 from raftoral.runtime.views import ReplayView, WorkflowView
 from raftoral.system import import_paths
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.definitions.versions import Versions
     from raftoral.runtime.environment import Network
     from raftoral.runtime.execution.counters import Counters
-    from raftoral.runtime.execution.executor import Executor
+    from raftoral.runtime.execution.driver.executor import Executor
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
     from raftoral.runtime.monitoring.symptoms import SymptomExchange
     from raftoral.runtime.queues.queues import Queues

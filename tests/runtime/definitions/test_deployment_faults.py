@@ -18,7 +18,7 @@ from raftoral.owner.decisions import is_failed_attempt
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.effects import Activity
 from raftoral.replay.history import ActivityEnded, AttemptFailed, RunEnded, encode
-from raftoral.runtime.execution import live_runs
+from raftoral.runtime.execution.driver import live_runs
 from tests import virtual
 from tests.runtime.executors import cluster, end, events, run
 

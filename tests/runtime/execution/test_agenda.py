@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from raftoral.ids import RunId
-from raftoral.runtime.execution.agenda import Agenda
+from raftoral.runtime.execution.driver.agenda import Agenda
 
 
 def opened(probes=None, now=lambda: 100):

@@ -18,13 +18,13 @@ from raftoral.registry.app import Registry
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.effects import Activity, Compute, activity
 from raftoral.replay.remembered import Memory
-from raftoral.runtime.execution.attempts import Attempts, Outcome
+from raftoral.runtime.execution.activities.attempts import Attempts, Outcome
 from tests.runtime.execution import computing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftoral.runtime.execution.attempts import Attempt
+    from raftoral.runtime.execution.activities.attempts import Attempt
 
 
 @activity("echo")

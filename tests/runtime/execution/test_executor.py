@@ -42,9 +42,9 @@ from raftoral.replay.history import (
     RunEnded,
     TimerFired,
 )
-from raftoral.runtime.execution import live_runs
-from raftoral.runtime.execution.executor import YOUNG_S
-from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT
+from raftoral.runtime.execution.driver import live_runs
+from raftoral.runtime.execution.driver.executor import YOUNG_S
+from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT
 from tests.runtime.executors import (
     ByHand,
     check_history,
@@ -1065,7 +1065,7 @@ async def test_many_runs_are_replayed_in_slices() -> None:
         # What happens is looked at in turn with what a restart brought: let it be over before.
         await made.until(lambda: mine.applied == len(made.log))
         own = {each for each in ids if made.find(each).owner == mine.node}
-        with patch("raftoral.runtime.execution.executor.SLICE_S", -1):
+        with patch("raftoral.runtime.execution.driver.executor.SLICE_S", -1):
             mine.executor.load()
             assert 1 <= len(mine.executor.cached) <= 2
             await made.until(lambda: len(mine.executor.cached) >= len(own))
@@ -1102,7 +1102,7 @@ async def test_what_happens_does_not_wait_for_all_that_a_restart_brought() -> No
         member, mine = made.members[0], made.members[0].executor
         await made.until(lambda: all(made.find(each).length == 3 for each in ids))
         await made.until(lambda: member.applied == len(made.log))
-        with patch("raftoral.runtime.execution.executor.SLICE_S", -1), replays() as replayed:
+        with patch("raftoral.runtime.execution.driver.executor.SLICE_S", -1), replays() as replayed:
             mine.load()
             mine.applied([Signalled(RunId("r59"), "say"), Signalled(RunId("r58"), "say")])
             await made.until(lambda: not mine.evicted)

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from raftoral import Registry, RunConflict, Unavailable, activity
-from raftoral.runtime.execution.version_changes import HOLD_S
+from raftoral.runtime.execution.replays.version_changes import HOLD_S
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 

@@ -56,7 +56,7 @@ from raftoral.replay.history import (
     TimerStarted,
     ValueRecorded,
 )
-from raftoral.runtime.execution import attempts
+from raftoral.runtime.execution.activities import attempts
 from tests.runtime.executors import (
     ByHand,
     Cluster,

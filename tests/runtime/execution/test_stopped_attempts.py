@@ -19,7 +19,7 @@ from raftoral.replay.failures import outcome_unknown
 from raftoral.replay.history import ActivityEnded, AttemptFailed
 from raftoral.replay.notation import PYTHON
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
-from raftoral.runtime.execution import live_runs
+from raftoral.runtime.execution.driver import live_runs
 from raftoral.runtime.views import AttemptView
 from tests.runtime.execution import spawning
 from tests.runtime.executors import cluster, end, events, registry
@@ -183,7 +183,7 @@ def test_show_says_what_a_step_waits_for():
 
 def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, monkeypatch):
     """It may die before the node starts to stop."""
-    monkeypatch.setattr("raftoral.runtime.execution.attempts.GRACE_S", 3_600)
+    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)
 
     async def story():
         async with waiting_step(tmp_path, "worker process") as made:
@@ -247,7 +247,7 @@ def test_a_step_that_heeds_its_cancellation_is_cancelled_and_a_retry_repeats_it(
     tmp_path, monkeypatch, where, undo, then
 ):
     """The code still receives what it returned, and a saga compensates that."""
-    monkeypatch.setattr("raftoral.runtime.execution.attempts.GRACE_S", 3_600)
+    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)
 
     async def story():
         async with running_step(tmp_path, where, then, undo=undo) as (made, received):
@@ -263,7 +263,7 @@ def test_a_step_that_heeds_its_cancellation_is_cancelled_and_a_retry_repeats_it(
 
 def test_a_task_that_suppresses_its_cancellation_has_finished(tmp_path, monkeypatch):
     """Programs do that in order to complete their work."""
-    monkeypatch.setattr("raftoral.runtime.execution.attempts.GRACE_S", 3_600)
+    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)
 
     async def story():
         async with running_step(tmp_path, "task", "return") as (made, _):
@@ -275,7 +275,7 @@ def test_a_task_that_suppresses_its_cancellation_has_finished(tmp_path, monkeypa
 
 def test_a_run_of_the_last_release_records_no_partial_result(tmp_path, monkeypatch):
     """A node of that release could not read the mark."""
-    monkeypatch.setattr("raftoral.runtime.execution.attempts.GRACE_S", 3_600)
+    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)
 
     async def story():
         async with running_step(tmp_path, "thread", "return", rules=RELEASE_0_4) as (made, _):
@@ -304,7 +304,7 @@ def test_a_step_that_returns_because_its_node_stops_is_attempted_again(tmp_path,
 @pytest.mark.parametrize("shape", ["step", "flow", "nested"])
 def test_a_branch_whose_step_stopped_early_is_no_success(tmp_path, monkeypatch, shape):
     """The branch has no further effect at which the cancellation could be raised."""
-    monkeypatch.setattr("raftoral.runtime.execution.attempts.GRACE_S", 3_600)
+    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)
     file = tmp_path / "loser"
     work, name = Activity("work", spawning.work_until_cancelled), str(file)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT, StepTooLong, Watchdog
+from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT, StepTooLong, Watchdog
 from tests.runtime.executors import ByHand
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def test_a_debugger_works_behind_a_step_that_was_stopped() -> None:
     """What was raised too late is taken back whole: Python 3.11 would hang in the next traced call."""
     program = """
 import sys
-from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT, StepTooLong
+from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT, StepTooLong
 from tests.runtime.executors import ByHand
 
 watchdog = ByHand()

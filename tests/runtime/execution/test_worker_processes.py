@@ -17,9 +17,9 @@ from raftoral.errors import UsageError
 from raftoral.registry.app import Registry
 from raftoral.replay.context import ActivityContext, Pulse
 from raftoral.replay.effects import Activity, Compute
-from raftoral.runtime.execution import attempts as attempts_module
-from raftoral.runtime.execution import workers
-from raftoral.runtime.execution.attempts import CANCELLED, Attempts
+from raftoral.runtime.execution.activities import attempts as attempts_module
+from raftoral.runtime.execution.activities import workers
+from raftoral.runtime.execution.activities.attempts import CANCELLED, Attempts
 from tests.runtime.execution import spawning
 from tests.waiting import is_alive, until, until_async
 

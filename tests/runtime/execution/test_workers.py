@@ -16,7 +16,7 @@ import pytest
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay.effects import Activity, Compute, Flow, Race, ReceiveSignal, activity, workflow
 from raftoral.replay.history import ActivityEnded, RunEnded
-from raftoral.runtime.execution.worker import encode_frame
+from raftoral.runtime.execution.activities.worker import encode_frame
 from tests.runtime.execution.computing import (
     Hidden,
     Order,
@@ -214,7 +214,12 @@ def test_a_process_cannot_remember_parts() -> None:
 def test_a_process_ends_with_a_node_that_was_killed_before_it_read_all() -> None:
     """The connection is reset then, and does not just end."""
     mine, theirs = socket.socketpair()
-    command = [sys.executable, "-m", "raftoral.runtime.execution.worker", str(theirs.fileno())]
+    command = [
+        sys.executable,
+        "-m",
+        "raftoral.runtime.execution.activities.worker",
+        str(theirs.fileno()),
+    ]
     with theirs:
         process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
     with mine:

@@ -38,7 +38,7 @@ from raftoral.machines.runs import streams
 from raftoral.replay.streams import STREAM_BYTES_MAX
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.cluster.node_reports import Condition
-from raftoral.runtime.execution.streams import FLUSH_S
+from raftoral.runtime.execution.activities.streams import FLUSH_S
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.operations.streams import split_item_id
 from raftoral.storage.disk_space import GIB, DiskSpace

@@ -13,7 +13,7 @@ from raftoral.owner.core import RunOwner
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.members import Members
-from raftoral.runtime.execution import executor
+from raftoral.runtime.execution.driver import executor
 from raftoral.runtime.monitoring import health
 from raftoral.storage.base import NodeStore
 from tests.sim.mutants import Mutant

@@ -14,7 +14,7 @@ from raftoral.machines.commands import TakeOver, decode
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.environment import Environment
-from raftoral.runtime.execution.watchdog import Watchdog
+from raftoral.runtime.execution.replays.watchdog import Watchdog
 from raftoral.storage.base import NodeStore
 from tests.sim.node import Process
 

@@ -31,7 +31,7 @@ from raftoral.errors import Unavailable
 from raftoral.machines.records import runs
 from raftoral.machines.runs import streams
 from raftoral.replay import streams as buffers
-from raftoral.runtime.execution.streams import StreamWriter
+from raftoral.runtime.execution.activities.streams import StreamWriter
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.history import streams as reading
 from raftoral.runtime.operations.streams import split_item_id

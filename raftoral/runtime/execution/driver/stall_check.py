@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from raftoral.ids import RunId
-    from raftoral.runtime.execution.driver import CachedRun
+    from raftoral.runtime.execution.driver.driver import CachedRun
 
 CHECK_EVERY_S: Final = 5.0
 

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
     from raftoral.replay.effects.sagas import Compensate
     from raftoral.replay.interpreter import Replay
-    from raftoral.runtime.execution.driver import CachedRun
-    from raftoral.runtime.execution.fences import Fences
+    from raftoral.runtime.execution.driver.driver import CachedRun
+    from raftoral.runtime.execution.driver.fences import Fences
 
 KEPT_MAX: Final = 1_000
 """How many steps of completed sagas are looked up after a run is loaded. Earlier owners have looked up the others."""

@@ -1,6 +1,6 @@
-"""A worker process that runs activities for a node: ``python -m raftoral.runtime.execution.worker FD``.
+"""A worker process that runs activities for a node: ``python -m raftoral.runtime.execution.activities.worker FD``.
 
-This is the counterpart of `raftoral.runtime.execution.workers`. One thread reads from the connection, and ends
+This is the counterpart of `raftoral.runtime.execution.activities.workers`. One thread reads from the connection, and ends
 the process group when it closes. The main thread imports a function or runs a job, one at a time, and reports any
 exception as the job's failure.
 """
@@ -36,10 +36,14 @@ from raftoral.replay.rules import Rules, for_language, rules_of
 from raftoral.replay.text import visible
 from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.base.logs import json_handler
-from raftoral.runtime.execution import django_support
-from raftoral.runtime.execution.process_group import GroupLock, exit_with_group, has_other_members
-from raftoral.runtime.execution.results import RemoteResults
-from raftoral.runtime.execution.workers import LENGTH, MAIN, encode_frame
+from raftoral.runtime.execution.activities import django_support
+from raftoral.runtime.execution.activities.process_group import (
+    GroupLock,
+    exit_with_group,
+    has_other_members,
+)
+from raftoral.runtime.execution.activities.results import RemoteResults
+from raftoral.runtime.execution.activities.workers import LENGTH, MAIN, encode_frame
 from raftoral.system import after_fork
 
 if TYPE_CHECKING:

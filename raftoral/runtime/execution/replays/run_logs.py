@@ -11,7 +11,7 @@ from raftoral.replay.text import visible
 if TYPE_CHECKING:
     from raftoral.machines.events import Warned
     from raftoral.machines.records.runs import Run
-    from raftoral.runtime.execution.driver import CachedRun
+    from raftoral.runtime.execution.driver.driver import CachedRun
 
 log = logging.getLogger("raftoral.executor")
 

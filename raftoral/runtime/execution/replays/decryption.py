@@ -1,6 +1,6 @@
 """Prepares encrypted runs for their owners, by decrypting everything that they will read.
 
-The plaintext is kept in each run's `raftoral.runtime.execution.vault.Vault`. This module selects what must be
+The plaintext is kept in each run's `raftoral.runtime.execution.replays.vault.Vault`. This module selects what must be
 decrypted: the history before a replay is built, new events before they are fed, and the oldest message in each
 mailbox that the run waits on.
 
@@ -20,16 +20,16 @@ from raftoral.machines.retry import outcomes, reuse
 from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
 from raftoral.replay.waits import SignalWait, UpdateWait
-from raftoral.runtime.execution.vault import Vault
+from raftoral.runtime.execution.replays.vault import Vault
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftoral.ids import RunId
     from raftoral.kv import Reader
-    from raftoral.runtime.execution.driver import CachedRun
-    from raftoral.runtime.execution.port import Port
-    from raftoral.runtime.execution.replayer import Replayer
+    from raftoral.runtime.execution.driver.driver import CachedRun
+    from raftoral.runtime.execution.driver.port import Port
+    from raftoral.runtime.execution.replays.replayer import Replayer
 
 REPLAY_POLLS_MAX: Final = 40
 REPLAY_POLL_S: Final = 0.005

@@ -9,7 +9,7 @@ from raftoral.errors import InvalidInput, NonDeterminismError
 from raftoral.replay.code_changes import OldCode
 from raftoral.replay.history import RunStarted, decode
 from raftoral.replay.interpreter import Replay
-from raftoral.runtime.execution import replay_errors
+from raftoral.runtime.execution.replays import replay_errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
     from raftoral.replay.code_changes import CodeChange
-    from raftoral.runtime.execution.watchdog import Watchdog
+    from raftoral.runtime.execution.replays.watchdog import Watchdog
 
 
 @contextmanager

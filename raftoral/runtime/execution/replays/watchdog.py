@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from raftoral.runtime.execution.replay_crashes import ReplayCrashes
+    from raftoral.runtime.execution.replays.replay_crashes import ReplayCrashes
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
     from raftoral.replay.divergence import Divergence
     from raftoral.replay.scheduler import Begin
-    from raftoral.runtime.execution.watchdog import Watchdog
+    from raftoral.runtime.execution.replays.watchdog import Watchdog
 
 log = logging.getLogger("raftoral.executor")
 

@@ -1,6 +1,6 @@
 """A pool of worker processes for CPU-bound activities, started on demand.
 
-A worker is the same interpreter running `raftoral.runtime.execution.worker`. It runs one job at a time, and is
+A worker is the same interpreter running `raftoral.runtime.execution.activities.worker`. It runs one job at a time, and is
 reused for later jobs.
 
 Invariants:
@@ -33,9 +33,9 @@ from raftoral.convert import EXACT_VALUES
 from raftoral.errors import CorruptionError
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import EVENT_BYTES_MAX
-from raftoral.runtime.execution import django_support, django_tests
-from raftoral.runtime.execution.process_group import ProcessGroup
-from raftoral.runtime.execution.results import respond
+from raftoral.runtime.execution.activities import django_support, django_tests
+from raftoral.runtime.execution.activities.process_group import ProcessGroup
+from raftoral.runtime.execution.activities.results import respond
 from raftoral.system import import_paths
 
 if TYPE_CHECKING:
@@ -279,7 +279,12 @@ class _Worker(asyncio.Protocol):
             self._socket.setblocking(False)
             close_in_forks(self._socket.fileno())
             descriptor = child_socket.fileno()
-            command = [sys.executable, "-m", "raftoral.runtime.execution.worker", str(descriptor)]
+            command = [
+                sys.executable,
+                "-m",
+                "raftoral.runtime.execution.activities.worker",
+                str(descriptor),
+            ]
             try:
                 environment = django_support.environment(self.test_settings)
                 self.processes = ProcessGroup(command, descriptor, environment, self._report_exit)

@@ -7,15 +7,15 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftoral.replay.waits import ComputeWait
-from raftoral.runtime.execution.step_counts import attempt_states
+from raftoral.runtime.execution.driver.step_counts import attempt_states
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.ids import NodeId, RunId
     from raftoral.replay.interpreter import Replay
-    from raftoral.runtime.execution.executor import Executor
-    from raftoral.runtime.execution.step_counts import AttemptState, PendingStep
+    from raftoral.runtime.execution.driver.executor import Executor
+    from raftoral.runtime.execution.driver.step_counts import AttemptState, PendingStep
 
 
 def owners(executor: Executor) -> Counter[NodeId]:

@@ -1,0 +1,1 @@
+"""Runs the attempts of activities, in tasks, threads and processes."""

@@ -1,0 +1,1 @@
+"""Runs workflow code on histories: live replays, trials on other code, and their guards."""
