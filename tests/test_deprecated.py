@@ -21,7 +21,7 @@ from raftoral.registry.apps import load_app
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.history.rhx import read_rhx
 from raftoral.testing import Signal, World, run, rwf
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 GOLDEN = Path(__file__).parent / "golden"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from raftoral import Client
 from raftoral.api.app import ENDPOINTS
 from raftoral.security.tokens import SCOPES
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 
 SECONDS = 180
 CHECKS = "not_a_server_error,response_schema_conformance,content_type_conformance"

@@ -18,7 +18,7 @@ from raftoral.errors import Forbidden, LimitExceeded, Unavailable, UsageError
 from raftoral.runtime.views import RunView
 from raftoral.storage.backup import BackupWriter, Head
 from tests.api.paths import idle, mirror
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 LINES = ["data: a\u2028b\u2029c\x85d\x0be\x0cf\x1cü", "", "id: 1", "", ""]
 

@@ -20,7 +20,7 @@ from raftoral import BlockingNode, Client, Registry
 from raftoral.errors import LimitExceeded, Unavailable
 from raftoral.security import certificates
 from raftoral.security.tls import client_context
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
 NGINX = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}{os.pathsep}/usr/sbin")

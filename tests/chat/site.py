@@ -14,7 +14,7 @@ import uvicorn
 
 from raftoral import Client
 from raftoral.transport.unix import socket_of
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
 EXAMPLE = Path(__file__).parents[2] / "workflows" / "chat"

@@ -9,7 +9,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

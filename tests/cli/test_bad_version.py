@@ -7,8 +7,8 @@ import pytest
 
 from raftoral import Client
 from raftoral.cli import main
-from tests.bench.processes import Cluster
 from tests.cli import claims
+from tests.harness.bench.processes import Cluster
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]

@@ -16,7 +16,7 @@ from raftoral.errors import DefinitionRefused, InvalidInput
 from raftoral.machines import commands
 from raftoral.registry import canary, catalog
 from raftoral.registry.definition import Definition
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 from tests.machines.versions import Versions
 from tests.waiting import until
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.cli import main
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -20,8 +20,8 @@ from raftoral.api.server import open_listener
 from raftoral.cli import main, root
 from raftoral.runtime.history.rhx import read_rhx
 from raftoral.runtime.views import GroupView, NodeView, WarningView
-from tests.bench.processes import free_port
 from tests.cli.commands import Served, raftoral, served
+from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from pathlib import Path

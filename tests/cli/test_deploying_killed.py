@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tests.bench.processes import Member
+    from tests.harness.bench.processes import Member
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.xdist_group("processes")]
 

@@ -19,7 +19,7 @@ import pytest
 from raftoral import AsyncClient, Client
 from raftoral.errors import RaftoralError, Unavailable, UsageError
 from raftoral.security import certificates
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 SECRET = "hunter2"
 CREDENTIALS = f"Basic {b64encode(f'ann:{SECRET}/'.encode()).decode()}"

@@ -16,8 +16,8 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from raftoral import Client
 from raftoral.cli import main
 from raftoral.transport.unix import socket_of
-from tests.bench.processes import Cluster
 from tests.console import load, shop
+from tests.harness.bench.processes import Cluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

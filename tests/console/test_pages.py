@@ -23,9 +23,9 @@ from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
 from raftoral.runtime.explanations import headline
 from raftoral.runtime.views import AttentionView
-from tests.bench.processes import Cluster, Member
 from tests.console import shop
 from tests.console.shop import FAILED, HOSTILE
+from tests.harness.bench.processes import Cluster, Member
 from tests.waiting import until
 
 if TYPE_CHECKING:

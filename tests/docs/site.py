@@ -143,7 +143,9 @@ def main() -> int:
     for name in ("docs", "grammar", "workflows", "deploy", "repl"):
         left_out = shutil.ignore_patterns("__pycache__", "raftoral_repl", "node_modules")
         shutil.copytree(ROOT / name, source / name, ignore=left_out)
-    shutil.copytree(ROOT / "tests/sim/transcripts", source / "tests/sim/transcripts")
+    shutil.copytree(
+        ROOT / "tests/harness/sim/transcripts", source / "tests/harness/sim/transcripts"
+    )
     for page in (*ROOT.glob("*.md"), ROOT / "tests/README.md"):
         shutil.copy(page, source / page.relative_to(ROOT))
     shutil.copy(ROOT / "raftoral/console/static/icon.svg", source)

@@ -11,8 +11,8 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.bench.processes import free_port
 from tests.frameworks.postgres import unprivileged
+from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
 

@@ -17,9 +17,9 @@ import sqlalchemy as sa
 from raftoral import Client, Unavailable, UnknownRun
 from raftoral.sqlalchemy import Transactions
 from raftoral.transport import unix
-from tests.bench.processes import free_port
 from tests.docs.check import ROOT
 from tests.frameworks.ledger import ACCOUNTS
+from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.runs.player import play
+from tests.harness.runs.player import play
 
 
 def test_a_run_that_was_terminated_before_its_turn_has_lost_no_attempt():

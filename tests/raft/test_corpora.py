@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests import transcript
-from tests.corpora import confchange, interaction, quorum
-from tests.corpora.tally import common_lines
+from tests.harness.corpora import confchange, interaction, quorum
+from tests.harness.corpora.tally import common_lines
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.corpora.tally import Tally
+    from tests.harness.corpora.tally import Tally
 
 OWN = sorted(Path(__file__).parent.glob("interaction/*.txt"))
 FOLDER = os.environ.get("RAFTORAL_CORPORA", "")

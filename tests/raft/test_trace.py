@@ -19,9 +19,9 @@ from raftoral.errors import ProposalDropped
 from raftoral.ids import Index, NodeId
 from raftoral.raft.messages import ConfChange, ConfOp, ConfState
 from raftoral.raft.trace import Tracer
+from tests.harness.sim.cluster import Cluster, Options
 from tests.raft.network import Network
 from tests.raft.trace_spec import Refused, check
-from tests.sim.cluster import Cluster, Options
 
 FOLDER = os.environ.get("RAFTORAL_CORPORA", "")
 SAMPLE = Path(FOLDER, "etcd-raft-trace", "sample.ndjson")

@@ -18,7 +18,7 @@ from raftoral.ids import Index, NodeId, Term
 from raftoral.raft.messages import ConfChange, ConfState, SnapshotMeta, Transition
 from raftoral.raft.node import Config, RawNode
 from tests import transcript
-from tests.corpora.confchange import parse_changes
+from tests.harness.corpora.confchange import parse_changes
 from tests.raft.describe import describe_message, describe_ready, describe_status
 from tests.raft.network import NOTHING, Member, MemoryLog
 

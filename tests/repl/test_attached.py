@@ -13,7 +13,7 @@ from raftoral.errors import Unavailable
 from raftoral_repl import opening
 from raftoral_repl.commands import execute
 from raftoral_repl.session import Session
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable

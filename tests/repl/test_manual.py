@@ -10,7 +10,7 @@ import pytest
 from raftoral_repl.app import Pipe, interact
 from raftoral_repl.opening import Cluster, Sources
 from raftoral_repl.session import Session
-from tests.bench.processes import Cluster as Nodes
+from tests.harness.bench.processes import Cluster as Nodes
 from tests.repl.workbench import ROOT, edit
 
 PAGE = ROOT / "repl" / "README.md"

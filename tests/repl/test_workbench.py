@@ -19,7 +19,7 @@ from raftoral_repl.hints import pending_steps
 from raftoral_repl.opening import Cluster, Sources, run_tests
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
-from tests.bench.processes import Cluster as Nodes
+from tests.harness.bench.processes import Cluster as Nodes
 from tests.repl.workbench import PATTERNS, ROOT, edit, opened, typed
 
 SAMPLE = ROOT / "repl" / "sample"

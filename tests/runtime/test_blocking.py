@@ -20,7 +20,7 @@ from raftoral import (
 )
 from raftoral.errors import NodeStopped, UnknownRun, UsageError, WorkflowFailed
 from raftoral.replay.history import decode
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 

@@ -22,10 +22,10 @@ from raftoral.ids import NodeId
 from raftoral.replay.history import RunEnded
 from raftoral.runtime.config import NodeConfig
 from tests import virtual
+from tests.harness.sim.stack.service import Service
 from tests.runtime import virtual_node as virtual_nodes
 from tests.runtime.executors import cluster, registry
 from tests.runtime.virtual_node import virtual_node
-from tests.sim.stack.service import Service
 
 CALLS = []
 """The name and the idempotency key of each attempt."""

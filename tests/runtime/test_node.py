@@ -37,7 +37,7 @@ from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
 from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 
 if TYPE_CHECKING:

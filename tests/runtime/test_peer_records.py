@@ -35,7 +35,7 @@ from raftoral.runtime.execution.driver import step_counts
 from raftoral.runtime.peer_records import read_request, read_response, to_map, to_request, to_row
 from raftoral.runtime.visibility import lookup
 from raftoral.transport.tcp import TcpTransport
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 
 if TYPE_CHECKING:

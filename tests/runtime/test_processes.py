@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 

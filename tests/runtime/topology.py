@@ -28,8 +28,8 @@ from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.config import NodeConfig
 from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.transport.base import Local
-from tests.sim.clock import Events, ProcessClock, ProcessLoop
-from tests.sim.network import Network, SimTransport
+from tests.harness.sim.clock import Events, ProcessClock, ProcessLoop
+from tests.harness.sim.network import Network, SimTransport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence

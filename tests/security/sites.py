@@ -17,7 +17,7 @@ from raftoral import (
     scope,
     workflow,
 )
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.security.authorities import Authority
 
 if TYPE_CHECKING:

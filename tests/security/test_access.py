@@ -31,7 +31,7 @@ from raftoral.runtime.cluster import access
 from raftoral.security import certificates
 from raftoral.security.tls import client_context
 from raftoral.security.tokens import SCOPES, digest_of
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.security.sites import Site, on, total, whole
 
 if TYPE_CHECKING:

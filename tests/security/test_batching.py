@@ -12,8 +12,8 @@ from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.execution.driver.driver import Driver
 from raftoral.security import keys
 from raftoral.security.keys import KeyRing, create_ring
-from tests.bench.app import registry, ten
-from tests.bench.processes import free_port
+from tests.harness.bench.app import registry, ten
+from tests.harness.bench.processes import free_port
 
 
 class _OwnCodec(KeyRing):

@@ -19,7 +19,7 @@ from raftoral.runtime.config import NodeConfig
 from raftoral.security.tls import TlsFiles
 from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.security.authorities import Authority
 from tests.security.sites import Site, on, registry, total, whole
 

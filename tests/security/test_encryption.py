@@ -27,7 +27,7 @@ from raftoral.runtime.execution.replays import vault
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
 from raftoral.testing.histories import find_divergence, load
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 from tests.security import secrets_app as app
 

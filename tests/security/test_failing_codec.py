@@ -8,7 +8,7 @@ from raftoral import CallWorkflow, Compute, Flow, Registry, activity, workflow
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.operations.runs import Show
 from raftoral.security.keys import KeyRing, create_ring
-from tests.runs.cluster_stage import ClusterStage
+from tests.harness.runs.cluster_stage import ClusterStage
 
 
 @activity("shout")

@@ -16,7 +16,7 @@ from raftoral.cli import main
 from raftoral.replay.history import decode
 from raftoral.runtime.execution.replays import vault
 from raftoral.security.keys import ID_BYTES, KeyRing, create_ring, merge_rings, rotate_ring
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.security import secrets_app as app
 from tests.waiting import until_async
 

@@ -10,11 +10,11 @@ import raftoral
 from raftoral.registry.apps import load_file
 from raftoral.replay.effects import Effect
 from tests.docs.check import ROOT, blocks_of
-from tests.sim.calls import Calls
-from tests.sim.cluster import Options
-from tests.sim.faults import CALM
-from tests.sim.soak import quiet
-from tests.sim.stack.cluster import StackCluster
+from tests.harness.sim.calls import Calls
+from tests.harness.sim.cluster import Options
+from tests.harness.sim.faults import CALM
+from tests.harness.sim.soak import quiet
+from tests.harness.sim.stack.cluster import StackCluster
 
 if TYPE_CHECKING:
     from types import ModuleType

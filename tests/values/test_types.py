@@ -20,7 +20,7 @@ from raftoral.api.openapi import build_document
 from raftoral.registry.definition import python_definition
 from raftoral.registry.schemas import schemas_of
 from raftoral.testing import Request, Signal, run
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.values.samples import (
     EVERYTHING,
     KINDS,

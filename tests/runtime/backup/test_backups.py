@@ -11,8 +11,8 @@ from raftoral.errors import Unavailable
 from raftoral.runtime.backup.backups import UNREAD_S
 from raftoral.storage.backup import BackupReader
 from raftoral.storage.snapshots import CHUNK_BYTES_MAX, PairParser
-from tests.sim.stack.cluster import EXECUTION
-from tests.sim.stack.service import Service
+from tests.harness.sim.stack.cluster import EXECUTION
+from tests.harness.sim.stack.service import Service
 
 
 @pytest.fixture

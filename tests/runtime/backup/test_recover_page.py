@@ -20,8 +20,8 @@ import pytest
 from raftoral import Client, RaftoralError
 from raftoral.cli import main
 from raftoral.security.tls import TlsFiles
-from tests.bench.processes import free_port
 from tests.docs.check import ROOT, Block
+from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]

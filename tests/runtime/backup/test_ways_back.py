@@ -12,7 +12,7 @@ from urllib.parse import quote
 import httpx
 import pytest
 
-from tests.bench.processes import Cluster, Member
+from tests.harness.bench.processes import Cluster, Member
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 

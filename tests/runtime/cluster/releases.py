@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from tests.bench.processes import Cluster, Member
+    from tests.harness.bench.processes import Cluster, Member
 
 
 EARLIER = {

@@ -18,7 +18,7 @@ from raftoral.raft.messages import ConfState
 from raftoral.runtime.cluster.disk_rollback import check_store, record_disagreement
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.family import child, registry
 from tests.waiting import until_async
 

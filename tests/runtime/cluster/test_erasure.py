@@ -14,7 +14,7 @@ from raftoral.runtime.cluster import erasure
 from raftoral.storage import records
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 from tests.waiting import until_async
 

@@ -10,7 +10,7 @@ import pytest
 from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, workflow
 from raftoral.errors import DiskFull, StorageFailed
 from raftoral.storage.disk_space import GIB, DiskSpace, Level
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.waiting import until_async
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import pytest
 from raftoral import Client
 from raftoral.cli import main
 from raftoral.formats import RELEASES
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 from tests.runtime import growing
 from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with, run_upgrade
 from tests.waiting import until

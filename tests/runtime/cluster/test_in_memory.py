@@ -11,7 +11,7 @@ import pytest
 from raftoral.ids import NodeId
 from raftoral.machines.cluster import management
 from raftoral.runtime.cluster.members import MEMORY_LOST_S
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 from tests.runtime.cluster.inspection import count_runs, owners, zero
 from tests.runtime.topology import Topology
 

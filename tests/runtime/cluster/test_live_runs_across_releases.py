@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftoral.formats import NEWEST, RELEASES
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 from tests.runtime import hanging
 from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with, run_upgrade
 from tests.waiting import until

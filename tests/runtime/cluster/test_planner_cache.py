@@ -6,7 +6,7 @@ from unittest.mock import patch
 from raftoral import Registry
 from raftoral.machines.cluster import planner
 from raftoral.runtime.cluster.members import PLAN_EVERY_S, Members
-from tests.runs.cluster_stage import ClusterStage
+from tests.harness.runs.cluster_stage import ClusterStage
 
 
 def test_the_planner_is_asked_once_for_each_change_of_its_inputs():

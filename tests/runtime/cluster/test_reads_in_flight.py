@@ -8,7 +8,7 @@ import pytest
 
 from raftoral import InvalidInput, Registry, activity
 from raftoral.security.keys import create_ring
-from tests.runs.cluster_stage import ClusterStage
+from tests.harness.runs.cluster_stage import ClusterStage
 
 SOURCE = """
 activity math.divide(by: int) -> int

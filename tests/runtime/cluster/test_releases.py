@@ -21,8 +21,8 @@ from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.lang.verify import decode as decode_program
 from raftoral.machines.cluster import management
 from raftoral.runtime.cluster.releases import Release
-from tests.bench import app
-from tests.bench.processes import Cluster, free_port
+from tests.harness.bench import app
+from tests.harness.bench.processes import Cluster, free_port
 from tests.runtime.cluster.releases import (
     EARLIER,
     release_environment,

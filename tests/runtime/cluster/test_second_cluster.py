@@ -12,7 +12,7 @@ from raftoral.ids import NodeId
 from raftoral.runtime.cluster import second_cluster
 from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.waiting import until_async
 
 

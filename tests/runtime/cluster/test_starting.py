@@ -15,7 +15,7 @@ from raftoral.ids import MANAGEMENT
 from raftoral.machines.commands import AddNode
 from raftoral.runtime import engine
 from raftoral.runtime.config import GROUPS
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from pathlib import Path

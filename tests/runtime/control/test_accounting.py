@@ -22,7 +22,7 @@ from raftoral.owner.core import RunOwner
 from raftoral.owner.protocol import NOTHING
 from raftoral.replay.history import TimerFired, is_kind
 from raftoral.security.keys import create_ring
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 

@@ -31,7 +31,7 @@ from raftoral.machines import commands
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.control.outbox import _Lane
 from raftoral.testing import World
-from tests.runs.cluster_stage import ClusterStage
+from tests.harness.runs.cluster_stage import ClusterStage
 
 SECRET = "Ada's secret"
 

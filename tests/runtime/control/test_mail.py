@@ -11,7 +11,7 @@ import pytest
 from raftoral import Flow, Node, ReceiveSignal, Registry, Update, workflow
 from raftoral.errors import InvalidInput
 from raftoral.values import Money
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 

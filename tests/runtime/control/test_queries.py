@@ -11,7 +11,7 @@ import pytest
 
 from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, scope, workflow
 from raftoral.errors import QueryFailed, UnknownDefinition, UnknownQuery, UnknownRun
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

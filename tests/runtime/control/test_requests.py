@@ -48,7 +48,7 @@ from raftoral.replay.history import CellSet, decode
 from raftoral.runtime.cluster import manager
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import replay
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

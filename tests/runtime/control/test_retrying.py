@@ -33,7 +33,7 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.runtime.explanations import why
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 from tests.waiting import until
 

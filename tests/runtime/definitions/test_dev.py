@@ -9,7 +9,7 @@ import pytest
 
 from raftoral import Checkpoint, Flow, Node, ReceiveSignal, RunParked, workflow
 from raftoral.errors import UsageError
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 
 @workflow("greeting", version=1)

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any
 
 from raftoral import Compute, Flow, Node, Registry, activity, workflow
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from pathlib import Path

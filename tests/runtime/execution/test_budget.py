@@ -38,7 +38,7 @@ from raftoral.runtime.handlers import LocalTransport
 from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore, MemoryView
 from raftoral.transport.base import Local
 from tests import virtual
-from tests.sim.stack.process import Unwatched
+from tests.harness.sim.stack.process import Unwatched
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
 RUNS, STEPS, TICK_S = 100, 10, 0.05

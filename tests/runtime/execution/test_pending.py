@@ -28,7 +28,7 @@ from raftoral.replay.effects import Update as Request
 from raftoral.replay.history import ActivityEnded, AttemptFailed, CellSet, decode
 from raftoral.testing import run as run_in_test
 from tests import virtual
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.executors import Cluster, Member, cluster, events, registry, run
 
 if TYPE_CHECKING:

@@ -16,12 +16,12 @@ from raftoral.runtime.control.stalled_parents import OVERDUE_MS
 from raftoral.runtime.execution.driver.alarms import Alarms
 from raftoral.runtime.explanations import why
 from raftoral.runtime.group_port import GroupPort
-from tests.runs import regressions
+from tests.harness.runs import regressions
+from tests.harness.sim.mutants import planted
 from tests.runtime import executors
 from tests.runtime.executors import run
 from tests.runtime.hanging import SLOW, counter, echo, job, patient, registry, silent
 from tests.runtime.virtual_node import virtual_node
-from tests.sim.mutants import planted
 from tests.virtual import run as run_virtually
 
 PARKS_WITHIN_S = 45

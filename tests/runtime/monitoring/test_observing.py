@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftoral import BlockingNode, Client, Interceptor, Registry, WorkflowFailed
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 from tests.waiting import until
 
 ROOT = Path(__file__).parents[3]

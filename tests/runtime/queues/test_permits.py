@@ -7,8 +7,8 @@ import pytest
 from raftoral import Compute, Flow, ForEach, Queue, Registry, activity, current_attempt, workflow
 from raftoral.ids import NodeId
 from tests import virtual
+from tests.harness.sim.stack.service import Service
 from tests.runtime.virtual_node import virtual_node
-from tests.sim.stack.service import Service
 
 
 def test_calls_that_wait_between_permit_and_code_keep_to_the_rate():

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftoral.runtime.config import GROUPS
-from tests.bench.processes import Cluster
+from tests.harness.bench.processes import Cluster
 from tests.runtime.queues import limited
 
 RUNS = 600

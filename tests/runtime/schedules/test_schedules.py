@@ -16,7 +16,7 @@ from raftoral.errors import (
     UnknownSchedule,
     UsageError,
 )
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 

@@ -42,8 +42,8 @@ from raftoral.runtime.execution.activities.streams import FLUSH_S
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.operations.streams import split_item_id
 from raftoral.storage.disk_space import GIB, DiskSpace
-from tests.runs.cluster_stage import ClusterStage
-from tests.runs.virtual_stage import VirtualStage
+from tests.harness.runs.cluster_stage import ClusterStage
+from tests.harness.runs.virtual_stage import VirtualStage
 from tests.runtime.streams.talking import Usage, read, say, speech, texts, values
 from tests.runtime.virtual_node import compiled
 

@@ -13,7 +13,7 @@ from raftoral import Checkpoint, Flow, Money, Node, Registry, WorkflowFailed, wo
 from raftoral.runtime.visibility import listing
 from raftoral.runtime.visibility.filters import where_of
 from raftoral.security.keys import create_ring
-from tests.bench.processes import free_port
+from tests.harness.bench.processes import free_port
 
 VALUES = {
     "int": 7,

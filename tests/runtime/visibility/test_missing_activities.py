@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from raftoral import Registry
 from raftoral.machines.cluster import planner
-from tests.sim.stack.service import Service, work
+from tests.harness.sim.stack.service import Service, work
 
 
 class Specialized(Service):

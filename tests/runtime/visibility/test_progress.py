@@ -21,9 +21,9 @@ from raftoral import (
     workflow,
 )
 from raftoral.machines.cluster import planner
+from tests.harness.sim.stack.service import Service
 from tests.runtime import executors
 from tests.runtime.virtual_node import virtual_node
-from tests.sim.stack.service import Service
 
 
 def item(how):

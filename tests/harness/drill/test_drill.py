@@ -1,0 +1,44 @@
+"""The short form of the drill, and that its ledger shows each kind of violation."""
+
+import asyncio
+
+import pytest
+
+from tests.harness.drill.ledger import audit
+from tests.harness.drill.routine import SHORT, drill
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.timeout(480)
+def test_routine_operations_cost_no_run(tmp_path):
+    """Moves, restarts, a key rotation, a burst, backups and a restore, under load."""
+    verdict = asyncio.run(drill(SHORT, tmp_path, print))
+    assert verdict.violations == []
+    assert verdict.runs > SHORT.runs + SHORT.burst
+
+
+@pytest.mark.parametrize(
+    ("lines", "violation"),
+    [
+        ("begin export-1 7; stopping 7; cut export-1 7; begin export-1 8", None),
+        ("begin export-1 7; stopping 7; exited 7; begin export-1 8", None),
+        ("begin export-1 7; end export-1 7; restore; begin export-1 8", None),
+        ("begin export-1 7; begin export-1 8", "repeated"),
+        ("begin export-1 7; stopping 9; begin export-1 8", "repeated"),
+        ("begin export-1 7; cut export-1 7; stopping 7; begin export-1 8", "repeated"),
+        ("begin export-1 7; end export-1 7; stopping 7; begin export-1 8", "repeated"),
+        ("begin pay-1 7; stopping 7; begin pay-1 8", "repeated"),
+        ("begin pay-1 7; end pay-1 7; restore; begin pay-1 8", "repeated"),
+        ("begin queued-1 7; begin queued-2 8; end queued-1 7; begin queued-3 8", None),
+        ("begin queued-1 7; begin queued-2 8; exited 7; begin queued-3 8", None),
+        ("begin queued-1 7; begin queued-2 8; begin queued-3 8", "over_limit"),
+        ("paused held-1; resuming held-1; begin held-1 7", None),
+        ("paused held-1; begin held-1 7; resuming held-1", "moved"),
+    ],
+)
+def test_the_ledger_shows(lines, violation):
+    """Only a stop or the restore excuses a repeated step, and nothing excuses a repeated payment."""
+    found = audit(lines.split("; "))
+    shown = [name for name in ("repeated", "over_limit", "moved") if getattr(found, name)]
+    assert shown == ([violation] if violation else [])

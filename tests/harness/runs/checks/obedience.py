@@ -1,0 +1,112 @@
+"""Accounting over time: no work starts that an acknowledged request forbids."""
+
+from __future__ import annotations
+
+from raftoral.replay import history as h
+from raftoral.replay.failures import outcome_unknown
+from tests.harness.runs.record import NEVER, is_within
+
+CLEANUP = ("unbook", "close")
+
+
+def _was_lost(record, call):
+    """Return whether a call resolves an unknown outcome that an outage or a termination has left.
+
+    No new owner knows that the step never started.
+    """
+    histories = record.histories.get(call.run, ()) if call.attempt > 1 else ()
+    was_terminated = any(
+        end.status == "terminated" for each in histories[:-1] for end in each.of(h.RunEnded)
+    )
+    return bool(record.outages or was_terminated) and any(
+        isinstance(event, h.ActivityEnded)
+        and (event.path, event.ok) == (call.path, False)
+        and outcome_unknown(event.value)
+        and at - record.slack_ms <= call.started
+        and (history is histories[-1] or call.started <= history.times[-1] + record.slack_ms)
+        for history in histories
+        for at, event in history.timed()
+    )
+
+
+def _is_cleanup(record, call):
+    """Return whether a call cleans up, or finds out whether an earlier attempt has booked."""
+    if call.service == "book":
+        return sum(other.key == call.key for other in record.services.calls) > 1 or (
+            _was_lost(record, call)
+        )
+    return call.service in CLEANUP
+
+
+def _restarts_after(record, request):
+    """Return the times of the restarts that lift a request. One that the run's own end causes keeps a pause."""
+    slack, run = record.slack_ms, request.run
+    times = [at - slack for at in record.restarts(run) if at + slack >= request.started]
+    if request.do != "pause":
+        return times
+    sent = [each for each in record.accepted(run, "signal") if each.has_start]
+    return [
+        at
+        for at in times
+        if any(each.started <= at + 2 * slack <= (each.ended or NEVER) + 2 * slack for each in sent)
+    ]
+
+
+def _revivals_after(record, request):
+    """Return when the generation that a request stopped had ended, if an ancestor's retry may then have revived it.
+
+    That retry wins only if the clocks cannot order the two requests.
+    """
+    is_tied = any(
+        each.run != request.run and each.started <= request.started <= (each.ended or NEVER)
+        for each in record.inherited(request.run, "retry")
+    )
+    if request.do == "pause" or not is_tied or request.before is None:
+        return []
+    superseded = record.histories.get(request.run, [])[request.before.generation : -1]
+    return [each.times[-1] for each in superseded if each.of(h.RunEnded)]
+
+
+def stopped_runs_start_nothing(record):
+    """No step starts after `pause` or `terminate`, and only cleanup after `cancel`."""
+    for n, request in enumerate(record.requests):
+        do, run = request.do, request.run
+        if request.outcome != "ok" or do not in ("pause", "cancel", "terminate") or request.repeat:
+            continue
+        lifting = ("retry", "start_again", *(("resume", "cancel") if do == "pause" else ()))
+        lifted = [
+            other.started
+            for other in record.requests[n + 1 :]
+            if other.do in lifting and other.outcome != "refused" and is_within(run, other.run)
+        ]
+        lifted += _restarts_after(record, request) + _revivals_after(record, request)
+        # A parent or a schedule may cancel a paused run.
+        may_clean = do == "cancel" or (do == "pause" and ("/" in run or "@" in run))
+        since, until = request.ended + record.slack_ms, min(lifted, default=NEVER)
+        for call in record.services.calls:
+            forbidden = call.run == run and since < call.started < until
+            if forbidden and not (may_clean and _is_cleanup(record, call)):
+                detail = f"{call.key}, {call.started - request.ended} ms later"
+                yield f"accounting/{call.service} starts after {do}", detail
+
+
+def cancellations_are_kept(record):
+    """A cancelled run may finish its last step, but it does not continue as new and complete."""
+    for run, view in record.views.items():
+        cancels = [
+            each
+            for each in record.accepted(run, "cancel")
+            if each.outcome == "ok" and not each.repeat and each.before and not each.before.ended
+        ]
+        if not cancels or view.status != "completed":
+            continue
+        last = cancels[-1]
+        revived = record.inherited(run, "retry", "start_again")
+        starts = [history.times[0] for history in record.histories[run] if history.times]
+        until = min(_restarts_after(record, last), default=NEVER)
+        continued = any(last.ended + record.slack_ms < at < until for at in starts)
+        if continued and not any(each.started >= last.started for each in revived):
+            yield "accounting/a cancelled run continues as new", run
+
+
+LAWS = (stopped_runs_start_nothing, cancellations_are_kept)

@@ -1,0 +1,140 @@
+"""Accounting for retries: what was decided before the trouble is decided in the same way again."""
+
+from __future__ import annotations
+
+import re
+from itertools import pairwise
+
+from raftoral.machines.retry.causes import lanes_of
+from raftoral.replay import history as h
+from tests.harness.runs.story import trees, walk
+
+CHOICES = ("try", "race", "parallel", "each", "tolerate", "enough")
+"""The kinds of tree that can continue although a part has failed or is stopped by a bug."""
+
+
+def _retries(record):
+    """Yield each run with a generation that was retried, and the generation that followed."""
+    for run, histories in record.histories.items():
+        for old, new in pairwise(histories):
+            if old.events and new.events and old.events[0].generation == new.events[0].generation:
+                yield run, old.events, new.events
+
+
+def _is_failure(event):
+    return isinstance(event, h.StepEnd) and not event.ok and event.value[0] != "Cancelled"
+
+
+def _untroubled(events):
+    """Return the events before the first failure of a step, or the first cancellation."""
+    troubles = (
+        at
+        for at, event in enumerate(events)
+        if _is_failure(event) or isinstance(event, h.CancelRequested)
+    )
+    return events[: next(troubles, len(events))]
+
+
+def _settled(events):
+    """Return the events that a retry must not decide again.
+
+    If the code itself failed the run, any timeout may have been the reason, unless work was done after it.
+    """
+    end, early = events[-1], _untroubled(events)
+    if end.status != "failed" or any(_is_failure(e) and e.value == end.value for e in events):
+        return early
+    outermost = [each for each in early if "/" not in getattr(each, "path", "/")]
+    done = [
+        at
+        for at, each in enumerate(outermost)
+        if isinstance(each, h.ActivityEnded) and each.path.startswith("work")
+    ]
+    return outermost[: max(done, default=0)]
+
+
+def _decisions(events, unseen):
+    """Return how each wait and each race has ended, and with which token or due time."""
+    decisions, dues = {}, {}
+    for event in events:
+        match event:
+            case h.TimerStarted(path, due):
+                dues[path] = due
+            case h.TimerFired(path):
+                decisions[path] = f"fired at {dues[path]}"
+            case h.SignalReceived(path, message, _) | h.UpdateAnswered(path, message, _, True):
+                decisions[path] = f"received {message}"
+            case h.CallbackOpened(path, token):
+                decisions[f"the token of {path}"] = token
+            case h.CallbackEnded(path, True, value) | h.ChildEnded(path, True, value):
+                decisions[path] = f"returned {value}"
+            case h.BranchesClosed(path, [winner, *_]) if _is_race(path) and path not in unseen:
+                decisions[path] = f"won by {winner}"
+    return decisions
+
+
+def _is_race(path):
+    return _name(path).startswith(("race", "either", "tally"))
+
+
+def _name(path):
+    return path.rpartition("/")[2]
+
+
+def _unseen_groups(story, events):
+    """Return the groups whose own branch may have been cancelled before they closed. Their code sees no winner."""
+    failing = {tree[1] for tree in trees(story) if any(each[0] == "fail" for each in walk(tree))}
+    orders = {each.path: each.order for each in events if isinstance(each, h.BranchesClosed)}
+    branches, last_at = [], {}
+    for at, (event, lane) in enumerate(zip(events, lanes_of(events), strict=True)):
+        indexes = [int(re.findall(r"\d+", branch)[-1]) for branch in lane[1::2]]
+        branches.append([*zip(lane[::2], indexes, strict=True)])
+        if isinstance(event, h.StepEnd | h.TimerFired | h.MailReceived | h.ValueRecorded):
+            last_at |= dict.fromkeys(branches[at], at)
+
+    def is_stopped(group, index, at):
+        if not (_is_race(group) or _name(group).startswith("enough") or _name(group) in failing):
+            return False
+        order = orders.get(group)
+        return order is None or any(
+            last_at.get((group, other), 0) < at for other in order[: order.index(index)]
+        )
+
+    return {
+        event.path
+        for at, event in enumerate(events)
+        if isinstance(event, h.BranchesClosed)
+        and any(is_stopped(*each, at) for each in branches[at])
+    }
+
+
+def _has_other_code(record, run, old):
+    """Return whether a run may have moved to code that makes another choice, whatever its waits do."""
+    has_moved = record.views[run].version != old[0].version or any(
+        record.accepted(target, action) for target, action in ((run, "migrate"), (None, "amend"))
+    )
+    return has_moved and any(
+        kind == "bug" or (kind == "fail" and "version" in options)
+        for tree in trees(record.story)
+        if tree[0] in CHOICES
+        for kind, _, options, *_ in walk(tree)
+    )
+
+
+def retries_take_the_same_path(record):
+    """After a retry, the same waits time out at the same times, get the same results, and win the same races."""
+    for run, old, new in _retries(record):
+        if run.startswith("f"):
+            continue  # A retried fork starts children of its own.
+        if _has_other_code(record, run, old):
+            continue
+        before = _decisions(_settled(old), _unseen_groups(record.story, old))
+        after = _decisions(_untroubled(new), _unseen_groups(record.story, new))
+        for event in filter(_is_failure, old):
+            before.pop(f"the token of {event.path}", None)  # A failed callback is requested again.
+        for path in sorted(before.keys() & after.keys()):
+            if before[path] != after[path]:
+                detail = f"{run} {path}: {before[path]}, then {after[path]}"
+                yield "accounting/a retry decides a wait differently", detail
+
+
+LAWS = (retries_take_the_same_path,)

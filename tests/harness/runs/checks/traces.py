@@ -1,0 +1,63 @@
+"""Traces: the spans that `raftoral.otel` exports for a family of runs form one tree."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cache
+
+from opentelemetry.sdk.trace import SpanProcessor
+
+from raftoral.otel import Tracing
+from raftoral.replay import history as h
+from raftoral.runtime.views import HistoryView
+from tests.harness.runs.checks.accounting import whole_runs
+
+
+class _Collector(SpanProcessor):
+    def __init__(self):
+        self.spans = []
+
+    def on_end(self, span):
+        self.spans.append(span)
+
+
+@cache
+def _tracing():
+    collector = _Collector()
+    return Tracing(collector), collector
+
+
+def _spans(view, history):
+    tracing, collector = _tracing()
+    collector.spans = []
+    events = [h.encode(event, floats=True) for event in history.events]
+    tracing.ended(HistoryView(view.id, view.name, view.version, "", 1, events, history.times, ""))
+    return collector.spans
+
+
+def spans_form_a_tree(record):
+    """A span has an exported parent, does not end before it starts, and shares its id only across a retry."""
+    exports = [
+        (view, history.events[0].generation, _spans(view, history))
+        for run, view in whole_runs(record)
+        if view.ended
+        for history in record.histories[run]
+    ]
+    runs = {view.id for view, _, _ in exports}
+    ids = {span.context.span_id for _, _, spans in exports for span in spans}
+    # A retried history keeps its first event, and its spans replace those of the failed one.
+    latest = {(view.id, started_in): spans for view, started_in, spans in exports}
+    uses = Counter(span.context.span_id for spans in latest.values() for span in spans)
+    for view, _, spans in exports:
+        for span in spans:
+            detail = f"{view.id} {dict(span.attributes)}"
+            is_judged = not view.parent or view.parent in runs or "raftoral.step" in span.attributes
+            if uses[span.context.span_id] > 1:
+                yield "agreement/two spans have one id", detail
+            if span.parent and span.parent.span_id not in ids and is_judged:
+                yield "agreement/a span has no parent", detail
+            if span.end_time < span.start_time:
+                yield "agreement/a span ends before it starts", detail
+
+
+LAWS = (spans_form_a_tree,)

@@ -1,0 +1,96 @@
+"""The places where a story is played. All are judged by the same laws, and must agree with one virtual node.
+
+A place first removes from a story what it does not have. The one node then plays the same reduced story.
+"""
+
+from __future__ import annotations
+
+import copy
+from zlib import crc32
+
+from tests.harness.runs import world_stage
+from tests.harness.runs.cluster_stage import ClusterPlayer, ClusterStage
+from tests.harness.runs.comparison import DIFFER, Comparison
+from tests.harness.runs.player import play
+from tests.harness.runs.real_stage import RealPlayer, RealStage
+from tests.harness.runs.record import Violation
+from tests.harness.runs.rwf_player import RwfPlayer
+from tests.harness.runs.story import dumps, trees
+from tests.harness.runs.world_stage import WorldPlayer, WorldStage
+
+LATENESS = ("limits/a timer is late", "outlasts its")
+"""Laws that a busy machine breaks on a real clock. The places in virtual time check them."""
+
+
+def _agreed(record, **how):
+    """Add to a record where it differs from the play of its story on one node."""
+    comparison = Comparison(play(record.story), record, **how)
+    record.violations += [Violation(DIFFER, each) for each in comparison.differences]
+    record.comparisons = comparison.ends
+    return record
+
+
+def _without_bugs(story):
+    story = copy.deepcopy(story)
+    for tree in trees(story):
+        if tree[0] == "bug":
+            tree[0] = "log"
+    return story
+
+
+def on_cluster(story):
+    """Play a story on three simulated nodes that crash. Its text seeds the faults."""
+    return _agreed(play(story, ClusterStage(crc32(dumps(story).encode())), ClusterPlayer))
+
+
+def in_world(story):
+    """Play a story in the test world, where a bug fails the test, and nothing is queued, scheduled or expired."""
+    kept = ("runs", "actions", "step_queue", "child_queue", "failures_recorded")
+    story = {key: story[key] for key in kept if key in story}
+    story, actions, gap = _without_bugs(story), [], 0
+    for run in story["runs"]:
+        run.pop("queue", None)
+    for action in story.get("actions", ()):
+        gap += action.get("gap", 0)
+        if action["do"] in world_stage.ACTIONS:
+            lacks = {"by", "timeout", "down", "during", "dry_run", "race", "compact"}
+            lacks |= (
+                {"id"} if action["do"] not in ("signal", "signal_with_start", "update") else set()
+            )
+            actions.append({key: action[key] for key in action if key not in lacks} | {"gap": gap})
+            gap = 0
+    return _agreed(play({**story, "actions": actions}, WorldStage(), WorldPlayer))
+
+
+def as_rwf(story):
+    """Play a story as `.rwf` on one node; see `tests.harness.runs.rwf_printer.UNSAYABLE`."""
+    story = _without_bugs(story)
+    for kind, _, options, *_ in trees(story):
+        options.pop("priority", None)
+        options.get("undo", {}).pop("priority", None)
+        if kind == "race":
+            options.pop("limit", None)
+    return _agreed(play(story, player_class=RwfPlayer))
+
+
+def on_real_node(story):
+    """Play a story on a real node, which restarts where the story has a crash."""
+    story = copy.deepcopy(story)
+    for action in story.get("actions", ()):
+        if action["do"] == "crash":
+            action["do"] = "restart"
+    record = play(story, RealStage(), RealPlayer)
+    record.violations = [
+        each for each in record.violations if not any(law in each.law for law in LATENESS)
+    ]
+    return _agreed(record, exact_time=False)
+
+
+PLACES = {
+    "node": play,
+    "cluster": on_cluster,
+    "world": in_world,
+    "rwf": as_rwf,
+    "real": on_real_node,
+}
+"""For each place, the function that plays a story there and returns its `Record`."""

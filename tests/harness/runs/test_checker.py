@@ -1,0 +1,137 @@
+"""The stories of fixed seeds and those that ever broke a law, on one node in virtual time."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.harness.runs import checks
+from tests.harness.runs.fuzzing import play_seeds
+from tests.harness.runs.mutants import MUTANTS
+from tests.harness.runs.player import play
+from tests.harness.runs.surface import surface
+from tests.harness.sim.mutants import planted
+
+SEEDS = range(300)
+MORE_SEEDS = range(300, 700)
+"""Played only while a rare option is still unused, since any change of the generator changes all stories."""
+
+REGRESSIONS = [
+    *map(json.loads, Path(__file__).with_name("regressions.jsonl").read_text().splitlines())
+]
+"""Each has a ``name``, the ``story`` and the ``law`` that it broke. One that is ``open`` still breaks it."""
+
+EXEMPT = {
+    "AccessCalls": "tokens and certificates decide who may call, and change no run; see tests/api",
+    "ClusterCalls.remove_node": "needs several nodes; see `make soak LAYER=groups`",
+    "ClusterCalls.set_replicas": "needs several nodes; see `make soak LAYER=groups`",
+    "ClusterCalls.set_time_back": "needs wrong clocks; see `make soak LAYER=health`",
+    "ClusterCalls.finish_upgrade": "needs nodes of an earlier release; see tests/golden",
+    "ClusterCalls.backup": "a restore loses acknowledged requests by design; see `make drill`",
+    "ClusterCalls.amend(signature)": "decides who may deploy, and changes no run",
+    "ClusterCalls.deploy_all(signature)": "decides who may deploy, and changes no run",
+    "ClusterCalls.deploy_all(checks)": "a text that `definitions` only displays",
+    "ClusterCalls.deploy(path)": "names a `.rwf` source in diagnostics",
+    "ClusterCalls.describe": "runs in another process, which virtual time cannot wait for",
+    "RunCalls.stops": "replays in another process, which virtual time cannot wait for",
+    "event HeartbeatNoted": "activities do send heartbeats, but these are stored outside the history",
+    "event HistoryFull": "needs 20,000 events, the time of a hundred stories",
+}
+"""What no story uses, and why. A name also stands for the methods and parameters below it."""
+
+
+@pytest.fixture(scope="module")
+def totals():
+    """Play the fixed seeds once for the tests of this group."""
+    return play_seeds(SEEDS)
+
+
+def on_fixed_seeds(test):
+    """Mark a test that uses `totals`, so that one process runs all of them."""
+    for mark in (pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("runs")):
+        test = mark(test)
+    return test
+
+
+@on_fixed_seeds
+def test_fixed_seeds_keep_the_laws(totals):
+    """No story breaks a law, except by a fault that is listed as open."""
+    known = {each["law"] for each in REGRESSIONS if each.get("open")}
+    assert {law: seeds for law, seeds in totals.broken.items() if law not in known} == {}
+
+
+def _is_below(part, name):
+    return part == name or part.startswith((f"{name}.", f"{name}(", f"{name.removesuffix(')')}="))
+
+
+@on_fixed_seeds
+def test_stories_use_all_that_is_public(totals):
+    """Every effect, call, optional parameter, literal value and kind of event succeeds in a story, or is exempt."""
+    unused = {each for each in surface() if not any(_is_below(each, name) for name in EXEMPT)}
+    unused -= totals.used.keys()
+    for first in MORE_SEEDS[::20] if unused else ():
+        if not (unused := unused - play_seeds(range(first, first + 20)).used.keys()):
+            break
+    assert not unused, " ".join(sorted(unused))
+
+
+@on_fixed_seeds
+def test_no_exemption_is_stale(totals):
+    """What is exempt exists, and no story uses it."""
+    parts = surface()
+    for name in EXEMPT:
+        below = {part for part in parts if _is_below(part, name)}
+        assert below, f"{name} does not exist"
+        assert not below & totals.used.keys(), f"{name} is used"
+
+
+@pytest.mark.parametrize("regression", REGRESSIONS, ids=lambda each: each["name"])
+def test_a_story_that_broke_a_law_keeps_all_laws(regression):
+    """A fault that was fixed stays fixed, and one that is fixed is no longer listed as open."""
+    record = play(regression["story"])
+    if regression.get("open"):
+        assert regression["law"] in record.laws, "the fault is fixed: delete its `open`"
+    else:
+        assert record.violations == []
+
+
+def _law_patterns(function, constants):
+    """Yield a regular expression for each name of a law in the syntax tree of a function."""
+    for node in ast.walk(function):
+        parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+        if isinstance(node, ast.Name):
+            parts = [ast.Constant(constants.get(node.id))]
+        text = "".join(
+            re.escape(str(each.value)) if isinstance(each, ast.Constant) else ".*" for each in parts
+        )
+        if re.match(f"({'|'.join(checks.FAMILIES)})/.", text):
+            yield text
+
+
+def test_every_law_has_a_planted_bug():
+    """For each function that reports violations, `make mutants` plants a bug that one of them must catch."""
+    laws = {
+        f"{name}.{node.name}": "|".join(_law_patterns(node, vars(module)))
+        for name, module in inspect.getmembers(checks, inspect.ismodule)
+        for node in ast.walk(ast.parse(inspect.getsource(module)))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    }
+    assert laws["liveness.runs_end"]
+    assert [
+        name
+        for name, pattern in laws.items()
+        if pattern and not any(re.fullmatch(pattern, bug.law) for bug in MUTANTS)
+    ] == []
+
+
+def test_every_bug_can_be_planted():
+    """A renamed function would otherwise go unnoticed until `make mutants`."""
+    for _, mutant, _ in MUTANTS:
+        right = getattr(mutant.owner, mutant.attribute)
+        with planted(mutant):
+            assert getattr(mutant.owner, mutant.attribute) is not right

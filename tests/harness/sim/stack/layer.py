@@ -1,0 +1,92 @@
+"""The whole stack as a layer of the simulator's command line."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.harness.sim.soak import Layer
+from tests.harness.sim.stack.cluster import StackCluster
+from tests.harness.sim.stack.resizing import ResizingCluster
+from tests.harness.sim.stack.routine import RoutineCluster
+
+RARE: Final = (
+    "asked to cancel",
+    "asked to pause",
+    "asked to resume",
+    "asked to terminate",
+    "clocks set",
+    "connections lost",
+    "crashes",
+    "crashes of all",
+    "disks failed",
+    "elections won",
+    "frames cut",
+    "frames doubled",
+    "frames lost",
+    "frames reordered",
+    "late copies",
+    "leadership handed over",
+    "links clogged",
+    "logs truncated",
+    "machines asleep",
+    "machines off",
+    "migrated",
+    "owners changed",
+    "partitions",
+    "partitions one way",
+    "parts settled",
+    "pauses",
+    "refused: not_leader",
+    "refused: proposal_unknown",
+    "refused: run_ended",
+    "repeated with the same id",
+    "restarts",
+    "runs cancelled",
+    "runs completed",
+    "runs terminated",
+    "settled: AttemptClaimed",
+    "settled: ChildRequested",
+    "settled: ChildEnded",
+    "settled: BranchesClosed",
+    "settled: ActivityEnded",
+    "settled: BranchesOpened",
+    "settled: SignalReceived",
+    "settled: TimerFired",
+    "signals acknowledged",
+    "sleeps of all machines",
+    "snapshots installed",
+    "starts acknowledged",
+    "takeovers from the dead",
+    "takeovers from the silent",
+    "waits answered",
+)
+"""What a long soak must have seen; what stays at zero was not tested."""
+
+WORKFLOWS: Final = Layer("workflows", StackCluster, RARE)
+GROUPS: Final = Layer(
+    "groups",
+    ResizingCluster,
+    (
+        *RARE,
+        "groups entered again",
+        "groups grown",
+        "groups left",
+        "groups shrunk",
+        "places moved",
+        "two nodes lost",
+        "zones set",
+    ),
+)
+ROUTINE: Final = Layer(
+    "routine",
+    RoutineCluster,
+    (
+        "kills",
+        "pauses",
+        "places moved",
+        "removals",
+        "snapshots installed",
+        "stops",
+        "stops unheard",
+    ),
+)

@@ -1,1 +1,0 @@
-"""A whole cluster in one thread, decided by one seed: `python -m tests.sim`."""
