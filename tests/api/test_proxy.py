@@ -1,4 +1,4 @@
-"""A node behind the system's nginx: with its default settings, and as docs/proxy.md configures it."""
+"""A node behind the system's nginx: with its default settings, and as docs/operate/proxy.md configures it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
 NGINX = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}{os.pathsep}/usr/sbin")
-PAGE = Path(__file__).parents[2] / "docs" / "proxy.md"
+PAGE = Path(__file__).parents[2] / "docs" / "operate" / "proxy.md"
 FLOWS = """
 workflow gate version 1 (who: string) -> string {
   signal open(note: string)

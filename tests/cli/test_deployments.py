@@ -230,7 +230,7 @@ def test_an_example_starts_a_cluster_and_stops_a_node(
         assert here.is_ready(machines[0])
         assert len(client.nodes()) == 3
     if example is kubernetes:
-        page = (DEPLOY.parent / "docs" / "kubernetes.md").read_text()
+        page = (DEPLOY.parent / "docs" / "operate" / "kubernetes.md").read_text()
         lines = re.findall(r"^\$ kubectl exec orders-0 -- (.*)$", page, re.MULTILINE)
         assert len(lines) == 2
         for line in lines:
@@ -259,7 +259,7 @@ def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: P
     assert build == {"context": "..", "dockerfile": "deploy/Dockerfile"}
     assert (
         "docker build -f deploy/Dockerfile -t orders:1 .\n"
-        in (root / "docs/kubernetes.md").read_text()
+        in (root / "docs/operate/kubernetes.md").read_text()
     )
     text, kept = (DEPLOY / "Dockerfile").read_text(), (root / ".dockerignore").read_text().split()
     for line in re.findall(r"^COPY (.*)$", text, re.MULTILINE):

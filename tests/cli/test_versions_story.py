@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tests.transcript import Block
 
 STORY = Path(__file__).parent / "transcripts" / "versions.txt"
-GUIDE = Path(__file__).parents[2] / "docs" / "versions.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "ship" / "versions.md"
 
 
 def test_the_story_of_two_versions(

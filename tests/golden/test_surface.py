@@ -20,7 +20,7 @@ SUPERSEDED = {
         r"raftoral.runtime.config.NodeConfig: the default of `activity_threads` is no longer 32",
     ],
 }
-"""Where a later release contradicts an earlier one, the later one is kept. docs/upgrade.md lists these."""
+"""Where a later release contradicts an earlier one, the later one is kept. docs/operate/upgrade.md lists these."""
 
 GAINED_FIELDS = r"no longer so: .* is schema EmptyRequest"
 """A request without fields gets a schema of its own with its first optional one."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
-GUIDE = Path(__file__).parents[2] / "docs" / "debug.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "test" / "debug.md"
 ITEMS = [{"sku": "lamp", "price": "49EUR"}]
 
 

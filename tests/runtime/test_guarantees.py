@@ -1,4 +1,4 @@
-"""Sentences of docs/promises.md, as a user of a whole node sees them, in virtual time."""
+"""Sentences of docs/internals/promises.md, as a user of a whole node sees them, in virtual time."""
 
 import asyncio
 from datetime import timedelta

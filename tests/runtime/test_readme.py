@@ -60,7 +60,9 @@ def test_the_application_in_the_readme_runs_as_it_stands(tmp_path: Path) -> None
 @pytest.mark.long
 def test_three_equal_commands_are_one_cluster_after_every_start(tmp_path: Path) -> None:
     """Started together, one by one after a full stop, and elsewhere: three nodes, and all runs."""
-    (text,) = re.findall(r"```bash\n(.*?)```", (DOCS / "cluster.md").read_text(), re.DOTALL)
+    (text,) = re.findall(
+        r"```bash\n(.*?)```", (DOCS / "operate" / "cluster.md").read_text(), re.DOTALL
+    )
     old, new = free_hundreds(1, 2, 3, 81, 82, 83)
     for said, here in (("PORT=74", f"PORT={old}"), ("PORT=75", f"PORT={new}"), ("=60", "=2")):
         assert text.count(said) == 1
@@ -97,7 +99,9 @@ class Services:
 
     def __init__(self, folder: Path) -> None:
         (text,) = re.findall(
-            r"```python\n(import os\n.*?)```", (DOCS / "embed.md").read_text(), re.DOTALL
+            r"```python\n(import os\n.*?)```",
+            (DOCS / "integrate" / "embed.md").read_text(),
+            re.DOTALL,
         )
         assert "FastAPI(" in text
         assert len(text.splitlines()) < 60

@@ -134,7 +134,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 def declared() -> dict[str, set[str]]:
     """Return the scopes of each operation as the guide has them."""
     rows = re.findall(
-        r"^\| ([a-z ]+) \| (`.*`) \|$", (DOCS / "security.md").read_text(), re.MULTILINE
+        r"^\| ([a-z ]+) \| (`.*`) \|$", (DOCS / "operate" / "security.md").read_text(), re.MULTILINE
     )
     return {
         name: {*scopes.split()} - {"and", "none"}

@@ -1,4 +1,4 @@
-"""A chat without end: one run for each conversation, and one step for each turn. See docs/chat.md."""
+"""A chat without end: one run for each conversation, and one step for each turn. See docs/integrate/chat.md."""
 
 import os
 from collections.abc import AsyncIterable

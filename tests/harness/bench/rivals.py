@@ -1,6 +1,6 @@
 """`make bench RIVALS=1`: the same ten steps on Raftoral, Restate and DBOS.
 
-Writes the figures of docs/comparison.md and of the README.
+Writes the figures of docs/start/comparison.md and of the README.
 Needs npm, ``unshare``, ``ip`` and the programs of a PostgreSQL server. All systems listen on loopback only, sync to
 the disk of ``TMPDIR``, and send no telemetry.
 """
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 RESTATE = "@restatedev/restate-server@1.8.1"
 PACKAGES = ("restate-sdk==1.5.5", "hypercorn", "aiohttp", "dbos==3.9.0", "psycopg[binary]")
 FOLDER = Path("build/rivals")
-PAGE = Path("docs/comparison.md")
+PAGE = Path("docs/start/comparison.md")
 README = Path("README.md")
 MARK = "<!-- make bench RIVALS=1 -->\n"
 ROWS = (("Raftoral", 3), ("Restate", 3), ("Raftoral", 1), ("Restate", 1), ("DBOS", 1))

@@ -1,4 +1,4 @@
-"""Every row of docs/recover.md, with the page's own commands, on real processes with production settings.
+"""Every row of docs/operate/recover.md, with the page's own commands, on real processes with production settings.
 
 The nodes use TLS, HTTPS, tokens and encryption. Each data folder holds ``lost+found``, and is a mount point where this
 user may create a mount namespace. Payments are ``at_most_once`` steps, and a ledger outside the cluster counts them.
@@ -26,7 +26,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
-PAGE = (ROOT / "docs/recover.md").read_text()
+PAGE = (ROOT / "docs/operate/recover.md").read_text()
 START = "raftoral start"
 AS_MOUNT_POINT = ("unshare", "-rm", "sh", "-c", 'mount --bind data data && exec "$@"', "sh")
 APP = """

@@ -114,7 +114,9 @@ def test_the_plugin_of_the_guide_works_and_none_can_swallow_a_failure(
     names: dict[str, Any] = {}
     exec(
         re.findall(
-            r"```python\n(.*?)```", (ROOT / "docs" / "monitoring.md").read_text(), re.DOTALL
+            r"```python\n(.*?)```",
+            (ROOT / "docs" / "operate" / "monitoring.md").read_text(),
+            re.DOTALL,
         )[-1],
         names,
     )
