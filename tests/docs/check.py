@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [
+    ROOT / "README.md",
+    *sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "design"),
+]
 _BLOCK = re.compile(r'^((?:<!--[^\n]*\n)*)```(\w*)(?: title="(.*?)")?\n(.*?)^```', re.M | re.S)
 
 

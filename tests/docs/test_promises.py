@@ -1,4 +1,4 @@
-"""Every sentence of docs/internals/promises.md names its tests in `promises.toml`, and has the figures of the source."""
+"""Every sentence of promises.md names its tests in `promises.toml`, and has the figures of the source."""
 
 import re
 import tomllib

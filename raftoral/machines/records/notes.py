@@ -1,6 +1,7 @@
 """Small records that outlive the runs that they are about, and expire by the group's age.
 
-`raftoral.machines.runs.deletion` writes them. A note is stored under a digest of its kind and its names, so it holds no id.
+`raftoral.machines.runs.deletion` writes them. A note is stored under a digest of its kind and its names, so it holds
+no id.
 """
 
 from __future__ import annotations

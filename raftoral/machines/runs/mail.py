@@ -70,7 +70,7 @@ class _MessageRecord(NamedTuple):
     outlived: bool = False
     """Whether the run's end refused the message, and the run was then retried or restarted."""
     with_start: bool = False
-    """Whether the signal restarts a run that completes without receiving it (`raftoral.machines.starts.signal_starts`)."""
+    """Whether the signal restarts a run that completes without receiving it (`machines.starts.signal_starts`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Records the bars that transactional steps still lack, because their database did not respond.
 
-Any member can then write such a bar, also after a restart (`raftoral.runtime.execution.driver.pending_bars`). The record has
-no values: a replay of the run's history yields the call and its failure.
+Any member can then write such a bar, also after a restart (`raftoral.runtime.execution.driver.pending_bars`). The
+record has no values: a replay of the run's history yields the call and its failure.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Looks for the descendants of purged runs, so that `raftoral.machines.records.generation_counters` can drop their counters."""
+"""Looks for the descendants of purged runs, so that `machines.records.generation_counters` can drop their counters."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Batch work on one node: the cost of a child, a restart among sleeping runs, and a backlog in a queue.
 
-``python -m tests.harness.bench.batch [--against PYTHON] [children] [restart] [backlog]``. Each measurement is a process of its
-own that uses only the public API, so that the Python of another release can run it in turn.
+``python -m tests.harness.bench.batch [--against PYTHON] [children] [restart] [backlog]``. Each measurement is a
+process of its own that uses only the public API, so that the Python of another release can run it in turn.
 """
 
 import argparse

@@ -1,8 +1,8 @@
 """Three simulated nodes that crash, used through the public methods of `Node`.
 
-The clock, the network and the disks are those of `tests.harness.sim`. Each node has an event loop of its own, so a crash
-is atomic: it can fall inside a write, a sync or a send, and nothing of the process runs after it. Callers are on
-a fourth loop. Like a client, they send each request to any node, and resend it if no response comes.
+The clock, the network and the disks are those of `tests.harness.sim`. Each node has an event loop of its own, so a
+crash is atomic: it can fall inside a write, a sync or a send, and nothing of the process runs after it. Callers are
+on a fourth loop. Like a client, they send each request to any node, and resend it if no response comes.
 """
 
 from __future__ import annotations

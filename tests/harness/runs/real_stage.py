@@ -82,7 +82,7 @@ class _Services(Services):
 
 
 class RealStage:
-    """A `tests.harness.runs.stage.Stage` with one real node. It stops only gracefully: a crash would take the test along."""
+    """A `stage.Stage` with one real node. It stops only gracefully: a crash would take the test along."""
 
     slack_ms = 2000
     block = staticmethod(time.sleep)

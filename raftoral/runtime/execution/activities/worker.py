@@ -1,8 +1,8 @@
 """A worker process that runs activities for a node: ``python -m raftoral.runtime.execution.activities.worker FD``.
 
-This is the counterpart of `raftoral.runtime.execution.activities.workers`. One thread reads from the connection, and ends
-the process group when it closes. The main thread imports a function or runs a job, one at a time, and reports any
-exception as the job's failure.
+This is the counterpart of `raftoral.runtime.execution.activities.workers`. One thread reads from the connection, and
+ends the process group when it closes. The main thread imports a function or runs a job, one at a time, and reports
+any exception as the job's failure.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A pool of worker processes for CPU-bound activities, started on demand.
 
-A worker is the same interpreter running `raftoral.runtime.execution.activities.worker`. It runs one job at a time, and is
-reused for later jobs.
+A worker is the same interpreter running `raftoral.runtime.execution.activities.worker`. It runs one job at a time,
+and is reused for later jobs.
 
 Invariants:
 
