@@ -24,7 +24,11 @@ def test_every_dotted_name_in_the_architecture_exists() -> None:
 
 @pytest.mark.parametrize(
     ("heading", "folder"),
-    [("Packages", PACKAGE), ("The layout of `runtime/`", PACKAGE / "runtime")],
+    [
+        ("Packages", PACKAGE),
+        ("The layout of `machines/`", PACKAGE / "machines"),
+        ("The layout of `runtime/`", PACKAGE / "runtime"),
+    ],
 )
 def test_the_map_lists_every_package_and_module(heading, folder) -> None:
     """The first column of each table has exactly what is in its folder."""

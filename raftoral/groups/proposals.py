@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
 
 COMMAND_BYTES_MAX: Final = 512 * 1024
-"""The largest command. It fits in one frame along with its timestamp and the enclosing message."""
+"""The largest command. It fits in one frame along with its timestamp, its format and the enclosing message."""
 
 _FRAME_PAYLOAD: Final = 512 * 1024
 _DROPPED: Final = b""

@@ -23,8 +23,10 @@ from raftoral.errors import (
     RaftoralError,
     UnknownDefinition,
 )
+from raftoral.formats import NEWEST
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
+from raftoral.machines import entry_format
 from raftoral.machines.commands import (
     ID_RETENTION_MS,
     RETENTION_MS,
@@ -59,6 +61,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.queues.permits import Permit
     from raftoral.values import Value
 
+HEADER = entry_format.header(NEWEST)
 BEGAN = 1_000_000
 COMMAND_BYTES_MAX = 512 * 1024  # as a host takes them
 
@@ -200,7 +203,7 @@ class Member:
         told: list[Any] = []
         for index, at, command in batch:
             txn = Overlay(self.port.state)
-            _, events = self.machine.apply(index, at, command, txn)
+            _, events = self.machine.apply(index, at, HEADER + command, txn)
             told += events
             self.applied = index
             for key, value in txn.writes.items():
@@ -266,7 +269,7 @@ class Cluster:
         entry = (Index(len(self.log) + 1), Millis(self.clock()), command)
         self.log.append(entry)
         txn = Overlay(self.leader)
-        result, _ = self._machine.apply(*entry, txn)
+        result, _ = self._machine.apply(*entry[:2], HEADER + command, txn)
         for key, value in txn.writes.items():
             if value is None:
                 self.leader.delete(key)

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 def is_superseded(child: Run, start: commands.StartRun) -> bool:
-    """Return whether ``start`` must wait to replace a live child. Before format 4 it has no lineage, and is refused."""
+    """Return whether ``start`` must wait to replace a live child."""
     if start.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return False
-    if not (child.live and start.lineage) or starting.has_same_input(child, start):
+    if not child.live or starting.has_same_input(child, start):
         return False
     old, new = children.parent_of(child.parent), children.parent_of(start.parent)
     is_later = old is not None and new is not None and old.asked < new.asked

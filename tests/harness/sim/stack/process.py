@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed
 from raftoral.ids import MANAGEMENT, GroupId
+from raftoral.machines import entry_format
 from raftoral.machines.cluster import management
 from raftoral.machines.commands import TakeOver, decode
 from raftoral.runtime.config import NodeConfig
@@ -72,7 +73,7 @@ class Watched:
     ) -> tuple[Result, Sequence[Event]]:
         """Apply, and tell."""
         result, events = self._machine.apply(index, at, command, txn)
-        self._observe(index, at, command, result, events)
+        self._observe(index, at, entry_format.split(command)[1], result, events)
         return result, events
 
     def clock(self, reader: Reader) -> Millis:
