@@ -21,7 +21,7 @@ from raftoral.machines.runs import retention
 from raftoral.machines.starts import starting
 from raftoral.replay import history
 from raftoral.replay.failures import failure_of
-from raftoral.replay.rules import CURRENT
+from raftoral.replay.rules import RELEASE_0_5
 
 if TYPE_CHECKING:
     from raftoral.errors import RaftoralError
@@ -87,7 +87,7 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         context.now,
         parent.id if parent else "",
         0,
-        CURRENT.number,
+        RELEASE_0_5.number,  # Every release must store the same bytes.
     )
     failure: history.Failure = [START_REFUSED, command.message, {"cause": command.cause}]
     events = [

@@ -10,7 +10,7 @@ from tests.harness.runs.virtual_stage import VirtualStage
 @workflow("nap", version=1)
 def nap():
     """Wait for a second."""
-    yield from Sleep("nap", 1)
+    yield from Sleep("1s")
 
 
 def test_entries_state_their_format_as_soon_as_the_upgrade_is_finished(monkeypatch):
