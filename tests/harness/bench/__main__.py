@@ -20,6 +20,7 @@ PARTS = (
     "consensus",
     "beside",
     "runtime",
+    "values",
     "snapshot",
     "versions",
     "debugger",

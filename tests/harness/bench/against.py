@@ -8,15 +8,17 @@ leaders and the layout of a process's memory also change the figures.
 from __future__ import annotations
 
 import argparse
+import json
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
-from tests.harness.bench.ten import Program, environment, running
+from tests.harness.bench.ten import PYDANTIC, Program, clusters, environment, in_turn
+from tests.harness.bench.ten.load import SHAPES
+from tests.harness.bench.values import step_costs
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,7 +28,10 @@ FIGURES = {
     "median_ms": "ms, one after the other",
     "memory_mb": "MB of memory",
     "idle_ms_per_s": "ms of CPU a second, idle",
+    **{shape: f"us of CPU a step, {shape}" for shape in SHAPES},
 }
+RAW = Path("build/against/figures.json")
+"""The figures of each round so far, by number of nodes."""
 
 SLICE_S = {"median_ms": 0.15, "steps_per_s": 0.5}
 IDLE_S = 10
@@ -45,7 +50,7 @@ def installed(revision: str) -> Path:
     archive = Path(f"build/against/{commit}.tar.gz").absolute()
     archive.parent.mkdir(parents=True, exist_ok=True)
     subprocess.run(["git", "archive", "--prefix=raftoral/", "-o", archive, commit], check=True)
-    return environment(archive.with_name(commit), str(archive))
+    return environment(archive.with_name(commit), str(archive), PYDANTIC)
 
 
 def this_tree() -> Path:
@@ -53,7 +58,7 @@ def this_tree() -> Path:
 
     The development environment would not compare: it has optional packages, and may lack compiled modules.
     """
-    python = environment(Path("build/against/tree"), ".")
+    python = environment(Path("build/against/tree"), ".", PYDANTIC)
     pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     subprocess.run([*pip, "."], check=True)  # pip always reinstalls a folder.
     return python
@@ -62,59 +67,49 @@ def this_tree() -> Path:
 def at_once(programs: Sequence[Program], name: str, seconds: float) -> list[float]:
     """Return a figure of each program, measured over the same time."""
     for each in programs:
-        each.write(f"{name} {seconds}")
+        each.write(f"{name} tiny {seconds}")
     return [each.read() for each in programs]
-
-
-def in_turn(programs: Sequence[Program], name: str, seconds: float) -> list[float]:
-    """Return the median of a figure for each program, over slices in the order A B B A."""
-    seen: list[list[float]] = [[], []]
-    for number in range(round(seconds / SLICE_S[name])):
-        for side in (1, 0) if number % 2 else (0, 1):
-            seen[side] += at_once([programs[side]], name, SLICE_S[name])
-    return [median(each) for each in seen]
 
 
 def one_round(pythons: Sequence[Path], nodes: int, seconds: float) -> dict[str, list[float]]:
     """Return each figure of two new clusters."""
-    with ExitStack() as stack:
-        programs = []
-        for python in pythons:
-            programs.append(
-                stack.enter_context(running(python, "raftoral", nodes, 0, ON_REQUEST="1"))
-            )
-            programs[-1].read()
+    with clusters(pythons, nodes) as programs:
         time.sleep(SETTLE_S)
         figures = {
             "idle_ms_per_s": at_once(programs, "idle_ms_per_s", IDLE_S),
             "memory_mb": at_once(programs, "memory_mb", 0),
         }
-        in_turn(programs, "steps_per_s", 1)  # The warm-up.
-        return figures | {name: in_turn(programs, name, seconds) for name in SLICE_S}
+        in_turn(programs, "steps_per_s tiny 0.5", 0)  # The warm-up.
+        for name, slice_s in SLICE_S.items():
+            figures[name] = [*map(median, in_turn(programs, f"{name} tiny {slice_s}", seconds))]
+        return figures | {shape: step_costs(programs, shape, seconds / 2) for shape in SHAPES}
 
 
 def main() -> None:
     """Print each figure of both sides, and the median and the range of its ratios."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("revision")
-    parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--seconds", type=float, default=6, help="for each figure and side")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument(
+        "--seconds", type=float, default=1.6, help="for each figure and side; half for CPU times"
+    )
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3])
     args = parser.parse_args()
     pythons = installed(args.revision), this_tree()
-    print(f"{'':36}{args.revision:>10.10}{'this tree':>11}  ratio", flush=True)
-    for nodes in args.nodes:
-        rounds = []
+    print(f"{'':40}{args.revision:>10.10}{'this tree':>11}  ratio", flush=True)
+    seen: dict[int, list[dict[str, list[float]]]] = {nodes: [] for nodes in args.nodes}
+    for nodes, rounds in seen.items():
         for number in range(args.rounds):
             order = slice(None, None, -1 if number % 2 else 1)
             figures = one_round(pythons[order], nodes, args.seconds)
             rounds.append({name: pair[order] for name, pair in figures.items()})
+            RAW.write_text(json.dumps(seen))
         for name, what in FIGURES.items():
             old, new = zip(*(each[name] for each in rounds), strict=True)
             ratios = [ours / theirs for theirs, ours in zip(old, new, strict=True)]
             label = f"{nodes} node{'s' * (nodes > 1)}, {what}"
             print(
-                f"{label:36}{median(old):10,.1f}{median(new):11,.1f}  {median(ratios):.2f} "
+                f"{label:40}{median(old):10,.1f}{median(new):11,.1f}  {median(ratios):.2f} "
                 f"({min(ratios):.2f} to {max(ratios):.2f})",
                 flush=True,
             )

@@ -8,6 +8,7 @@ the disk of ``TMPDIR``, and send no telemetry.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 import shutil
@@ -16,13 +17,14 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
 from tests.harness.bench.processes import free_port
-from tests.harness.bench.ten import environment, figures_of
+from tests.harness.bench.ten import PYDANTIC, Program, environment, running
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,16 +32,28 @@ if TYPE_CHECKING:
 RESTATE = "@restatedev/restate-server@1.8.1"
 PACKAGES = ("restate-sdk==1.5.5", "hypercorn", "aiohttp", "dbos==3.9.0", "psycopg[binary]")
 FOLDER = Path("build/rivals")
+RAW = FOLDER / "figures.json"
 PAGE = Path("docs/start/comparison.md")
 README = Path("README.md")
 MARK = "<!-- make bench RIVALS=1 -->\n"
-ROWS = (("Raftoral", 3), ("Restate", 3), ("Raftoral", 1), ("Restate", 1), ("DBOS", 1))
-FIGURES = ("median_ms", "steps_per_s")
-ROUNDS = 7
+SYSTEMS = {1: ("Raftoral", "Restate", "DBOS"), 3: ("Raftoral", "Restate")}
+"""The systems that take turns, by number of nodes."""
+
+SHAPES = {"tiny": "tiny values", "list_json": "5 KB of JSON", "list_model": "5 KB as models"}
+FIGURES = {
+    "steps_per_s": ("steps a second, 100 runs in flight", ",.0f"),
+    "median_ms": ("ms for a run, one after the other", ".1f"),
+}
+"""The title and the number format of each figure."""
+
+LATENCY_SHARE = 0.25
+"""The length of a slice for the latency, relative to one for the throughput."""
+
+ROUNDS = 5
 """The fewest rounds whose figures are written into the documentation."""
 
-Rounds = dict[tuple[str, int], list[Any]]
-"""The figures of each round, by system and number of nodes."""
+Round = dict[str, Any]
+"""``nodes``, ``seconds``, and for each system its ``version`` and its figures by ``FIGURE SHAPE``."""
 
 
 def restate_server() -> Path:
@@ -87,15 +101,71 @@ def postgres(programs: Path) -> Iterator[str]:
                 server.send_signal(signal.SIGINT)
 
 
+@contextmanager
+def started(system: str, nodes: int, python: Path) -> Iterator[Program]:
+    """Run the program of a system, and its servers. ``python`` has the rivals' packages."""
+    with ExitStack() as stack:
+        env = {}
+        if system == "Raftoral":
+            python = Path(sys.executable)
+        elif system == "Restate":
+            env["RESTATE_SERVER"] = str(restate_server())
+        else:
+            env["DATABASE_URL"] = stack.enter_context(postgres(postgres_programs()))
+        yield stack.enter_context(running(python, system.lower(), nodes, **env))
+
+
+def measure(nodes: int, rounds: range, seconds: float, python: Path) -> Iterator[Round]:
+    """Start the systems of one size, and yield the rounds in which they take the load in turn."""
+    with ExitStack() as stack:
+        programs, versions = {}, {}
+        for system in SYSTEMS[nodes]:
+            programs[system] = stack.enter_context(started(system, nodes, python))
+            versions[system] = programs[system].read()
+            for shape in SHAPES:  # The warm-up.
+                programs[system].ask(f"steps_per_s {shape} {seconds / 2}")
+        slices = {"median_ms": seconds * LATENCY_SHARE, "steps_per_s": seconds}
+        for number in rounds:
+            seen = {system: {"version": version} for system, version in versions.items()}
+            order = reversed if number % 2 else iter
+            for figure, shape, system in product(slices, SHAPES, order(programs)):
+                name = f"{figure} {shape}"
+                seen[system][name] = programs[system].ask(f"{name} {slices[figure]}")
+            yield {"nodes": nodes, "seconds": seconds, **seen}
+
+
+def of_size(seen: list[Round], nodes: int) -> list[Round]:
+    """Return the rounds with that number of nodes."""
+    return [each for each in seen if each["nodes"] == nodes]
+
+
 def spread(values: list[float], form: str) -> str:
     """Return the median, with the range in parentheses."""
     return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
-def ratios(seen: Rounds, rival: str, nodes: int, figure: str) -> list[float]:
-    """Return Raftoral's figure divided by the rival's, for each round, since the machine's speed drifts."""
-    pairs = zip(seen["Raftoral", nodes], seen[rival, nodes], strict=True)
-    return [ours[figure] / theirs[figure] for ours, theirs in pairs]
+def row(label: str, rounds: list[Round], figure: str, system: str) -> list[str]:
+    """Return a system's figure for each shape."""
+    columns = ([each[system][f"{figure} {shape}"] for each in rounds] for shape in SHAPES)
+    return [label, *(spread(each, FIGURES[figure][1]) for each in columns)]
+
+
+def ratio_row(label: str, rounds: list[Round], figure: str, rival: str) -> list[str]:
+    """Return Raftoral's figure divided by the rival's, within each round, since the machine's speed drifts."""
+    names = [f"{figure} {shape}" for shape in SHAPES]
+    columns = ([each["Raftoral"][name] / each[rival][name] for each in rounds] for name in names)
+    return [label, *(spread(each, ".2f") for each in columns)]
+
+
+def table(title: str, rows: list[list[str]]) -> str:
+    """Return a Markdown table with a column for each shape."""
+    head = [[title, *SHAPES.values()], ["---", *["---:"] * len(SHAPES)]]
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in head + rows)
+
+
+def size(nodes: int) -> str:
+    """Return a number of nodes in words."""
+    return f"{nodes} node{'s' * (nodes > 1)}"
 
 
 def machine() -> str:
@@ -104,40 +174,46 @@ def machine() -> str:
     return f"{len(os.sched_getaffinity(0))} cores" + (f" ({model[1]})" if model else "")
 
 
-def tables(seen: Rounds, seconds: float, hardware: str) -> str:
-    """Return all figures and ratios as Markdown."""
-    rule = "| --- | ---: | ---: |"
-    figures = ["| | ms for a run, one after the other | steps a second, 100 in flight |", rule]
-    compared = ["| Raftoral divided by | time for a run | steps a second |", rule]
-    for (system, nodes), rounds in seen.items():
-        size = f"{nodes} node{'s' * (nodes > 1)}"
-        name = f"{system} {rounds[0]['version']}, {'PostgreSQL' if system == 'DBOS' else size}"
-        took, rate = ([each[figure] for each in rounds] for figure in FIGURES)
-        figures.append(f"| {name} | {spread(took, '.1f')} | {spread(rate, ',.0f')} |")
-        if system != "Raftoral":
-            took, rate = (ratios(seen, system, nodes, figure) for figure in FIGURES)
-            compared.append(
-                f"| {system}, on {size} | {spread(took, '.2f')} | {spread(rate, '.1f')} |"
-            )
+def tables(seen: list[Round], hardware: str) -> str:
+    """Return all figures and ratios, and the method, as Markdown."""
+    parts = []
+    for figure, (title, _) in FIGURES.items():
+        figures, ratios = [], []
+        for nodes, systems in SYSTEMS.items():
+            rounds = of_size(seen, nodes)
+            for system in systems:
+                place = "PostgreSQL" if system == "DBOS" else size(nodes)
+                label = f"{system} {rounds[0][system]['version']}, {place}"
+                figures.append(row(label, rounds, figure, system))
+                if system != "Raftoral":
+                    label = f"Raftoral divided by {system}, {size(nodes)}"
+                    ratios.append(ratio_row(label, rounds, figure, system))
+        parts.append(table(title, figures + ratios))
+    seconds = seen[0]["seconds"]
     method = (
-        f"Medians and ranges of {len(rounds)} rounds of {seconds:g} s, in turn, on {hardware}. "
-        "Each ratio is taken within a round."
+        f"Medians and ranges of {len(rounds)} rounds on {hardware}. Each ratio is taken within a round.\n"
+        "Systems of the same size are started once, and take the load in turn while the others are idle.\n"
+        f"A turn starts runs for {seconds:g} s, or for {seconds * LATENCY_SHARE:g} s one after the other, "
+        "and lasts until they have ended.\n"
+        "So the ranges do not show how one start of a cluster differs from another.\n"
     )
-    return "\n".join([*figures, "", *compared, "", method, ""])
+    return "\n".join([*parts, method])
 
 
-def headline(seen: Rounds, hardware: str) -> str:
-    """Return the sentences of the README."""
-    took, rate = (
-        [median(each[figure] for each in seen["Raftoral", nodes]) for nodes in (1, 3)]
-        for figure in FIGURES
-    )
-    one, three = (spread(ratios(seen, "Restate", n, "steps_per_s"), ".1f") for n in (1, 3))
+def headline(seen: list[Round], hardware: str) -> str:
+    """Return the figures of the README."""
+    rows = []
+    for nodes in SYSTEMS:
+        rounds, on = of_size(seen, nodes), size(nodes)
+        rows += [
+            row(f"{on}: ms for a run", rounds, "median_ms", "Raftoral"),
+            row(f"{on}: steps a second", rounds, "steps_per_s", "Raftoral"),
+            ratio_row(f"{on}: times Restate's steps", rounds, "steps_per_s", "Restate"),
+        ]
     return (
-        f"On {hardware}, ten steps synced to disk take {took[0]:.0f} ms on one node and {took[1]:.0f} ms on three.\n"
-        f"With 100 runs in flight, they do about {round(rate[0], -2):,.0f} and {round(rate[1], -2):,.0f} "
-        f"steps a second:\n{one} and {three} times as many as Restate, "
-        f"as medians and ranges of {len(seen['Restate', 1])} rounds.\n"
+        "A run has ten steps, each synced to disk. Steps a second are measured with 100 runs in flight.\n"
+        f"These are medians and ranges of {len(rounds)} rounds on {hardware}.\n\n"
+        + table("steps pass on", rows)
     )
 
 
@@ -151,28 +227,25 @@ def main() -> None:
     """Measure, print the figures, and put them into the documentation."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument("--seconds", type=float, default=6)
+    parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--no-write", action="store_true", help="leave the documentation as it is")
+    parser.add_argument("--resume", action="store_true", help=f"keep the rounds that {RAW} has")
     args = parser.parse_args()
     if args.rounds < (1 if args.no_write else ROUNDS):
         parser.error(f"--rounds must be at least {ROUNDS}, or 1 with --no-write")
-    programs, server = postgres_programs(), restate_server()
-    python = environment(FOLDER / "venv", *PACKAGES)
-
-    def measure(system: str, nodes: int) -> Any:
-        if system == "Raftoral":
-            return figures_of(sys.executable, "raftoral", nodes, args.seconds)
-        if system == "Restate":
-            return figures_of(python, "restate", nodes, args.seconds, RESTATE_SERVER=str(server))
-        with postgres(programs) as url:
-            return figures_of(python, "dbos", nodes, args.seconds, DATABASE_URL=url)
-
-    seen: Rounds = {row: [] for row in ROWS}
-    for number in range(args.rounds):
-        for row in reversed(ROWS) if number % 2 else ROWS:
-            seen[row].append(measure(*row))
-            print(f"round {number + 1}: {row[0]} on {row[1]}: {seen[row][-1]}", flush=True)
-    texts = {PAGE: tables(seen, args.seconds, machine()), README: headline(seen, machine())}
+    postgres_programs()  # What is missing is reported before anything is measured.
+    restate_server()
+    python = environment(FOLDER / "venv", *PACKAGES, PYDANTIC)
+    seen: list[Round] = json.loads(RAW.read_text()) if args.resume and RAW.exists() else []
+    if seen and seen[0]["seconds"] != args.seconds:
+        parser.error(f"the rounds in {RAW} were measured with --seconds {seen[0]['seconds']:g}")
+    for nodes in SYSTEMS:
+        if missing := range(len(of_size(seen, nodes)), args.rounds):
+            for figures in measure(nodes, missing, args.seconds, python):
+                seen.append(figures)
+                RAW.write_text(json.dumps(seen, indent=1))
+                print(f"{size(nodes)}: round {len(of_size(seen, nodes))} is in {RAW}", flush=True)
+    texts = {PAGE: tables(seen, machine()), README: headline(seen, machine())}
     print("", *texts.values(), sep="\n")
     if not args.no_write:
         for page, figures in texts.items():

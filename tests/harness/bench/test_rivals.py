@@ -3,26 +3,39 @@
 from pathlib import Path
 
 from tests.harness.bench import rivals
+from tests.harness.bench.ten import shapes
 
 ROOT = Path(__file__).parents[3]
 
 
+def figures_of(rate):
+    """Return a system's part of a round, in which only the throughput of JSON varies."""
+    names = [f"{figure} {shape}" for figure in rivals.FIGURES for shape in rivals.SHAPES]
+    return {"version": "1", **dict.fromkeys(names, 10), "steps_per_s list_json": rate}
+
+
 def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
     """The ratio of the medians would be 1.5."""
-    ours, theirs = (2_000, 3_000, 4_000), (1_000, 3_000, 2_000)
-    seen = {
-        row: [
-            {"version": "1", "median_ms": 10, "steps_per_s": rate}
-            for rate in (ours if row[0] == "Raftoral" else theirs)
-        ]
-        for row in rivals.ROWS
-    }
+    seen = [
+        {"nodes": nodes, "seconds": 2}
+        | {each: figures_of(ours if each == "Raftoral" else theirs) for each in systems}
+        for nodes, systems in rivals.SYSTEMS.items()
+        for ours, theirs in ((2_000, 1_000), (3_000, 3_000), (4_000, 2_000))
+    ]
     texts = {
-        rivals.PAGE: rivals.tables(seen, 6, "2 cores"),
+        rivals.PAGE: rivals.tables(seen, "2 cores"),
         rivals.README: rivals.headline(seen, "2 cores"),
     }
     for page, figures in texts.items():
-        assert "2.0 (1.0 to 2.0)" in figures
+        assert "| tiny values | 5 KB of JSON | 5 KB as models |" in figures
+        assert "| 10 (10 to 10) | 3,000 (2,000 to 4,000) | 10 (10 to 10) |" in figures
+        assert "| 1.00 (1.00 to 1.00) | 2.00 (1.00 to 2.00) | 1.00 (1.00 to 1.00) |" in figures
         written = rivals.with_figures((ROOT / page).read_text(), figures)
         assert figures in written
         assert rivals.with_figures(written, figures) == written
+
+
+def test_each_shape_has_the_size_that_the_pages_name():
+    """5 KB, as JSON without spaces."""
+    sizes = [len(each.model_dump_json()) for each in (shapes.ORDER, shapes.CLAIM, shapes.CHAT)]
+    assert all(5_000 <= size < 5_500 for size in sizes), sizes

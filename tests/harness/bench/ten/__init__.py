@@ -9,16 +9,21 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import contextmanager, suppress
+import time
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from importlib.metadata import version
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 SECONDS_MAX = 120
-"""How long a program may take beyond its measurement."""
+"""How long a program may take to start, or for one figure."""
+
+PYDANTIC = f"pydantic=={version('pydantic')}"
+"""All environments get the same release."""
 
 OFFLINE = (
     "unshare",
@@ -39,7 +44,6 @@ class Program:
     name: str
     process: subprocess.Popen[str]
     log: IO[str]
-    timeout_s: float
 
     def write(self, line: str) -> None:
         """Send a line to its input."""
@@ -49,17 +53,21 @@ class Program:
         """Return the next line of its output as JSON, or exit with the end of its log."""
         output = self.process.stdout
         assert output is not None
-        if select.select([output], [], [], self.timeout_s)[0] and (line := output.readline()):
+        if select.select([output], [], [], SECONDS_MAX)[0] and (line := output.readline()):
             return json.loads(line)
         self.log.seek(0)
         sys.exit(f"{self.log.read()[-4000:]}\n{self.name} gave no figures")
 
+    def ask(self, request: str) -> float:
+        """Return the figure that a line of `load.serve` names."""
+        self.write(request)
+        return self.read()
+
 
 @contextmanager
-def running(
-    python: Path | str, system: str, nodes: int, seconds: float, **env: str
-) -> Iterator[Program]:
+def running(python: Path | str, system: str, nodes: int, **env: str) -> Iterator[Program]:
     """Run one program in a new folder, and leave none of its processes running."""
+    python = Path(python).absolute()
     program = Path(__file__).with_name(f"on_{system}.py")
     inherited = {
         name: value
@@ -70,7 +78,7 @@ def running(
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder,
         tempfile.TemporaryFile("w+", errors="replace") as log,
         subprocess.Popen(
-            [*(OFFLINE if system == "restate" else ()), python, program, str(nodes), str(seconds)],
+            [*(OFFLINE if system == "restate" else ()), python, program, str(nodes)],
             cwd=folder,
             env=inherited | env,
             stdin=subprocess.PIPE,
@@ -81,16 +89,32 @@ def running(
         ) as process,
     ):
         try:
-            yield Program(f"{system} on {nodes} nodes", process, log, SECONDS_MAX + 2 * seconds)
+            yield Program(f"{system} on {nodes} nodes", process, log)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def figures_of(python: Path | str, system: str, nodes: int, seconds: float, **env: str) -> Any:
-    """Return the figures of one program."""
-    with running(python, system, nodes, seconds, **env) as program:
-        return program.read()
+@contextmanager
+def clusters(pythons: Sequence[Path | str], nodes: int) -> Iterator[list[Program]]:
+    """Yield a cluster of Raftoral for each installation, ready for requests."""
+    with ExitStack() as stack:
+        programs = []
+        for python in pythons:
+            programs.append(stack.enter_context(running(python, "raftoral", nodes)))
+            programs[-1].read()
+        yield programs
+
+
+def in_turn(programs: Sequence[Program], request: str, seconds: float) -> list[list[float]]:
+    """Return each program's figures from slices in the order A B B A, for ``seconds`` per program or one turn."""
+    seen: list[list[float]] = [[] for _ in programs]
+    sides, until = [*zip(programs, seen, strict=True)], time.monotonic() + seconds * len(programs)
+    while not seen[0] or time.monotonic() < until:
+        for program, figures in sides:
+            figures.append(program.ask(request))
+        sides.reverse()
+    return seen
 
 
 def environment(folder: Path, *requirements: str) -> Path:

@@ -2,11 +2,11 @@
 
 import asyncio
 import os
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
 
 import load
+import shapes
 from dbos import DBOS, SetWorkflowID
 
 
@@ -16,27 +16,47 @@ def step(run: str, number: int, total: int) -> dict:
     return load.output(run, number, total)
 
 
+@DBOS.step()
+def json_step(number: int, last: dict | None) -> dict:
+    """Pass on the list as JSON."""
+    return shapes.edit_json(last or shapes.JSON["list_json"], number)
+
+
+@DBOS.step()
+def order_step(number: int, last: shapes.Order | None) -> shapes.Order:
+    """Pass on the list as models."""
+    return shapes.edit_model(last or shapes.ORDER, number)
+
+
 @DBOS.workflow()
-def ten(run: str) -> dict:
-    """Run the steps one after the other."""
+def ten(run: str) -> int:
+    """Run tiny steps one after the other."""
     last = {"total": 0}
     for number in range(load.STEPS):
         last = step(run, number, last["total"])
-    return last
+    return last["total"]
 
 
-def run(name: str) -> dict:
+@DBOS.workflow()
+def ten_large(shape: str) -> int:
+    """Give each step what the previous one returned."""
+    edit, last = {"list_json": json_step, "list_model": order_step}[shape], None
+    for number in range(load.STEPS):
+        last = edit(number, last)
+    return last["total"] if edit is json_step else last.total
+
+
+def run(name: str, shape: str) -> int:
     """Return the result of the run with this id."""
     with SetWorkflowID(name):
-        return ten(name)
+        return ten(name) if shape == "tiny" else ten_large(shape)
 
 
-async def main(seconds: float) -> None:
+async def main() -> None:
     """Measure; the caller ends the process."""
     loop, threads = asyncio.get_running_loop(), ThreadPoolExecutor(load.IN_FLIGHT)
-    await load.report(
-        lambda name: loop.run_in_executor(threads, run, name), seconds, version("dbos")
-    )
+    runs = load.Load(lambda name, shape: loop.run_in_executor(threads, run, name, shape))
+    await load.serve(runs, version("dbos"))
 
 
 if __name__ == "__main__":
@@ -50,4 +70,4 @@ if __name__ == "__main__":
         }
     )
     DBOS.launch()
-    asyncio.run(main(float(sys.argv[2])))
+    asyncio.run(main())

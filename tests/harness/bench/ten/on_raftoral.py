@@ -1,18 +1,21 @@
 """Ten steps on Raftoral with default settings. This process embeds the first node."""
 
 import asyncio
-import json
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Awaitable
-from functools import partial
 from pathlib import Path
 
 import load
+import shapes
+from shapes import Chat, Claim, Order
 
 from raftoral import Compute, Flow, Node, Registry, __version__, activity, workflow
+
+CPU_IN_FLIGHT = 20
+"""The runs in flight while the CPU time of a step is measured. More would make a slice take many seconds."""
 
 
 @activity("step")
@@ -21,16 +24,62 @@ async def step(run: str, number: int, total: int) -> dict:
     return load.output(run, number, total)
 
 
+@activity("json_step")
+async def json_step(shape: str, number: int, last: dict | None) -> dict:
+    """Pass on JSON."""
+    return shapes.edit_json(last or shapes.JSON[shape], number)
+
+
+@activity("order_step")
+async def order_step(number: int, last: Order | None) -> Order:
+    """Pass on the list as models."""
+    return shapes.edit_model(last or shapes.ORDER, number)
+
+
+@activity("claim_step")
+async def claim_step(number: int, last: Claim | None) -> Claim:
+    """Pass on the wide object as models."""
+    return shapes.edit_model(last or shapes.CLAIM, number)
+
+
+@activity("chat_step")
+async def chat_step(number: int, last: Chat | None) -> Chat:
+    """Pass on the chat as models."""
+    return shapes.edit_model(last or shapes.CHAT, number)
+
+
 @workflow("ten", version=1)
-def ten(run: str, steps: int) -> Flow[dict]:
-    """Run the steps one after the other."""
+def ten(run: str, steps: int) -> Flow[int]:
+    """Run tiny steps one after the other."""
     last = {"total": 0}
     for number in range(steps):
         last = yield from Compute(f"s{number}", step, run, number, last["total"])
-    return last
+    return last["total"]
 
 
-registry = Registry(workflows=[ten], activities=[step])
+@workflow("ten_json", version=1)
+def ten_json(shape: str, steps: int) -> Flow[int]:
+    """Give each step the JSON that the previous one returned."""
+    last = None
+    for number in range(steps):
+        last = yield from Compute(f"s{number}", json_step, shape, number, last)
+    return last["total"]
+
+
+@workflow("ten_models", version=1)
+def ten_models(shape: str, steps: int) -> Flow[int]:
+    """Give each step the model that the previous one returned."""
+    edit = {"list_model": order_step, "wide_model": claim_step, "chat_model": chat_step}[shape]
+    last = None
+    for number in range(steps):
+        last = yield from Compute(f"s{number}", edit, number, last)
+    return last.total
+
+
+registry = Registry(
+    workflows=[ten, ten_json, ten_models],
+    activities=[step, json_step, order_step, claim_step, chat_step],
+)
 
 
 async def balanced(node: Node, size: int) -> None:
@@ -70,23 +119,14 @@ def memory_mb(pids: list[int]) -> float:
     return sum(int(text.partition("\nPss:")[2].split()[0]) for text in texts) / 1024
 
 
-async def serve(runs: load.Load, pids: list[int]) -> None:
-    """Read a figure's name and a number of seconds from each line of the input, and print that figure."""
-    for _ in range(2):  # Memory depends on the number of stored runs, so that number is fixed.
-        await runs.steps_per_s(0)
-    print(json.dumps("ready"), flush=True)
-    measures = {
-        "steps_per_s": runs.steps_per_s,
-        "median_ms": runs.median_ms,
-        "idle_ms_per_s": partial(idle_ms_per_s, pids),
-        "memory_mb": lambda seconds: asyncio.to_thread(memory_mb, pids),
-    }
-    while line := await asyncio.to_thread(sys.stdin.readline):
-        name, seconds = line.split()
-        print(json.dumps(await measures[name](float(seconds))), flush=True)
+async def cpu_us(runs: load.Load, pids: list[int], shape: str, seconds: float) -> float:
+    """Return the CPU time of a step, on all nodes and in the caller."""
+    before = cpu_ms(pids)
+    steps = await runs.steps(shape, seconds, CPU_IN_FLIGHT)
+    return 1000 * (cpu_ms(pids) - before) / steps
 
 
-async def main(size: int, seconds: float) -> None:
+async def main(size: int) -> None:
     """Measure; the caller ends the processes."""
     listen, *free = load.addresses(2 * size - 1)  # At once, so that they differ.
     async with Node(registry, data="node-0", listen=listen) as node:
@@ -97,14 +137,21 @@ async def main(size: int, seconds: float) -> None:
         if size > 1:
             await balanced(node, size)
 
-        def run(name: str) -> Awaitable[object]:
-            return node.run(ten, name, load.STEPS, id=name)
+        def run(name: str, shape: str) -> Awaitable[object]:
+            if shape == "tiny":
+                return node.run(ten, name, load.STEPS, id=name)
+            flow = ten_json if shape in shapes.JSON else ten_models
+            return node.run(flow, shape, load.STEPS, id=name)
 
-        if "ON_REQUEST" in os.environ:
-            await serve(load.Load(run), pids)
-        else:
-            await load.report(run, seconds, __version__)
+        runs = load.Load(run)
+        await load.serve(
+            runs,
+            __version__,
+            cpu_us=lambda shape, seconds: cpu_us(runs, pids, shape, seconds),
+            idle_ms_per_s=lambda _, seconds: idle_ms_per_s(pids, seconds),
+            memory_mb=lambda *_: asyncio.to_thread(memory_mb, pids),
+        )
 
 
 if __name__ == "__main__":
-    asyncio.run(main(int(sys.argv[1]), float(sys.argv[2])))
+    asyncio.run(main(int(sys.argv[1])))

@@ -16,6 +16,7 @@ from pathlib import Path
 import aiohttp
 import load
 import restate
+import shapes
 
 ten = restate.Workflow("ten")
 
@@ -25,15 +26,38 @@ async def step(run: str, number: int, total: int) -> dict:
     return load.output(run, number, total)
 
 
+async def json_step(number: int, last: dict | None) -> dict:
+    """Pass on the list as JSON."""
+    return shapes.edit_json(last or shapes.JSON["list_json"], number)
+
+
+async def order_step(number: int, last: shapes.Order | None) -> shapes.Order:
+    """Pass on the list as models."""
+    return shapes.edit_model(last or shapes.ORDER, number)
+
+
 @ten.main()
-async def run(context: restate.WorkflowContext) -> dict:
-    """Run the steps one after the other."""
+async def run(context: restate.WorkflowContext, shape: str) -> int:
+    """Run the steps for a shape."""
+    return await (tiny(context) if shape == "tiny" else large(context, shape))
+
+
+async def tiny(context: restate.WorkflowContext) -> int:
+    """Run tiny steps one after the other."""
     last = {"total": 0}
     for number in range(load.STEPS):
         last = await context.run_typed(
             f"s{number}", step, run=context.key(), number=number, total=last["total"]
         )
-    return last
+    return last["total"]
+
+
+async def large(context: restate.WorkflowContext, shape: str) -> int:
+    """Give each step what the previous one returned. The SDK serializes it by the step's annotation."""
+    edit, last = {"list_json": json_step, "list_model": order_step}[shape], None
+    for number in range(load.STEPS):
+        last = await context.run_typed(f"s{number}", edit, number=number, last=last)
+    return last["total"] if edit is json_step else last.total
 
 
 app = restate.app([ten])
@@ -123,18 +147,15 @@ async def balanced(http: aiohttp.ClientSession, nodes: list[str]) -> None:
 
 
 async def main(
-    seconds: float, version: str, service: str, admin: str, ingresses: list[str], nodes: list[str]
+    version: str, service: str, admin: str, ingresses: list[str], nodes: list[str]
 ) -> None:
     """Measure; the caller ends the processes."""
     ingress = itertools.cycle(ingresses)
     unlimited = aiohttp.TCPConnector(limit=0)
-    async with aiohttp.ClientSession(
-        connector=unlimited, skip_auto_headers=["content-type"]
-    ) as http:
+    async with aiohttp.ClientSession(connector=unlimited) as http:
 
-        async def post(url: str, body: object = None) -> object:
-            headers = {} if body is None else {"content-type": "application/json"}
-            async with http.post(url, json=body, headers=headers) as response:
+        async def post(url: str, body: object) -> object:
+            async with http.post(url, json=body) as response:
                 # When a partition moves, the ingress may deliver a start twice.
                 if response.status == 409 and url.endswith("/run"):
                     attach = (
@@ -150,16 +171,15 @@ async def main(
         for left in reversed(range(150)):
             try:
                 await post(f"http://{admin}/deployments", {"uri": f"http://{service}"})
-                await post(f"http://{next(ingress)}/ten/first-{os.urandom(4).hex()}/run")
+                await post(f"http://{next(ingress)}/ten/first-{os.urandom(4).hex()}/run", "tiny")
                 break
             except (aiohttp.ClientError, ConnectionError):
                 if not left:
                     raise
             await asyncio.sleep(0.2)
-        await load.report(
-            lambda run: post(f"http://{next(ingress)}/ten/{run}/run"), seconds, version
-        )
+        runs = load.Load(lambda run, shape: post(f"http://{next(ingress)}/ten/{run}/run", shape))
+        await load.serve(runs, version)
 
 
 if __name__ == "__main__":
-    asyncio.run(main(float(sys.argv[2]), *start(int(sys.argv[1]))))
+    asyncio.run(main(*start(int(sys.argv[1]))))
