@@ -72,6 +72,11 @@ class Decryptor:
             vault.ensure_decrypted(runs.live_history(reader, cached.id))
         if vault.backlog and not self._feed_backlog(cached, vault):
             return False
+        if (replay := core.replay) is not None and replay.unfed:
+            self._replayer.advance(cached, replay)
+            if replay.unfed or cached.is_aborted:
+                self._on_decrypted(cached.id)
+                return False
         sealed = []
         for wait in () if core.replay is None else core.replay.waits.values():
             if isinstance(wait, (SignalWait, UpdateWait)):
@@ -94,7 +99,7 @@ class Decryptor:
             if isinstance(item, Committed):
                 fed += item.events
                 plain = Committed(item.run, item.base, [*map(vault.event, item.events)])
-                self._replayer.run_guarded(cached, partial(core.step, plain))
+                core.step(plain)
             else:
                 core.step(item)
         vault.release(fed)

@@ -79,7 +79,9 @@ def old_code(
     if definition is None or (definition.kind == "python" and loader.missing(definition)):
         yield None
         return
+    aborts = watchdog.aborts
     with trial_replay(run_id, definition, events, loader, watchdog) as replay:
+        watchdog.aborts = aborts  # A run must be able to leave code that never ends.
         yield None if isinstance(replay, str) else OldCode(replay, loader.start(definition))
 
 
