@@ -182,7 +182,7 @@ def strip_lost_attempts(event: Event) -> Event:
             return event._replace(attempts=0)
         case ActivityEnded():
             return event._replace(
-                attempts=0, value=_strip_unknown_marks(_strip_origin(event.value))
+                attempts=0, value=_strip_unknown_marks(_strip_origin(event.value)), outcome=""
             )
         case AttemptFailed():
             error = [_strip_unknown_marks(each) for each in _strip_origin(event.error)]

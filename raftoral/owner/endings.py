@@ -1,0 +1,58 @@
+"""Decides the outcome of a step that ends with a failure. Every such end is built by `failed_event`.
+
+An interrupted attempt has an unknown outcome unless its node proves that it never started. An exception of the
+activity's own means what `raftoral.replay.outcomes` says. `raftoral.replay.attempt_outcomes` reads the result.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.replay.failures import keep_outcome_unknown, outcome_of_failure
+from raftoral.replay.history import ActivityEnded, AttemptOutcome
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.replay.history import Failure
+    from raftoral.replay.waits import ComputeWait
+
+
+def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> ActivityEnded:
+    """Return the event that ends a step with ``failure``.
+
+    ``last`` is the outcome of its last attempt, unless the failure itself says that this may have taken effect.
+    """
+    outcome = wait.outcome if last is AttemptOutcome.NOT_STARTED else last
+    if (implied := outcome_of_failure(failure)).may_have_effect:
+        outcome = implied
+    elif outcome is AttemptOutcome.UNKNOWN:
+        failure = keep_outcome_unknown(failure, always=True)  # Workflow code can read that mark.
+    elif wait.parts or wait.reached or wait.outcome is AttemptOutcome.PARTIAL:
+        outcome = AttemptOutcome.PARTIAL
+    recorded = outcome.value if wait.rules.records_outcomes else ""
+    return ActivityEnded(
+        wait.path, wait.call, False, failure, wait.attempt, wait.cleanup, outcome=recorded
+    )
+
+
+def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> AttemptOutcome:
+    """Return the outcome of an attempt that started and failed, unless its failure implies another one."""
+    if wait.cancelling and name == "Cancelled":
+        if wait.outcome is AttemptOutcome.UNKNOWN:
+            return AttemptOutcome.UNKNOWN  # A cancellation says nothing about earlier attempts.
+        if wait.effect.options.undo is not None:
+            return AttemptOutcome.PARTIAL  # It is never interrupted, so it has stopped by itself.
+        return outcome_of_interruption(wait)
+    is_task_cancelled = name == "CancelledError" and all(
+        each.startswith("asyncio.") for each in classes
+    )
+    if is_task_cancelled and wait.rules.records_outcomes:
+        return AttemptOutcome.UNKNOWN
+    return AttemptOutcome.NO_EFFECT
+
+
+def outcome_of_interruption(wait: ComputeWait) -> AttemptOutcome:
+    """Return the outcome of a cancelled step's interrupted attempt. Earlier rules count it only for a saga."""
+    is_counted = wait.rules.records_outcomes or wait.effect.options.undo is not None
+    return AttemptOutcome.UNKNOWN if is_counted else AttemptOutcome.NOT_STARTED
