@@ -27,7 +27,7 @@ from raftoral.cli.options import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftoral.client.clients import Client
     from raftoral.runtime.views import RunView
@@ -36,7 +36,7 @@ R = TypeVar("R", bound="RunView | Match")
 Action: TypeAlias = "Callable[[Client, RunView], object]"
 
 app = typer.Typer(
-    no_args_is_help=True, help="Retry, cancel, signal, migrate or delete runs that match a filter."
+    no_args_is_help=True, help="Retry, cancel, terminate, signal, migrate or delete matching runs."
 )
 
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
@@ -118,6 +118,43 @@ def cancel(
         http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}-{digest}")
 
     _apply_to_matching("cancel", where, LIVE_STATUSES, yes, dry_run, node, action)
+
+
+@app.command()
+def terminate(
+    where: Where,
+    reason: Reason = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Terminate live runs immediately, as `raftoral terminate` does. Safe to repeat."""
+
+    def action(http: Client, run: RunView) -> None:
+        from raftoral.errors import RunEnded
+
+        try:
+            http.terminate(run.id, reason=reason)
+        except RunEnded:
+            if not run.parent or http.show(run.id).status != "cancelled":
+                raise  # Otherwise the end of its parent has cancelled it.
+
+    # A parent that outlived its child would handle the child's failure, for example by compensating.
+    _apply_to_matching(
+        "terminate", where, LIVE_STATUSES, yes, dry_run, node, action, batches=_parents_first
+    )
+
+
+def _parents_first(runs: list[RunView]) -> Iterator[list[RunView]]:
+    """Split runs into batches, so that each run is in a later batch than its parent."""
+    while runs:
+        ids = {run.id for run in runs}
+        children = [run for run in runs if run.parent in ids]
+        if len(children) == len(runs):  # Ids that were used again can form a cycle.
+            yield runs
+            return
+        yield [run for run in runs if run.parent not in ids]
+        runs = children
 
 
 @app.command()
@@ -232,6 +269,7 @@ def _apply_to_matching(
     *,
     check: Action | None = None,
     version: int | None = None,
+    batches: Callable[[list[RunView]], Iterable[list[RunView]]] = lambda runs: [runs],
 ) -> None:
     """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
 
@@ -239,6 +277,7 @@ def _apply_to_matching(
 
     ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview,
     and after a ``check`` of each run that raises what the action would. ``version`` is where the action moves runs.
+    ``batches`` orders the runs: each batch finishes before the next one starts.
     """
     from raftoral.cli import render
 
@@ -266,7 +305,9 @@ def _apply_to_matching(
             print(f"{len(runs) - len(refusals):,} would be accepted, {len(refusals):,} refused")
         if dry_run or not runs or not (yes or typer.confirm("Continue?", abort=True, err=True)):
             return
-        failures = _apply_to_each(http, runs, action, verb)
+        failures = [
+            line for batch in batches(runs) for line in _apply_to_each(http, batch, action, verb)
+        ]
     for failure in failures:
         print_error(failure)
     print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")

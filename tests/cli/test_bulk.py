@@ -136,3 +136,31 @@ def test_a_bulk_command_asks_first_and_can_be_repeated(
     )
     assert main(["bulk", "signal", "stop", "--id", "x", "--where", "version == 2", "--yes"]) == 1
     assert "takes no signal stop" in capsys.readouterr().err
+
+
+def test_bulk_terminate_ends_the_matching_live_runs_once_confirmed(client, capsys, monkeypatch):
+    """Neither a dry run nor a declined prompt ends a run, and a retried run can be terminated again."""
+    command = ["bulk", "terminate", "--where", 'id != "2"', "--reason", "it loops"]
+    monkeypatch.setattr("sys.stdin", StringIO("n\n"))
+    assert (main([*command, "--dry-run"]), main(command)) == (0, 1)
+    assert capsys.readouterr().out.count("3 runs to terminate") == 2
+    for count in (3, 1):
+        assert client.show("3").status == "running"
+        assert main([*command, "--yes"]) == 0
+        assert f"{count} succeeded, 0 failed" in capsys.readouterr().out
+        assert [client.show(run).status for run in "123"] == ["failed", "running", "terminated"]
+        assert client.show("3").error.message == "it loops"
+        client.retry("3")
+
+
+def test_bulk_terminate_gives_no_parent_the_failure_of_its_child(client, monkeypatch):
+    """Lists have the newest run first, which is the child."""
+    monkeypatch.setattr("raftoral.cli.bulk.CONCURRENCY", 1)
+    client.deploy("workflow inner version 1 () { sleep 1h }")
+    client.deploy("workflow inner version 1 ()\nworkflow outer version 1 () { call inner() }")
+    client.start("outer", id="outer")
+    while not client.count("workflow", where='workflow == "inner"'):
+        time.sleep(0.005)
+    assert main(["bulk", "terminate", "--where", 'workflow != "bill"', "--yes"]) == 0
+    assert client.show("outer").status == "terminated"
+    assert [run.ended for run in client.list(where='workflow == "inner"')] == [True]
