@@ -1,0 +1,52 @@
+"""Tells a requested stop of a node from one that follows the end of the application's event loop.
+
+asyncio lets `SystemExit` and `KeyboardInterrupt` of any task or callback end the loop. Its runner then cancels the
+other tasks and runs the loop once more, while that exception is still being handled. To the task that stops the
+node, this looks like any other cancellation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import signal
+import sys
+from functools import partial
+from traceback import walk_tb
+from typing import Any, Final
+
+_STOP_SIGNALS: Final = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
+
+
+async def handled_outside_loop() -> BaseException | None:
+    """Return the exception that the caller of the running loop is handling. A task's own would hide it."""
+    handled: list[BaseException | None] = []
+    asyncio.get_running_loop().call_soon(lambda: handled.append(sys.exception()))
+    await asyncio.sleep(0)
+    return handled[0]
+
+
+async def crash_of_loop(handled_at_start: BaseException | None) -> BaseException | None:
+    """Return the exception that has ended the running loop, or None if there is none or a signal has caused it."""
+    error = await handled_outside_loop()
+    if error is None or error is handled_at_start or isinstance(error, asyncio.CancelledError):
+        return None
+    return None if _is_from_signal(error) else error
+
+
+def _is_from_signal(error: BaseException) -> bool:
+    handlers = {_code_of(signal.getsignal(signal.Signals[name])) for name in _STOP_SIGNALS}
+    if any(frame.f_code in handlers for frame, _ in walk_tb(error.__traceback__)):
+        return True
+    last = error.__traceback__
+    if not isinstance(error, KeyboardInterrupt) or last is None:
+        return False
+    while last.tb_next is not None:
+        last = last.tb_next
+    # Python's own handler has no frame, and `asyncio.run` raises the exception on its behalf.
+    is_raised = last.tb_frame.f_code.co_code[last.tb_lasti] == dis.opmap["RAISE_VARARGS"]
+    return not is_raised or last.tb_frame.f_globals is vars(asyncio.runners)
+
+
+def _code_of(handler: Any) -> object:
+    return getattr(handler.func if isinstance(handler, partial) else handler, "__code__", None)
