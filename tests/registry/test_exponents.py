@@ -1,0 +1,83 @@
+"""The bound on the exponent of a caller's decimals."""
+
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from raftoral import Flow, Money, ReceiveSignal, Registry, workflow
+from raftoral.errors import InvalidInput
+from raftoral.lang.compile import compile_source
+from raftoral.lang.source import Source
+from raftoral.registry.definition import python_definition, rwf_definition
+from raftoral.registry.loader import Loader
+from raftoral.registry.python import python_arguments
+from raftoral.tagged import JsonNumber
+
+
+@dataclass
+class Line:
+    """Its validator must not get a huge number."""
+
+    price: Decimal
+
+    def __post_init__(self):
+        assert self.price.adjusted() < 7_000
+
+
+@workflow("pay", version=1)
+def pay(
+    amount: Decimal | None = None,
+    lines: list[Line] | None = None,
+    fee: Money | None = None,
+    rates: dict[Decimal, int] | None = None,
+    count: int = 0,
+    note: Any = "",
+) -> Flow[None]:
+    """Takes decimals in many places."""
+    yield from ReceiveSignal("add", Line)
+
+
+LOADER, PAY = Loader(Registry(workflows=[pay])), python_definition(pay)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"amount": "1e6145"},
+        {"amount": " -1_0E-7_000 "},
+        {"amount": "1" * 40 + "e7000"},
+        {"amount": "1" + "0" * 7_000},
+        {"amount": Decimal("1e7000")},
+        {"lines": [{"price": "1"}, {"price": "1e7000"}]},
+        {"fee": "1e7000EUR"},
+        {"rates": {"1e7000": 1}},
+        {"count": JsonNumber("1e7000")},
+        {"note": [JsonNumber("1e7000")]},
+    ],
+)
+def test_a_huge_exponent_is_refused_wherever_it_is(given):
+    """The error names the parameter."""
+    with pytest.raises(InvalidInput, match=rf"input\.{next(iter(given))}.*exponent"):
+        LOADER.checked_input(PAY, given, for_caller=True)
+
+
+def test_messages_and_rwf_workflows_have_the_same_bound():
+    """Both languages check inputs and signals."""
+    source = "workflow w version 1 (price: decimal) {\n signal add(price: decimal)\n await add\n}"
+    rwf = rwf_definition(compile_source(Source("w.rwf", source)).units[0])
+    huge = {"price": JsonNumber("1e7000")}
+    with pytest.raises(InvalidInput, match="exponent"):
+        LOADER.checked_input(rwf, huge, for_caller=True)
+    for definition in (PAY, rwf):
+        with pytest.raises(InvalidInput, match="exponent"):
+            LOADER.checked_mail(definition, "signal", "add", huge)
+
+
+def test_text_and_stored_numbers_are_not_bounded():
+    """A hash may look like a number, and a live run may pass its input to a child."""
+    stored = LOADER.checked_input(PAY, {"amount": "9e6144", "note": "12e45678"}, for_caller=True)
+    assert (stored["amount"], stored["note"]) == (Decimal("9e6144"), "12e45678")
+    of_child = LOADER.checked_input(PAY, {"amount": Decimal("1e7000")})
+    assert python_arguments(pay, of_child)["amount"] == Decimal("1e7000")
