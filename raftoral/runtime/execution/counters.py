@@ -56,6 +56,8 @@ class Counters:
     commits: Histogram = field(default_factory=Histogram)
     taken_over: int = 0
     elections: int = 0
+    cache_misses: int = 0
+    """How often a run that had taken steps was loaded by replaying its history."""
     refusals: int = 0
     """HTTP connections and waits that were refused. The servers' thread counts them."""
 

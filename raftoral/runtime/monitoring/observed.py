@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.definitions.versions import Versions
     from raftoral.runtime.environment import Network
     from raftoral.runtime.execution.counters import Counters
+    from raftoral.runtime.execution.driver.cache_budget import CacheBudget
     from raftoral.runtime.execution.driver.executor import Executor
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
     from raftoral.runtime.monitoring.symptoms import SymptomExchange
@@ -56,6 +57,7 @@ class Observed(Protocol):
     transport: Network
     executors: dict[GroupId, Executor]
     counters: Counters
+    cache_budget: CacheBudget
     lanes: dict[str, Lane]
     warnings: list[WarningView]
     tls: Tls | None

@@ -1,82 +1,161 @@
 """Bounds the memory of a node's waiting runs, across its groups.
 
-A run is *weighed* when it waits, and only after its code has used enough time to have built something large.
+To *weigh* a run is to estimate its memory, which costs as much as several steps. So a run is weighed when it starts to
+wait only if it may be large: its code has used much time, or its version is not known to have small runs. The tick
+weighs the others once they have been idle for `IDLE_S`.
+
+Invariant: the weights of the runs that can be evicted exceed the budget by at most one run.
 """
 
 from __future__ import annotations
 
-import gc
-import sys
-from collections import OrderedDict, deque
-from itertools import islice
-from types import CodeType, FrameType, FunctionType, ModuleType
-from typing import TYPE_CHECKING, Final
+from collections import Counter, OrderedDict
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from raftoral.runtime.execution.driver.object_sizes import estimate_size
+from raftoral.runtime.settings import CACHE_MB
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Mapping
 
+    from raftoral.ids import RunId
     from raftoral.runtime.execution.driver.driver import CachedRun
+    from raftoral.runtime.execution.replays.guard import Guard
 
-CACHE_BYTES_MAX: Final = 128 * 2**20
-OBJECTS_MAX: Final = 3_000
-SAMPLES: Final = 32
-CANDIDATES: Final = 16
-_SHARED: Final = (type, ModuleType, CodeType, FrameType)
-_OWN_REFERENCES: Final = 3
-"""The references to an object that `estimate` itself holds while it counts them."""
+MB: Final = 2**20
+SMALL_BYTES: Final = 64 * 1024
+"""Runs below this size fill the default budget no sooner than they reach the limit on their number."""
+IDLE_S: Final = 1.0
+TICK_SLICE_S: Final = 0.005
+REWEIGH_FACTOR: Final = 20
+"""A busy run is weighed again when its code has used this many times as long as the last estimate took."""
+LOW_WATER: Final = 15 / 16
+"""The share of the budget to which it evicts, so that the runs are not sorted for every eviction."""
+EVENT_S: Final = 50e-6
+"""The least time that reading and replaying an event takes."""
+RECENT_S: Final = 600.0
 
 
-def estimate(*roots: object) -> int:
-    """Estimate the bytes that ``roots`` keep alive, from samples of large containers."""
-    total, seen, queue = 0.0, set[int](), deque((root, 1.0) for root in roots)
-    while queue and len(seen) < OBJECTS_MAX:
-        item, copies = queue.popleft()
-        if id(item) in seen or issubclass(type(item), _SHARED):
-            continue
-        seen.add(id(item))
-        total += sys.getsizeof(item, 0) * copies
-        parts = (
-            [*(item.__closure__ or ())] if type(item) is FunctionType else gc.get_referents(item)
-        )
-        if len(parts) > (samples := 4 * SAMPLES if copies == 1 and len(queue) < 8 * SAMPLES else 8):
-            count, parts = len(parts), parts[:: len(parts) // min(samples, SAMPLES) | 1]
-            copies *= count / len(parts)
-        for part in parts:  # What all items share exists only once.
-            holders = max(1, sys.getrefcount(part) - _OWN_REFERENCES)
-            queue.append((part, max(1.0, copies / holders if holders > SAMPLES else copies)))
-    return int(total + sum(sys.getsizeof(item, 0) * copies for item, copies in queue))
+class Cache(Protocol):
+    """The cached runs of one group."""
+
+    @property
+    def cached(self) -> Mapping[RunId, CachedRun]:
+        """The runs by id."""
+
+    def evict_if_idle(self, cached: CachedRun) -> bool:
+        """Evict a run unless it has work, and return whether it was evicted."""
+
+
+class MemoryUse(NamedTuple):
+    """The cached runs of one version that wait at ``line``, and their bytes."""
+
+    workflow: str
+    version: int
+    line: str
+    runs: int
+    size: int
+
+
+class _Weighed(NamedTuple):
+    cached: CachedRun
+    cache: Cache
+    line: str
+
+
+def replay_seconds(cached: CachedRun) -> float:
+    """Return how long it would take to load a run again."""
+    return max(cached.cost, EVENT_S * cached.core.run.length)
 
 
 class CacheBudget:
-    """The weighed runs of a node."""
+    """The weighed runs of a node. Call all methods on its loop."""
 
-    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+    def __init__(self, guard: Guard, bytes_max: int = CACHE_MB * MB) -> None:
         self.bytes_max, self.total = bytes_max, 0
-        self._runs: OrderedDict[int, tuple[CachedRun, Callable[[CachedRun], object]]] = (
-            OrderedDict()
-        )
+        self.evictions = 0
+        """How many runs were evicted to free memory."""
+        self.changed: OrderedDict[RunId, Cache] = OrderedDict()
+        """The runs whose weight may be outdated. Executors add them, and remove those that end."""
+        self.small_versions: set[tuple[str, int]] = set()
+        """The versions of which this node has weighed runs, and only small ones."""
+        self._large_versions: set[tuple[str, int]] = set()
+        self._guard = guard
+        self._runs: dict[RunId, _Weighed] = {}
+        self._full_at: float | None = None
+        self._newest: RunId | None = None
+
+    def weigh(self, cached: CachedRun, cache: Cache) -> None:
+        """Estimate a run's memory if it is waiting, and evict others if that exceeds the budget."""
+        replay, run = cached.core.replay, cached.core.run
+        if replay is None or not cached.core.is_evictable():
+            return
+        started, size = self._guard.clock(), run.size
+        with suppress(BaseException), self._guard.watchdog:  # `__sizeof__` is application code.
+            size += estimate_size(replay.root, replay.cells)
+        cached.weigh_at = cached.cost + REWEIGH_FACTOR * (self._guard.clock() - started)
+        self.total += size - cached.size
+        cached.size, self._newest = size, cached.id
+        self._runs[cached.id] = _Weighed(cached, cache, replay.where())
+        self.changed.pop(cached.id, None)
+        version = run.name, run.version
+        if size > SMALL_BYTES:
+            self._large_versions.add(version)
+            self.small_versions.discard(version)
+        elif version not in self._large_versions:
+            self.small_versions.add(version)
+        self._shrink()
 
     def remove(self, cached: CachedRun) -> None:
         """Forget a run whose replay is closed."""
-        self._runs.pop(id(cached), None)
+        self._runs.pop(cached.id, None)
         self.total -= cached.size
         cached.size = 0
 
-    def put(self, cached: CachedRun, size: int, evict: Callable[[CachedRun], object]) -> None:
-        """Record a run's size. Over the budget, evict others: the cheapest to replay per byte and idle second."""
-        self.remove(cached)
-        cached.size = size
-        self.total += size
-
-        def worth(entry: tuple[CachedRun, object]) -> float:
-            return entry[0].cost / entry[0].size / (cached.used_at - entry[0].used_at + 1)
-
-        for _ in range(min(len(self._runs), 4 * CANDIDATES)):
-            if self.total <= self.bytes_max:
+    def tick(self) -> None:
+        """Weigh the changed runs that have become idle, for one time slice."""
+        now = self._guard.clock()
+        for _ in range(len(self.changed)):
+            run_id, cache = self.changed.popitem(last=False)
+            if (cached := cache.cached.get(run_id)) is None:
+                continue
+            if now - cached.used_at < IDLE_S:
+                self.changed[run_id] = cache
+                continue
+            self.weigh(cached, cache)
+            if self._guard.clock() > now + TICK_SLICE_S:
                 break
-            candidates = [*islice(self._runs.values(), CANDIDATES)]
-            for other, _evict in candidates:
-                self._runs.move_to_end(id(other))
-            victim, try_evict = min(candidates, key=worth)
-            try_evict(victim)
-        self._runs[id(cached)] = cached, evict
+        self._shrink()  # Runs that had work may be waiting again.
+
+    def _shrink(self) -> None:
+        """Evict what is cheapest to replay per byte and idle second, but never the run that was weighed last."""
+        if self.total <= self.bytes_max:
+            return
+        now = self._full_at = self._guard.clock()
+        newest = self._runs.get(self._newest) if self._newest else None
+        # Emptying the cache would not make room for a run that exceeds the whole budget.
+        excess = newest.cached.size if newest and newest.cached.size > self.bytes_max else 0
+
+        def worth(each: _Weighed) -> float:
+            return replay_seconds(each.cached) / each.cached.size / (now - each.cached.used_at + 1)
+
+        for each in sorted(self._runs.values(), key=worth):
+            if self.total - excess <= LOW_WATER * self.bytes_max:
+                break
+            if each is not newest:
+                self.evictions += each.cache.evict_if_idle(each.cached)
+
+    def largest_use(self) -> MemoryUse | None:
+        """Return what takes most of the budget; None unless that was exceeded recently and is still half full."""
+        if self._full_at is None or self._guard.clock() - self._full_at > RECENT_S:
+            return None
+        if 2 * self.total <= self.bytes_max:
+            return None
+        sizes, counts = Counter[tuple[str, int, str]](), Counter[tuple[str, int, str]]()
+        for cached, _, line in self._runs.values():
+            place = cached.core.run.name, cached.core.run.version, line
+            sizes[place] += cached.size
+            counts[place] += 1
+        [(place, size)] = sizes.most_common(1)
+        return MemoryUse(*place, counts[place], size)

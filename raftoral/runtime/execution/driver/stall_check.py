@@ -5,7 +5,7 @@ per step, and examines a bounded number of runs at a time.
 
 A run with overdue work is a *suspect*. It has *stalled* once `SIGHTINGS_MIN` consecutive checks find it unchanged.
 
-An evicted run can only be examined by replaying it, so each check loads one. That also sets its alarms again.
+An evicted run can only be examined by replaying it, so a check may load one. That also sets its alarms again.
 """
 
 from __future__ import annotations
@@ -25,6 +25,9 @@ CHECK_EVERY_S: Final = 5.0
 SIGHTINGS_MIN: Final = 7
 """How many consecutive checks must find a run unchanged. Checks are counted, so a frozen process parks nothing."""
 
+LOAD_SHARE: Final = 0.001
+"""The share of the time that one group may spend on loading evicted runs for the check."""
+
 RUNS_PER_CHECK: Final = 64
 """How many runs one check examines, in addition to the suspects of the previous check."""
 
@@ -37,6 +40,7 @@ class StallCheck:
         """The time of the next check, on the loop's clock."""
         self.have_stalled: set[RunId] = set()
         """The cached runs that have ever stalled on this node."""
+        self._loaded_at = 0.0
         self._cache = cache
         self._evicted = evicted
         self._unchecked: list[RunId] = []
@@ -45,10 +49,11 @@ class StallCheck:
         self._suspects: dict[RunId, tuple[object, int]] = {}
         """For each suspect, its state and the number of consecutive checks that found it in that state."""
 
-    def check(self, now: float, *, may_act: bool) -> list[RunId]:
+    def check(self, now: float, *, may_act: bool, replay_s: float = 0.0) -> list[RunId]:
         """Mark the runs that have stalled. Return the runs to process: those, and an evicted one to load.
 
         ``may_act`` is false while something else explains a lack of progress, such as an election or a full disk.
+        ``replay_s`` is how long an evicted run may take to load.
         """
         self.due_at = now + CHECK_EVERY_S
         suspects, self._suspects = self._suspects, {}
@@ -72,6 +77,9 @@ class StallCheck:
                 cached.core.stall = stalls.REASON + neglected
                 self.have_stalled.add(run_id)
                 stalled.append(run_id)
+        if now - self._loaded_at < replay_s / LOAD_SHARE:
+            return stalled
+        self._loaded_at = now
         return stalled + self._next_evicted()
 
     def report(self, cached: CachedRun, why: str) -> None:

@@ -1,0 +1,87 @@
+"""Estimates the memory that a replay keeps alive, by visiting a bounded sample of its objects.
+
+Classes, modules, their globals and compiled `.rwf` code are shared by all runs, and do not count.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections import deque
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
+from typing import Final
+
+from raftoral.replay.effects import Activity, Workflow
+from raftoral.replay.rules import Rules
+
+VISITS_MAX: Final = 3_000
+SAMPLES: Final = 32
+NESTED_SAMPLES: Final = 8
+"""How many items represent a large container; fewer if it is itself a sample, or the visits are running out."""
+MEASURED_MAX: Final = 20_000
+"""The largest container that is searched for outliers, which a sample would miss or multiply."""
+OUTLIER_FACTOR: Final = 16
+
+_SHARED: Final = (
+    type,
+    ModuleType,
+    CodeType,
+    FrameType,
+    BuiltinFunctionType,
+    Rules,
+    Workflow,
+    Activity,
+)
+_OWN_REFERENCES: Final = 4
+"""The references to an object that `estimate_size` itself holds while it counts them."""
+
+
+def estimate_size(*roots: object) -> int:
+    """Return the approximate bytes that ``roots`` keep alive. This calls the application's ``__sizeof__`` methods."""
+    total, visits, seen = 0.0, 0, set[int]()
+    queue = deque((root, 1.0) for root in roots)  # Each object, and how many it represents.
+    while queue:
+        item, copies = queue.popleft()
+        if id(item) in seen or issubclass(type(item), _SHARED):
+            continue
+        seen.add(id(item))
+        total += sys.getsizeof(item, 0) * copies
+        if (visits := visits + 1) > VISITS_MAX:
+            continue
+        parts = _closure_of(item, seen) if type(item) is FunctionType else gc.get_referents(item)
+        is_detailed = copies == 1 and len(queue) < VISITS_MAX // 8
+        for stratum in _split_outliers(parts) if len(parts) > SAMPLES else (parts,):
+            # An odd stride takes both the keys and the values of a map.
+            stride = len(stratum) // (SAMPLES if is_detailed else NESTED_SAMPLES) | 1
+            sample = stratum[:: stride if len(stratum) > SAMPLES * (1 + 3 * is_detailed) else 1]
+            for part in sample:
+                share = copies * len(stratum) / len(sample)
+                holders = sys.getrefcount(part) - _OWN_REFERENCES
+                # What many items refer to exists only once.
+                queue.append((part, max(1.0, share / holders) if holders > SAMPLES else share))
+        visits += len(parts) // 100 if len(parts) <= MEASURED_MAX else 0
+    return int(total)
+
+
+def _closure_of(function: FunctionType, seen: set[int]) -> list[object]:
+    """Return the cells of an application's function, and add the globals of its module to ``seen``."""
+    if str(function.__module__).startswith("raftoral.lang."):
+        return []
+    if id(function.__globals__) not in seen:
+        seen.add(id(function.__globals__))
+        seen.update(map(id, [*function.__globals__.values()]))
+    return [*(function.__closure__ or ())]
+
+
+def _split_outliers(parts: list[object]) -> tuple[list[object], ...]:
+    """Separate the items that are far larger than the average from the others."""
+    if len(parts) > MEASURED_MAX:
+        return (parts,)
+    sizes = [sys.getsizeof(part, 0) for part in parts]
+    limit = OUTLIER_FACTOR * sum(sizes) / len(sizes)
+    if max(sizes) <= limit:
+        return (parts,)
+    return (
+        [part for part, size in zip(parts, sizes, strict=True) if size > limit],
+        [part for part, size in zip(parts, sizes, strict=True) if size <= limit],
+    )
