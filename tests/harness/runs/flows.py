@@ -200,11 +200,12 @@ def _tally(name, _options, _parts, _version):
     return (yield from _taken(name, won.value))
 
 
-def _either(name, options, _parts, _version):
-    """A race of two signals, or of a signal and an ``update``."""
+def _either(name, options, parts, version):
+    """A race of two signals, or of a signal and an ``update``. The parts, which keep nothing, compete too."""
     other = Update("u", str, respond) if options.get("update") else ReceiveSignal("b", str)
-    won = yield from Race(name, ReceiveSignal("a", str), other)
-    return (yield from _taken(name, won.value))
+    rivals = [follow(part, version) for part in parts]
+    won = yield from Race(name, ReceiveSignal("a", str), other, *rivals)
+    return (yield from _taken(name, won.value)) if won.index < 2 else []
 
 
 def _callback(name, options, parts, version):

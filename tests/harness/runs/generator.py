@@ -122,6 +122,7 @@ def generate(seed, without=()):
     _add_expiring_child(story, Random(f"expiry {seed}"))
     _add_failing_sagas(story, Random(f"sagas {seed}"))
     _add_items(story, Random(f"items {seed}"))
+    _add_slow_losers(story, Random(f"losers {seed}"))
     _add_reuse(story)
     return story
 
@@ -165,6 +166,27 @@ def _add_failing_sagas(story, random):
         generation.append(["work", "work0", {"script": ["no"] * random.randint(1, 2)}])
         retry = {"do": "retry", "gap": 8, "patient": True}
         story["actions"] += [retry, {**retry}]
+
+
+def _add_slow_losers(story, random):
+    """Give some races of messages a step that is slow to stop.
+
+    Independent draws rarely interrupt a race while it waits for that loser, so some stories start with this.
+    """
+    races = [tree for tree in trees(story) if tree[0] == "either" and random.random() < 0.4]
+    if races and random.random() < 0.5:
+        races.append(first := ["either", "either900", {"update": True}])
+        if kind := random.choice(("", "race", "parallel", "enough")):
+            booked = ["steps", "steps900", {}, ["book", "book900", {}], first]
+            first = [kind, f"{kind}900", {}, booked, ["nap", "nap900", {"s": random.choice(SPANS)}]]
+        story["runs"][0]["generations"][0].insert(3, first)
+        actions = [
+            random.choice(("signal", "update")),
+            random.choice(("cancel", "cancel", "query")),
+        ]
+        story["actions"][:0] = [{"do": do, "gap": 0.3} for do in actions]
+    for number, race in enumerate(races, 900):
+        race.append(["work", f"work{number}", {"takes": 3, "plain": True}])
 
 
 def _add_items(story, random):

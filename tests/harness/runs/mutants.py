@@ -34,6 +34,7 @@ from raftoral.owner.snapshot import Snapshot
 from raftoral.replay import failures
 from raftoral.replay.effects.sagas import Undo
 from raftoral.replay.history import TimerFired, decode
+from raftoral.replay.joins import Join
 from raftoral.replay.remembered import Memory
 from raftoral.replay.scheduler import Scheduler
 from raftoral.replay.streams import Buffer
@@ -381,6 +382,8 @@ MUTANTS = (
          RunOwner, "_advance", _prefer_the_timeout, "signal timeout"),
     _bug("accounting/a race takes the younger signal", "ignore the order of arrival",
          mail, "oldest_log_index", _forget_the_order, "either"),
+    _bug("accounting/a race drops its winner", "prefer a cancellation to the winner of a race",
+         Join, "has_winner", lambda _right: False, "either plain cancel"),
     _of_the_owner("accounting/a message is consumed and dropped", "take from two mailboxes at once", "either"),
     _bug("liveness/a run parks without a cause in the story", "let handlers change state",
          Snapshot, "revert", _returning(None), 'tally "crash"'),

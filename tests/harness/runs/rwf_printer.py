@@ -226,8 +226,10 @@ class _Printer:
         late = f'after 6s {{ {kept} = {kept} + ["=None"] }}'
         return _block(f"race as {name}", *self._arm(name, "t", kept), late)
 
-    def _either(self, name, options, _parts, kept):
+    def _either(self, name, options, parts, kept):
         other = self._arm(name, "u" if options.get("update") else "b", kept)
+        for n, part in enumerate(parts, 2):
+            other += _block(f"branch b{n}", *self.all([part], kept))
         return _block(f"race as {name}", *self._arm(name, "a", kept), *other)
 
     def _callback(self, name, options, parts, kept):
