@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from raftoral import lang
 from raftoral.errors import DefinitionRefused
+from raftoral.registry import catalog
 from raftoral.runtime.definitions import deploying
+from tests.lang.test_amounts import definition_of
 
 if TYPE_CHECKING:
     from raftoral.lang.compile import Compiled
@@ -40,3 +44,25 @@ def test_a_text_is_compiled_in_another_thread_than_the_loops(
             await definitions.deploy_text("empty.rwf", "const A = 1")
 
     asyncio.run(deploy())
+
+
+def test_listing_reads_each_version_a_fixed_number_of_times():
+    """Although the share of one version depends on all others."""
+    stored = {}
+    state = SimpleNamespace(
+        get=Mock(side_effect=stored.get),
+        put=stored.__setitem__,
+        scan=lambda prefix, reverse=False: sorted(
+            (each for each in stored.items() if each[0].startswith(prefix)), reverse=reverse
+        ),
+    )
+    first = definition_of("workflow w version 1 () -> int { return 1 }")
+    for name in "ab":
+        for version in range(1, 31):
+            standing = catalog.Standing(at=1, percent=10 if (name, version) == ("b", 30) else 100)
+            catalog.add(state, replace(first, name=name, version=version), standing)
+    state.get.reset_mock()
+    views = deploying.DefinitionService(SimpleNamespace(topology=state)).definitions()
+    shares = {(each.name, each.version): each.share for each in views if each.share}
+    assert shares == {("a", 30): 100, ("b", 29): 90, ("b", 30): 10}
+    assert state.get.call_count <= 2 * len(views) == 120
