@@ -11,6 +11,9 @@ from typing import Final
 
 from raftoral.replay.history import EARLIER_TOO_LONG_ADVICE, TOO_LONG_ADVICE
 
+OUT_OF_FUEL: Final = "the code ran {} operations without a step (shorten the loop, or move the work into an activity)"
+"""The message of ``FuelExhausted`` under the current rules."""
+
 _NUMBER: Final = r"(-?[\d,]+)"
 _NOUN: Final = r"((?:an?|the) [a-z ]{1,30}?)"
 _WORDING: Final = {
@@ -34,9 +37,7 @@ _WORDING: Final = {
     },
     "OutOfRange": {rf"{_NOUN} is longer than nothing": r"\1 must be greater than zero"},
     "FuelExhausted": {
-        rf"{_NUMBER} pure steps without an effect, in line of no end": (
-            r"the code ran \1 operations without a step; look for an infinite loop"
-        ),
+        rf"{_NUMBER} pure steps without an effect, in line of no end": OUT_OF_FUEL.format(r"\1"),
     },
     "LoopLimit": {
         rf"the loop may turn {_NUMBER} times and is not done": (
