@@ -232,23 +232,23 @@ def replay_by_shape(
     Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
     With ``http``, so does code that changes the type of a live run's unread signal.
     """
+    from raftoral.replay.compatibility import FITS
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.replays.watchdog import Watchdog
-    from raftoral.testing.histories import problem_after_replay, replay_problems
+    from raftoral.testing.histories import check_history, render_verdict
 
     by_key: dict[Hashable, Shape] = {}
     watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
     watchdog.start()
     try:
         for history, runs, run in histories:
-            divergence = replay_problems(history, code, watchdog)
-            problem = None if divergence else problem_after_replay(history, code, run, watchdog)
-            if problem and not (problem.is_compensation and other_undo):
-                divergence = [problem.reason]
+            verdict = check_history(history, code, run, watchdog)
+            divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
             if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
-                divergence, problem = [unread], None
+                divergence, verdict = [unread], FITS
             events = [*map(decode, history.events)]
             steps = _steps_of(events)
+            problem = "" if verdict.position else verdict.reason  # A divergence may name its run.
             key = history.version, steps, not divergence, problem
             first = Shape(
                 history.version,
@@ -256,7 +256,7 @@ def replay_by_shape(
                 0,
                 len(steps),
                 divergence,
-                bool(problem and problem.is_compensation),
+                verdict.is_compensation,
                 bool(history.stored),
                 has_pending_timer(events),
             )

@@ -7,7 +7,6 @@ single-node cluster, so that it never changes the code of a production cluster.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -15,7 +14,7 @@ from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
 from raftoral.registry import catalog
 from raftoral.registry.definition import describe_changes
-from raftoral.replay.divergence import explain
+from raftoral.replay.compatibility import Move
 from raftoral.runtime.base.sealing import is_encrypted
 
 if TYPE_CHECKING:
@@ -23,9 +22,8 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.registry.definition import Definition
-    from raftoral.registry.loader import Loader
     from raftoral.runtime.base.routing import Routing
-    from raftoral.runtime.execution.replays.watchdog import Watchdog
+    from raftoral.runtime.execution.replays.trials import Trials
 
 log = logging.getLogger("raftoral.dev")
 
@@ -66,10 +64,9 @@ class Edit(NamedTuple):
 class Edits:
     """Detects edits to one node's workflows. Call all methods on the node's loop."""
 
-    def __init__(self, routing: Routing, loader: Loader, watchdog: Watchdog) -> None:
+    def __init__(self, routing: Routing, trials: Trials) -> None:
         self._routing = routing
-        self._loader = loader
-        self._watchdog = watchdog
+        self._trials = trials
 
     def replaced_by(self, new: Definition) -> Definition | None:
         """Return the deployed definition that ``new`` would replace, or None."""
@@ -87,10 +84,9 @@ class Edits:
                 if is_encrypted(stored)
                 else stored
             )
-            (
-                edit.compatible if self._is_compatible(new, run_id, history) else edit.incompatible
-            ).append(run_id)
-            await asyncio.sleep(0)  # Let the loop send heartbeats.
+            move = Move(run_id, history, replay_only=True)
+            fits = not self._trials.why_missing(new) and (await self._trials.check(move, new)).fits
+            (edit.compatible if fits else edit.incompatible).append(run_id)
         return edit
 
     def _live_runs(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
@@ -101,12 +97,3 @@ class Edits:
                 run = runs.find(reader, run_id)
                 if run and (run.name, run.version) == (definition.name, definition.version):
                     yield run_id, runs.history(reader, run_id)
-
-    def _is_compatible(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
-        """Return whether ``new`` replays a history without diverging, raising or exceeding the time limit."""
-        try:
-            with self._watchdog:
-                return explain(run_id, self._loader.start(new), history) is None
-        except BaseException:  # Even a KeyboardInterrupt comes from the workflow's code here.
-            log.debug("run %s", run_id, exc_info=True)
-            return False

@@ -9,8 +9,9 @@ from __future__ import annotations
 import logging
 import shlex
 from traceback import extract_tb
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
+from raftoral.replay.compatibility import EXPLAINED_EVENTS_MAX
 from raftoral.replay.divergence import explain
 from raftoral.replay.failures import failure_of
 from raftoral.replay.packing import UnreadableValue
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.replays.watchdog import Watchdog
 
 log = logging.getLogger("raftoral.executor")
-
-EXPLAINED_EVENTS_MAX: Final = 2_000
-"""Longer histories are not replayed a second time on the node's loop. Use `raftoral replay` for them."""
 
 
 def describe_divergence(
@@ -45,14 +43,6 @@ def describe_divergence(
         f"to investigate: `raftoral history {shlex.quote(run_id)} --export run.rhx`, then `raftoral replay run.rhx`"
     )
     return "\n".join(lines)
-
-
-def summarize_divergence(
-    error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
-) -> str:
-    """Describe in one line how other code diverges from a run's history."""
-    divergence = _explain(error, begin, history, watchdog)
-    return str(error) if divergence is None else divergence.words
 
 
 def _explain(
