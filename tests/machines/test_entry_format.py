@@ -5,7 +5,7 @@ import pytest
 from raftoral.formats import NEWEST, OLDEST
 from raftoral.machines import commands, entry_format
 from raftoral.machines.base import Unreadable
-from raftoral.machines.starts.generations import retried_on
+from raftoral.machines.starts.retries import retried_on
 from tests.machines.group import Group
 
 

@@ -20,11 +20,10 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.ids import Epoch, Index, Millis, Position, RunId, Version
-from raftoral.machines import commands
+from raftoral.machines import commands, outbox
 from raftoral.machines.records import runs
 from raftoral.machines.retry import reuse, truncation
 from raftoral.machines.runs import mail
-from raftoral.machines.starts import generations
 from raftoral.registry.python import start_python
 from raftoral.replay import history
 from raftoral.replay.history import (
@@ -290,9 +289,7 @@ def test_an_open_child_is_asked_for_again_and_an_ended_one_is_not() -> None:
     retry(group)
     children = [event for event in group.history() if isinstance(event, ChildRequested)]
     assert [child.id for child in children] == ["r/0/done", "r/0/open"]
-    begins = [
-        each for each in group.waiting().values() if isinstance(each, generations.outbox.Begin)
-    ]
+    begins = [each for each in group.waiting().values() if isinstance(each, outbox.Begin)]
     assert [(begin.run_id, begin.then, begin.policy) for begin in begins] == [
         ("r/0/open", "cancel", "join"),
         ("r/0/open", "", "resume"),
@@ -342,7 +339,7 @@ def test_a_child_that_is_asked_for_something_else_begins_anew() -> None:
     retry(group)
     number = max(group.waiting())
     begin = group.waiting()[number]
-    assert isinstance(begin, generations.outbox.Begin)
+    assert isinstance(begin, outbox.Begin)
     other = commands.decode(command_of(replace(begin, input=pack({"n": 2}))))
     assert group.apply(other)[:2] == ["ok", "started"]
     assert group.run(kid).generation == 1

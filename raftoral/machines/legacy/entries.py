@@ -22,7 +22,7 @@ from raftoral.machines.records import runs, search
 from raftoral.machines.runs.appends import end_run
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import starting
-from raftoral.machines.starts.generations import FORK_BYTES_MAX
+from raftoral.machines.starts.forks import FORK_BYTES_MAX
 from raftoral.replay import history, legacy
 
 if TYPE_CHECKING:

@@ -12,8 +12,9 @@ from raftoral.machines.context import get_run
 from raftoral.machines.records import runs
 from raftoral.machines.retry.truncation import open_steps
 from raftoral.machines.runs import mail, owners
-from raftoral.machines.starts import generations
+from raftoral.machines.starts import generations, transitions
 from raftoral.machines.starts.starting import check_capacity
+from raftoral.machines.starts.transitions import Transition
 from raftoral.replay import history
 from raftoral.replay.history import ActivityEnded, CallbackEnded, CancelRequested, ChildEnded
 
@@ -34,17 +35,17 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     for event in dropped:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
             mail.restore(context.txn, run.id, event)
-    generations.clear_derived_state(context, run)
+    transitions.clear_keys(context, Transition.RETRY, run)
     outbox.drop(context.txn, run.untold)
     generation = run.generation + 1
-    new = run._replace(
-        generation=generation,
-        keys=generation,
-        ended_at=runs.NEVER,
-        untold=0,
+    new = transitions.next_record(
+        Transition.RETRY,
+        run,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
-    )
-    new = owners.with_new_owner(context, new)
+        losses=(),
+        planned=(),
+        **owners.owner_fields(context, owners.default_owner(context.txn, run.id), run.paused),
+    )._replace(keys=generation, ended_age=run.ended_age)
     waiting = open_steps(events)
     for position, event in enumerate(events):
         if isinstance(event, history.RunStarted):

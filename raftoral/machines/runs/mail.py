@@ -375,12 +375,6 @@ def set_aside_unread(context: CommandContext, run: Run, reason: str) -> None:
         _move_aside(context, run, seen.name, seen.number, reason)
 
 
-def signal_prefixes(run_id: RunId) -> tuple[bytes, ...]:
-    """Return the prefixes of all keys that store a run's signals and signal ids."""
-    boxes = keyspace.run_prefix(run_id) + SIGNAL.box + b"/"
-    return boxes, SIGNAL.seen_key(run_id, ""), SIGNAL.count_key(run_id, ""), _aside_prefix(run_id)
-
-
 def restore(
     txn: Transaction,
     run_id: RunId,

@@ -11,13 +11,12 @@ signal with start has arrived. It would only complete again, forever. Each resta
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
-from raftoral.ids import Epoch, Index
+from raftoral.ids import Index
 from raftoral.machines import commands, keyspace, outbox
-from raftoral.machines.children.children import parent_of
 from raftoral.machines.context import (
     Refused,
     check_sealed,
@@ -28,9 +27,10 @@ from raftoral.machines.context import (
 )
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs, search
-from raftoral.machines.runs import lifecycle, mail, owners, retention
+from raftoral.machines.runs import lifecycle, mail, owners
 from raftoral.machines.schedules import scheduled_runs
-from raftoral.machines.starts import generations, starting
+from raftoral.machines.starts import generations, starting, transitions
+from raftoral.machines.starts.transitions import Transition
 from raftoral.replay import history
 
 if TYPE_CHECKING:
@@ -121,12 +121,12 @@ def _restart_completed(context: CommandContext, run: Run, start: commands.StartR
     starting.check_capacity(context.txn)
     mail.refuse_updates(context.txn, run.id, of_any_format=True)
     mail.refuse_late_signals(context, run)
-    next_run = run._replace(newest=False, restarted_at=context.log_time)
+    given = {"newest": False, "restarted_at": context.log_time}
     if history.sealed_in(unpack_value(start.input)) and not mail.describe_unread(
         context.txn, run, 1
     ):
-        next_run = next_run._replace(encrypted=True)  # No plain message is carried over.
-    return _restart(context, run, next_run, start)
+        given["encrypted"] = True  # No plain message is carried over.
+    return _restart(context, run, start, **given)
 
 
 def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -> Run:
@@ -142,55 +142,27 @@ def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -
     start = commands.decode(stored.start)
     assert isinstance(start, commands.StartRun), "checked when it was stored"
     # The signal may be old, so the owner looks up the version for new runs again.
-    next_run = run._replace(newest=not stored.pinned)
-    _restart(context, run, next_run, replace(start, owner=run.owner))
+    _restart(context, run, replace(start, owner=run.owner), newest=not stored.pinned)
     if pause is not None:
         lifecycle.pause(context, commands.Pause(run.id, pause, separate=True))
     return get_run(context, run.id)
 
 
-def _restart(context: CommandContext, old: Run, run: Run, start: commands.StartRun) -> Run:
-    """Store the next generation of the completed run ``old``: the record ``run``, with the settings of ``start``."""
-    txn, generation = context.txn, old.generation + 1
-    generations.clear_derived_state(context, old)
-    generations.clear_retry_records(txn, old)
-    txn.delete(keyspace.progress_key(old.id))
-    outbox.drop(txn, old.untold)
-    owner = owners.choose_owner(txn, start)
-    run = run._replace(
-        version=start.version,
-        meaning_hash=start.meaning_hash,
-        catalog_index=start.catalog_index,
-        search=tuple(start.search),
-        status=lifecycle.status_of(owner, None),
-        reason="" if owner else runs.NOBODY_YET,
-        owner=owner,
-        epoch=Epoch(context.index),
-        refused=(),
-        generation=generation,
-        keys=generation,
-        ended_at=runs.NEVER,
-        ended_age=runs.NEVER,
-        resumed_at=runs.NEVER,
-        untold=0,
-        cancel_asked=False,
-        queue=(),
+def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:
+    """Store the next generation of a completed run, with the settings of ``start`` and the fields ``given``."""
+    transitions.clear_keys(context, Transition.RESTART, old)
+    outbox.drop(context.txn, old.untold)
+    run = transitions.next_record(
+        Transition.RESTART,
+        old,
         clock_offset=context.offset,
+        **owners.owner_fields(context, owners.choose_owner(context.txn, start)),
+        **generations.code_fields(context, old, start),
+        **given,
     )
-    run = retention.with_retention(context, run, start.retention, start.id_retention)
     scheduled_runs.notify_live(context, run)
-    parent = parent_of(run.parent)
     events: list[history.Event] = [
-        history.RunStarted(
-            run.name,
-            run.version,
-            run.meaning_hash,
-            unpack_value(start.input),
-            context.now,
-            "" if parent is None else parent.id,
-            generation,
-            start.rules,
-        )
+        starting.first_event(context, run, unpack_value(start.input), start.rules)
     ]
     if start.queue:
         run = starting.enqueue(context, run, start.queue, start.key, start.priority)

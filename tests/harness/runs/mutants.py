@@ -26,7 +26,7 @@ from raftoral.machines.records import generation_counters, purged_runs
 from raftoral.machines.retry import outcomes
 from raftoral.machines.runs import deletion, mail
 from raftoral.machines.schedules import schedules
-from raftoral.machines.starts import signal_starts
+from raftoral.machines.starts import signal_starts, starting
 from raftoral.owner import capacity, decisions
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
@@ -394,7 +394,7 @@ MUTANTS = (
     _bug("accounting/a child belongs to an earlier run", "reuse: count generations from 0 again",
          generation_counters, "add", _returning(None), "reuse_id signal"),
     _bug("accounting/a replacement drops an unread signal", "replace: keep no signals",
-         mail, "signal_prefixes", _returning(()), "start_again retry_failed signal"),
+         starting, "_inherits_signals", _returning(False), "start_again retry_failed signal"),
     _handling("accounting/a recorded step is done again", "retry from the start",
               runs.Retry, _start_over, "work retry"),
     _bug("accounting/a retry decides a wait differently", "retry: forget how the dropped waits ended",

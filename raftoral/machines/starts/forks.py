@@ -1,0 +1,143 @@
+"""Fork: start a run from the first events of another, which the command carries."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import normalize_packed, pack
+from raftoral.errors import CorruptionError, LimitExceeded, UsageError
+from raftoral.ids import Millis
+from raftoral.machines.context import Refused, check_slot
+from raftoral.machines.records import generation_counters, purged_runs, runs, search
+from raftoral.machines.retry import truncation
+from raftoral.machines.runs import (
+    owners,
+    retention,
+)
+from raftoral.machines.starts import generations, transitions
+from raftoral.machines.starts.starting import (
+    check_capacity,
+    id_reserved_error,
+)
+from raftoral.machines.starts.transitions import Transition
+from raftoral.replay import history
+from raftoral.replay.history import (
+    CancelRequested,
+    ChildRequested,
+    RunStarted,
+)
+from raftoral.replay.rules import rules_of
+
+if TYPE_CHECKING:
+    from raftoral.machines import commands
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.replay.history import Event
+
+FORK_BYTES_MAX: Final = 384 * 1024
+"""The most history, in bytes, that one log entry can carry."""
+
+
+def fork(context: CommandContext, command: commands.Adopt) -> Result:
+    """Start a fork, or join the one that a duplicate of the command has started."""
+    runs.check_run_id(command.run_id)
+    runs.check_child_id(command.source_id)
+    check_slot(context.txn, command.run_id)
+    search.check_names(command.search)
+    source = f"{command.source_id}@{command.position}"
+    existing = runs.find(context.txn, command.run_id)
+    if existing is not None:
+        same = (source, command.name, command.version)
+        if (existing.source, existing.name, existing.version) != same:
+            raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
+        return ["ok", "joined", existing.version]
+    check_capacity(context.txn)
+    if context.now + command.ahead > history.DUE_MAX:
+        raise UsageError("the time of a fork must be before the year 10000")
+    events = _decode_prefix(command)
+    started = events[0]
+    assert isinstance(started, RunStarted), "checked with the prefix"
+    input_hash = sha256(normalize_packed(pack(started.input, floats=True))).digest()
+    tombstone = purged_runs.find(context.txn, command.run_id)
+    if tombstone is not None:
+        work = purged_runs.work_digest(command.name, input_hash)
+        raise id_reserved_error(command.run_id, tombstone, same=tombstone.work == work)
+    if generation_counters.is_kept(context.txn, command.run_id):
+        raise Refused(
+            "run_conflict",
+            f"an earlier run {command.run_id} may still have descendants; fork under another id",
+        )
+    retention.check_cleared(context.txn, command.run_id)
+    run = transitions.next_record(
+        Transition.FORK,
+        None,
+        id=command.run_id,
+        name=command.name,
+        version=command.version,
+        meaning_hash=command.meaning_hash,
+        input_hash=input_hash,
+        catalog_index=command.catalog_index,
+        started_at=context.now,
+        generation=command.generation + 1,
+        keys=command.generation + 1,
+        cancel_asked=any(isinstance(event, CancelRequested) for event in events),
+        search=tuple(command.search),
+        source=source,
+        encrypted=bool(history.sealed_in(started.input)),
+        retention=command.retention,
+        id_retention=command.id_retention,
+        restored=command.restored,
+        clock_offset=context.offset - command.ahead,
+        **owners.owner_fields(context, owners.default_owner(context.txn, command.run_id)),
+    )
+    events[0] = started._replace(
+        version=run.version,
+        meaning_hash=run.meaning_hash,
+        at=context.now,
+        parent="",
+        generation=run.generation,
+    )
+    now = context.time_of(run)
+    times = [Millis(min(at, now)) for at in command.times] or [now] * len(events)
+    if command.renews:
+        generations.renew_limits(now, events, times)
+    if rules_of(started.rules).forks_lift_pauses and generations.ends_paused(events):
+        events.append(history.Resumed())
+        times.append(now)
+    generations.rebuild(context, run, events)
+    generations.store_history(context, None, run, events, times)
+    return ["ok", "started", run.version]
+
+
+def _decode_prefix(command: commands.Adopt) -> list[Event]:
+    """Decode the events of a fork, and check that they are a valid prefix of a history."""
+    if sum(map(len, command.events)) > FORK_BYTES_MAX:
+        raise LimitExceeded(
+            f"the first {command.position:,} events take more than {FORK_BYTES_MAX:,} bytes, the "
+            "limit for a fork; fork at an earlier position"
+        )
+    if not 0 < len(command.events) == command.position < history.HISTORY_EVENTS_MAX:
+        raise UsageError(
+            f"cannot fork at position {command.position:,} with {len(command.events):,} events"
+        )
+    if len(command.times) not in (0, command.position):
+        raise UsageError(f"expected {command.position:,} timestamps, not {len(command.times):,}")
+    try:
+        events = [history.decode_untrusted(data) for data in command.events]
+    except CorruptionError as error:
+        raise UsageError(str(error)) from None
+    ends = (RunStarted, history.GenerationEnd)
+    if not isinstance(events[0], RunStarted) or any(isinstance(each, ends) for each in events[1:]):
+        raise UsageError(
+            "a fork must start with the first event of a generation and stop before its end"
+        )
+    if events[0].name != command.name:
+        raise UsageError(f"these events belong to workflow {events[0].name}, not {command.name}")
+    for path, opening in truncation.open_steps(events).items():
+        what = "child" if isinstance(opening, ChildRequested) else "callback"
+        raise UsageError(
+            f"{what} `{path}` is open there, and it belongs to run {command.source_id}; fork before "
+            "it started or after it ended"
+        )
+    return events
