@@ -51,10 +51,11 @@ def by_touched_parts(name: str, function: Callable[..., Any]) -> Metered:
             return _contains
         case "text":
             return lambda meter, value: value if type(value) is str else whole(meter, value)
-        case _ if name not in _COSTS:
-            return whole
-    cost = _COSTS[name]
+        case _:
+            return _paid_in_advance(function, _COSTS[name]) if name in _COSTS else whole
 
+
+def _paid_in_advance(function: Callable[..., Any], cost: Callable[..., int]) -> Metered:
     def run(meter: Meter, *values: Any) -> Any:
         meter.spend(cost(*values))
         return function(*values)
