@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.lint.kinds import GROUPS, Names, innermost_call
 from raftoral.lint.modules import Function, Variable, own_nodes
 from raftoral.lint.uses import decorated_as
-from raftoral.lint.walking import lazy_values, walk
+from raftoral.lint.walking import effect_of, lazy_values, walk
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -56,7 +56,7 @@ def _visible_cells(names: Names) -> frozenset[str]:
     own = frozenset(name for name, kind in names.kinds.items() if kind == "cell")
     if function.outer is None:
         return own
-    return own | _visible_cells(Names(names.project, function.outer)).difference(function.names)
+    return own | _visible_cells(Names.of(names.project, function.outer)).difference(function.names)
 
 
 def _check_effect(node: ast.Call, names: Names, cells: frozenset[str], visitor: Visitor) -> None:
@@ -99,7 +99,7 @@ def _setters(
                     inner = _cells_in(target, node, cells)
                     if inner and (target, inner) not in seen:
                         seen.add((target, inner))
-                        resolver = Names(names.project, target)
+                        resolver = Names.of(names.project, target)
                         yield from _setters(resolver, target.node.body, inner, seen)
             case _:
                 pass
@@ -134,7 +134,7 @@ def _check_search(names: Names, visitor: Visitor) -> None:
     top, nested = set[str | None](), set[str | None]()
     is_complete = len(function.node.decorator_list) == 1
     for where, node, is_nested in walk(names, function.node.body):
-        if isinstance(node, ast.Call) and _is_checkpoint(node, where):
+        if isinstance(node, ast.Call) and effect_of(node, where) == "Checkpoint":
             keys = [*node.args[:1], *(each.value for each in node.keywords if each.arg == "key")]
             (nested if is_nested else top).update(_constant(each, where) for each in keys)
         elif isinstance(node, ast.Yield | ast.YieldFrom) and not is_nested:
@@ -152,13 +152,6 @@ def _check_search(names: Names, visitor: Visitor) -> None:
                     "to search the state of a branch, make it a child workflow with its own `search`",
                 ),
             )
-
-
-def _is_checkpoint(call: ast.Call, names: Names) -> bool:
-    """Return whether a call is ``Checkpoint(...)`` or ``Checkpoint[T](...)``."""
-    if isinstance(call.func, ast.Subscript):
-        call = ast.Call(call.func.value, [], [])
-    return names.effect(call) == "Checkpoint"
 
 
 def _constant(node: ast.expr, names: Names) -> str | None:

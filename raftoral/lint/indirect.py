@@ -14,17 +14,18 @@ from __future__ import annotations
 import ast
 import re
 from collections import deque
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, assert_never
 
+from raftoral.lint import references
 from raftoral.lint.kinds import Names
-from raftoral.lint.modules import Class, Function, Module, Variable
-from raftoral.lint.names import Builtin, External
+from raftoral.lint.modules import Class, Function, Module, Project, Variable, per_project
+from raftoral.lint.names import External
 from raftoral.lint.normal import normalize
 from raftoral.lint.uses import role_decorator
 from raftoral.lint.variables import assigned_as
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable
 
     from raftoral.lint.names import Target
 
@@ -37,9 +38,6 @@ _VALIDATORS: Final = re.compile(
 """Special methods that run when data is validated, not inside a workflow."""
 
 _LITERALS: Final = (ast.Constant, ast.Tuple, ast.List, ast.Dict)
-_LOOKUPS: Final = ("getattr", "hasattr", "operator.attrgetter", "operator.methodcaller")
-_FACTORIES: Final = ("map", "functools.partial", "collections.defaultdict", "itertools.starmap")
-_RUN_ELSEWHERE: Final = ("Compute", "CallWorkflow", "StartWorkflow")
 
 
 def is_activity_or_workflow(piece: Piece, names: Names) -> bool:
@@ -60,13 +58,13 @@ class Reach:
     attribute, the class that a method is inherited from, or a statement that fills a table. ``specials`` holds
     the names of each class's special methods.
 
-    ``read`` has a name resolver for each function that the lint checked, the workflow first. ``named`` are the
-    directly referenced pieces. The constructor does the whole search.
+    ``top`` resolves module-level names, and ``named`` are the directly referenced pieces.
+    The constructor does the whole search.
     """
 
-    def __init__(self, read: Sequence[Names], named: Iterable[Piece]) -> None:
-        self._top = read[0]
-        self._names = {each.function: each for each in read}
+    def __init__(self, top: Names, named: Iterable[Piece]) -> None:
+        self._top = top
+        self._project = top.project
         self.pieces: dict[Piece, None] = dict.fromkeys(named)
         self.lines: dict[tuple[str, str], None] = {}
         self.specials: dict[Class, list[str]] = {}
@@ -117,9 +115,6 @@ class Reach:
             self.pieces[piece] = None
             self._pending.append(piece)
 
-    def _scope(self, module: Module) -> Names:
-        return Names.at_top(self._top.project, module)
-
     def _is_used(self, name: str) -> bool:
         """Return whether reachable code may access an attribute with this name."""
         return (
@@ -137,7 +132,7 @@ class Reach:
                 self._function(piece)
             case Variable():
                 for statement in piece.statements:
-                    self._code(statement, self._scope(piece.module))
+                    self._code(statement, piece.module)
             case Class():
                 self._class(piece)
                 for part in (*piece.node.decorator_list, *piece.node.keywords, *piece.node.body):
@@ -149,87 +144,34 @@ class Reach:
     def _function(self, function: Function) -> None:
         if not self._first_visit(function):
             return
-        names = self._names.get(function) or Names(self._top.project, function)
-        node, role = function.node, role_decorator(function, names)
-        decorators = [each for each in node.decorator_list if role is None or each is not role[1]]
-        for part in (*decorators, node.args, *node.body):
-            self._code(part, names)
-        self._annotation(node.returns, names)
+        self._follow(references.in_function(self._project, function))
         if function.owner is not None:
             self._class(function.owner)
 
-    def _code(self, node: ast.AST, names: Names, *, instantiated: bool = True) -> None:
-        """Record the references in some code. ``instantiated`` is whether it may construct the classes it names."""
-        children = [(child, instantiated) for child in ast.iter_child_nodes(node)]
-        match node:
-            case ast.arg(annotation=annotation) | ast.AnnAssign(annotation=annotation):
-                self._annotation(annotation, names)
-                children = [child for child in children if child[0] is not annotation]
-            case ast.FunctionDef() | ast.AsyncFunctionDef():
-                inner = names.function.names.get(node.name)
-                if isinstance(inner, Function) and inner.node is node:
-                    self._function(inner)  # Its source is part of the outer function's piece.
-                    return
-            case ast.Name(ctx=ast.Load()):
-                self._reference(self._resolve(node, names), instantiated=instantiated)
-            case ast.Attribute(value, name):
-                self._attributes.add(name)
-                self._reference(self._resolve(node, names), instantiated=instantiated)
-                is_module = isinstance(names.target(value), Module)
-                children = [] if is_module else [(value, False)]
-            case ast.Call():
-                children = [*self._call(node, names)]
-            case ast.Constant(str(text)):
-                self._strings.add(text)
-            case ast.MatchClass(kwd_attrs=attributes):
-                self._attributes.update(attributes)
-                children = [(child, False) for child, _ in children]
-            case ast.Subscript(ast.Call(ast.Name("globals")), key):
-                self._search(names.function.module, key)
-            case ast.Subscript(value, key):
-                children = [(value, instantiated), (key, False)]
-            case ast.BinOp() | ast.Compare():
-                children = [(child, False) for child, _ in children]
-            case ast.ExceptHandler(kind):
-                children = [(child, child is not kind) for child, _ in children]
-            case _:
-                pass
-        for child, is_instantiated in children:
-            self._code(child, names, instantiated=is_instantiated)
+    def _code(self, node: ast.AST, module: Module) -> None:
+        self._follow(references.in_code(self._project, module, node))
 
-    def _call(self, node: ast.Call, names: Names) -> Iterator[tuple[ast.AST, bool]]:
-        """Yield each part of a call that the workflow runs, and whether a class in it may be instantiated."""
-        callee = _dotted(names.target(node.func))
-        arguments = [*node.args]
-        if callee in _LOOKUPS:
-            keys = arguments[1:2] if callee.endswith("attr") else arguments
-            owner = names.target(arguments[0]) if arguments else None
-            for key in keys:
-                self._search(owner, key)
-            if isinstance(owner, Module):
-                del arguments[0]
-        is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
-        callee_index = 0 if is_compensation else 1
-        is_step = is_compensation or (
-            names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node)
-        )
-        if (
-            is_step
-            and arguments[callee_index:]
-            and not isinstance(arguments[callee_index], ast.Call)
-        ):
-            self._result(names.target(arguments.pop(callee_index)))
-        yield node.func, True
-        for each in (*arguments, *node.keywords):
-            yield each, callee in _FACTORIES
+    def _follow(self, found: references.References) -> None:
+        self._attributes |= found.attributes
+        self._strings |= found.strings
+        for use in found.uses:
+            match use:
+                case references.Mention():
+                    self._reference(use.target, instantiated=use.instantiated)
+                case references.Inner():
+                    self._function(use.function)
+                case references.Step():
+                    self._result(use.target)
+                case references.Lookup():
+                    self._search(use.owner, use.pattern)
+                case references.Alias():
+                    if self._first_visit(use.value):
+                        self._annotation(use.value, use.module)
+                case _:
+                    assert_never(use)
 
-    def _search(self, owner: Target | None, key: ast.expr) -> None:
-        """Record the names that a dynamic lookup such as ``getattr(owner, key)`` can match."""
-        match key:
-            case ast.Constant(str(text)):
-                pattern = "|".join(map(re.escape, text.split(".")))
-            case _:
-                pattern = _pattern(key)
+    def _search(self, owner: Target | None, pattern: str) -> None:
+        """Record the names that a dynamic lookup can match."""
         if isinstance(owner, Module):
             for name in [*owner.names]:
                 if re.fullmatch(pattern, name) and self._first_visit((owner, name)):
@@ -238,15 +180,6 @@ class Reach:
             self._patterns.add(pattern)
         else:
             self._any_string = True
-
-    def _resolve(self, node: ast.expr, names: Names) -> Target | None:
-        """Like `Names.target`, but also resolves nested classes."""
-        target = names.target(node)
-        if target is None and isinstance(node, ast.Attribute):
-            owner = self._resolve(node.value, names)
-            if isinstance(owner, Class):
-                return self._nested(owner, node.attr)
-        return target
 
     def _reference(self, found: Target | None, *, instantiated: bool) -> None:
         """Record a use of ``found``. A class becomes a piece only if it may be ``instantiated``."""
@@ -269,45 +202,10 @@ class Reach:
         if isinstance(step, Variable) and (role := assigned_as(step, self._top)):
             step = self._top.top(step.module, role[1])
         if isinstance(step, Function):
-            self._annotation(step.node.returns, self._scope(step.module))
+            self._annotation(step.node.returns, step.module)
 
-    def _annotation(
-        self, annotation: ast.AST | None, names: Names, owner: Class | None = None
-    ) -> None:
-        """Record the classes in an annotation, following strings and aliases. ``owner`` is the enclosing class."""
-        for node in ast.walk(annotation) if annotation is not None else ():
-            match node:
-                case ast.Constant(str(text)):
-                    self._annotation(_parse_annotation(text), names, owner)
-                case ast.Name(name) if owner and (inner := self._nested(owner, name)):
-                    self._class(inner)
-                case ast.Name() | ast.Attribute():
-                    target = self._resolve(node, names)
-                    if isinstance(target, Class):
-                        self._class(target)
-                    for module, value in self._aliased(node, target, names):
-                        if self._first_visit(value):
-                            self._annotation(value, self._scope(module))
-                case _:
-                    pass
-
-    def _aliased(
-        self, node: ast.expr, found: Target | None, names: Names
-    ) -> Iterator[tuple[Module, ast.expr]]:
-        """Yield the values of an alias: ``X = A | B``, or ``type X = A | B``."""
-        if isinstance(found, Variable):
-            yield from ((found.module, each) for each in found.values if each is not None)
-            return
-        place = (names.function.module, ast.unparse(node)) if found is None else None
-        if isinstance(found, External):
-            place = names.project.find(found.dotted, found.module)
-        elif place and isinstance(node, ast.Attribute):
-            module = names.target(node.value)
-            place = (module, node.attr) if isinstance(module, Module) else None
-        for statement in place[0].tree.body if place else ():
-            parts = vars(statement)  # Python 3.11 has no `ast.TypeAlias`.
-            if place and type(statement).__name__ == "TypeAlias" and parts["name"].id == place[1]:
-                yield place[0], parts["value"]
+    def _annotation(self, node: ast.AST | None, module: Module, owner: Class | None = None) -> None:
+        self._follow(references.in_annotation(self._project, module, node, owner))
 
     # -------------------------------------------------------------- classes
     def _class(self, owner: Class) -> None:
@@ -327,12 +225,11 @@ class Reach:
         """Follow a class's members, bases and field types."""
         self._modules[owner.module] = None
         self._members(owner)
-        scope = self._scope(owner.module)
         for base in owner.node.bases:
-            self._annotation(base, scope)
+            self._annotation(base, owner.module)
         for part in owner.node.body:
             if isinstance(part, ast.AnnAssign):
-                self._annotation(part.annotation, scope, owner)
+                self._annotation(part.annotation, owner.module, owner)
 
     def _lineage(self, owner: Class) -> list[Class]:
         """Return a class and its bases in the project, depth first."""
@@ -344,17 +241,6 @@ class Reach:
                 targets = [self._top.top(cls.module, base) for base in bases]
                 pending[:0] = [base for base in targets if isinstance(base, Class)]
         return lineage
-
-    def _nested(self, owner: Class, name: str) -> Class | None:
-        """Return the class ``name`` defined in the body of ``owner``, or None."""
-        for part in owner.node.body:
-            if isinstance(part, ast.ClassDef) and part.name == name:
-                known = (each for each in self.specials if each.node is part)
-                owners = (each.owner for each in owner.module.functions if each.owner)
-                return next(known, None) or next(
-                    (each for each in owners if each.node is part), Class(owner.module, part)
-                )
-        return None
 
     def _members(self, owner: Class) -> None:
         """Include a class's special methods. Its other members are deferred until their names are used."""
@@ -390,7 +276,7 @@ class Reach:
             case ast.Assign(targets):
                 return [each.id for each in targets if isinstance(each, ast.Name)]
             case ast.AnnAssign(ast.Name(name), annotation, ast.expr()):
-                is_constant = re.match(r"'?(\w+\.)?(ClassVar|Final)\b", ast.unparse(annotation))
+                is_constant = _declares_constant(self._project, annotation)
                 return [name] if is_constant or self._is_plain(owner) else []
             case _:
                 return []
@@ -400,7 +286,8 @@ class Reach:
         return not any(
             each.node.decorator_list
             or any(
-                _dotted(self._top.top(each.module, base)) not in ("", "object", "abc.ABC")
+                references.dotted_name(self._top.top(each.module, base))
+                not in ("", "object", "abc.ABC")
                 for base in each.node.bases
             )
             for each in self._lineage(owner)
@@ -411,16 +298,18 @@ class Reach:
         if not self._first_visit((part, name)):
             return
         if isinstance(part, ast.ClassDef):
-            self._reference(self._nested(owner, part.name), instantiated=False)
+            self._reference(
+                references.nested_class(self._project, owner, part.name), instantiated=False
+            )
         elif isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef):
             # Not `owner.methods`, where a property's setter has replaced its getter.
-            method = next(each for each in owner.module.functions if each.node is part)
+            method = _functions(self._project, owner.module)[part]
             if owner in self.pieces and part.name.startswith("__"):
                 self._function(method)  # The class's piece already contains its source.
             else:
                 self._add(method)
         elif not self._is_data(part, owner):
-            self._add_line(owner, name, normalize(part))
+            self._add_line(owner, name, _line(self._project, part))
             self._in_class(part, owner)
 
     def _is_data(self, part: ast.stmt, owner: Class) -> bool:
@@ -432,12 +321,7 @@ class Reach:
                 return False
 
     def _in_class(self, part: ast.AST, owner: Class) -> None:
-        """Process a statement in a class body, where a bare name may refer to another member."""
-        value = getattr(part, "value", None)
-        for node in ast.walk(value) if isinstance(value, ast.AST) else ():
-            if isinstance(node, ast.Name):
-                self._attributes.add(node.id)
-        self._code(part, self._scope(owner.module))
+        self._follow(references.in_class(self._project, owner.module, part))
 
     def _add_line(self, owner: Class, name: str, line: str) -> None:
         qualname = f"{owner.node.name}.{name}"
@@ -446,80 +330,70 @@ class Reach:
     # -------------------------------------------------------------- tables
     def _registrations(self, module: Module) -> None:
         """Include a module's statements that add to a reachable table: by decorator, call or assignment."""
-        for statement in module.tree.body:
-            if statement in self._seen:
-                continue
-            match statement:
-                case ast.FunctionDef() | ast.ClassDef():
-                    fillers = statement.decorator_list
-                case ast.Expr(ast.Call() as call):
-                    fillers = [call]
-                case ast.Assign([ast.Subscript() | ast.Attribute() as target]):
-                    fillers = [target]
-                case _:
-                    continue
-            if not any(self._modifies_reachable(each, module) for each in fillers):
+        for statement, filler, tables in _fillers(self._project, module):
+            if statement in self._seen or not any(each in self.pieces for each in tables):
                 continue
             self._seen.add(statement)
             if isinstance(statement, ast.ClassDef):
                 self._reference(module.names.get(statement.name), instantiated=True)  # type: ignore[arg-type]
             elif isinstance(statement, ast.FunctionDef):
-                self._add(next(each for each in module.functions if each.node is statement))
+                self._add(_functions(self._project, module)[statement])
             else:
-                self.lines[f"{module.name}.{ast.unparse(fillers[0]):.40}", normalize(statement)] = (
-                    None
-                )
-                self._code(statement, self._scope(module))
+                name = f"{module.name}.{ast.unparse(filler):.40}"
+                self.lines[name, _line(self._project, statement)] = None
+                self._code(statement, module)
 
-    def _modifies_reachable(self, node: ast.expr, module: Module) -> bool:
-        """Return whether a module-level decorator, call or assignment target modifies a reachable piece."""
-        while isinstance(node, ast.Call):
-            node = node.func
-        if isinstance(function := self._top.top(module, node), Function):
-            named = {each.id for each in ast.walk(function.node) if isinstance(each, ast.Name)}
-            tables = [self._top.in_module(function.module, name) for name in named]
-            return any(
-                isinstance(each, Variable) and each.may_change and each in self.pieces
-                for each in tables
-            )
-        if not isinstance(node, ast.Attribute | ast.Subscript):
-            return False
-        table = self._top.top(module, node.value)
-        return isinstance(table, Variable | Function) and table in self.pieces
+
+@per_project
+def _fillers(project: Project, module: Module) -> list[tuple[ast.stmt, ast.expr, list[Piece]]]:
+    """Return each statement of a module that may fill tables, with its first such expression and the tables."""
+    found: list[tuple[ast.stmt, ast.expr, list[Piece]]] = []
+    for statement in module.tree.body:
+        match statement:
+            case ast.FunctionDef() | ast.ClassDef():
+                fillers = statement.decorator_list
+            case ast.Expr(ast.Call() as call):
+                fillers = [call]
+            case ast.Assign([ast.Subscript() | ast.Attribute() as target]):
+                fillers = [target]
+            case _:
+                continue
+        if tables := [table for each in fillers for table in _modified_by(project, module, each)]:
+            found.append((statement, fillers[0], tables))
+    return found
+
+
+def _modified_by(project: Project, module: Module, node: ast.expr) -> list[Piece]:
+    """Return the pieces that a module-level decorator, call or assignment target may modify."""
+    names = Names.at_top(project, module)
+    while isinstance(node, ast.Call):
+        node = node.func
+    if isinstance(function := names.top(module, node), Function):
+        named = {each.id for each in ast.walk(function.node) if isinstance(each, ast.Name)}
+        tables = [names.in_module(function.module, name) for name in named]
+        return [each for each in tables if isinstance(each, Variable) and each.may_change]
+    if not isinstance(node, ast.Attribute | ast.Subscript):
+        return []
+    table = names.top(module, node.value)
+    return [table] if isinstance(table, Variable | Function) else []
+
+
+@per_project
+def _functions(_project: Project, module: Module) -> dict[ast.stmt, Function]:
+    return {each.node: each for each in module.functions}
+
+
+@per_project
+def _line(_project: Project, statement: ast.stmt) -> str:
+    return normalize(statement)
+
+
+@per_project
+def _declares_constant(_project: Project, annotation: ast.expr) -> bool:
+    return bool(re.match(r"'?(\w+\.)?(ClassVar|Final)\b", ast.unparse(annotation)))
 
 
 def _is_special(name: str) -> bool:
     """Return whether Python or `enum` calls a method implicitly."""
     is_dunder = name.startswith("__") and name.endswith("__")
     return (is_dunder or name == "_missing_") and not _VALIDATORS.fullmatch(name)
-
-
-def _is_chained(call: ast.Call) -> bool:
-    """Return whether a call sets an option on an effect, such as ``.retry(3)``."""
-    return isinstance(call.func, ast.Attribute) and isinstance(call.func.value, ast.Call)
-
-
-def _dotted(found: Target | None) -> str:
-    if isinstance(found, External):
-        return found.dotted
-    return found.name if isinstance(found, Builtin) else ""
-
-
-def _pattern(text: ast.expr) -> str:
-    """Return a regular expression for the strings that an f-string or a concatenation can produce."""
-    match text:
-        case ast.Constant(str(literal)):
-            return re.escape(literal)
-        case ast.JoinedStr(parts):
-            return "".join(map(_pattern, parts))
-        case ast.BinOp(left, ast.Add(), right):
-            return _pattern(left) + _pattern(right)
-        case _:
-            return ".*"
-
-
-def _parse_annotation(text: str) -> ast.expr | None:
-    try:
-        return ast.parse(text, mode="eval").body
-    except (SyntaxError, ValueError):
-        return None

@@ -44,6 +44,11 @@ class Mail:
         self.receivers: list[Receiver] = []
         self.complete = True
 
+    def add(self, other: Mail) -> None:
+        """Add what was read in other functions."""
+        self.receivers += other.receivers
+        self.complete &= other.complete
+
     def read(self, names: Names, *, flow: bool) -> None:
         """Add the receivers in one function. ``flow`` is true if the function yields effects."""
         function = names.function

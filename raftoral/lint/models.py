@@ -9,6 +9,7 @@ constraint does not require a new version. Anything that does change the workflo
 from __future__ import annotations
 
 import ast
+import sys
 from copy import copy
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -91,10 +92,10 @@ class Model:
                 by_name[name] = self._member(name, statement, cls, len(by_name), total=total)
         return [*by_name.values()]
 
-    def lines(self, bare: ast.ClassDef, code: Sequence[ast.AST]) -> Iterator[tuple[str, str]]:
+    def lines(self, bare: ast.ClassDef, positional: int) -> Iterator[tuple[str, str]]:
         """Yield (name, line to hash) for the class, each field, and each field position that matters.
 
-        ``bare`` is the class without its methods, and ``code`` is all code that may call it.
+        ``bare`` is the class without its methods, and code uses its first ``positional`` fields by position.
         """
         name, own = bare.name, dict(self._declared_fields(bare))
         members = {item.name: item for item in self.members()}
@@ -110,7 +111,7 @@ class Model:
             )
         # If fields are passed by position, their order is part of the code.
         is_tuple = any(item.endswith(".NamedTuple") for item in self._external_bases)
-        count = len(members) if is_tuple else 0 if self._is_enum else _positional_count(name, code)
+        count = len(members) if is_tuple else 0 if self._is_enum else positional
         for at, key in enumerate([*members][:count]):
             yield f"{name}.{key}", f"{name} {at} {key}"
 
@@ -258,24 +259,22 @@ def _significant_parts(value: ast.expr | None) -> list[ast.AST | None]:
     return [*_default(value), *options]
 
 
-def _positional_count(name: str, code: Sequence[ast.AST]) -> int | None:
-    """Return how many of a class's fields ``code`` passes or matches by position, or None if unbounded."""
-    count = 0
+def positional_counts(code: Sequence[ast.AST]) -> dict[str, int]:
+    """Return how many arguments ``code`` passes or matches by position, for each name that may be a class.
+
+    The count under "cls" applies to every class. An unbounded count is `sys.maxsize`.
+    """
+    counts: dict[str, int] = {}
     for node in (node for tree in code for node in ast.walk(tree)):
         match node:
-            case ast.Call(func, arguments) | ast.MatchClass(func, arguments) if _last_name(
-                func
-            ) in (
-                name,
-                "cls",
-            ):
-                if any(isinstance(argument, ast.Starred) for argument in arguments):
-                    return None
-                count = max(count, len(arguments))
-            case ast.Call(func, [first, *_]) if (
-                _last_name(func) in _CALLERS and _last_name(first) == name
-            ):
-                return None
+            case ast.Call(func, arguments) | ast.MatchClass(func, arguments) if arguments:
+                name, first = _last_name(func), _last_name(arguments[0])
+                is_unbounded = any(isinstance(each, ast.Starred) for each in arguments)
+                counts[name] = max(
+                    counts.get(name, 0), sys.maxsize if is_unbounded else len(arguments)
+                )
+                if isinstance(node, ast.Call) and name in _CALLERS and first != "cls":
+                    counts[first] = sys.maxsize
             case _:
                 pass
-    return count
+    return counts

@@ -12,6 +12,7 @@ what gets hashed. A *model* is an enum or a class with declared fields.
 from __future__ import annotations
 
 import ast
+from collections import Counter
 from copy import copy
 from functools import partial
 from hashlib import sha256
@@ -20,15 +21,15 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lint.allowed import first_line
 from raftoral.lint.indirect import Piece, Reach, is_activity_or_workflow
-from raftoral.lint.models import Member, Model
-from raftoral.lint.modules import Class, Function, Variable
+from raftoral.lint.kinds import Names
+from raftoral.lint.models import Member, Model, positional_counts
+from raftoral.lint.modules import Class, Function, Project, Variable, per_project
 from raftoral.lint.normal import normalize, normalize_workflow
 from raftoral.lint.uses import role_decorator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from raftoral.lint.kinds import Names
     from raftoral.lint.names import Target
 
 _Digests: TypeAlias = tuple[tuple[str, bytes], ...]
@@ -45,7 +46,7 @@ def pieces_of(read: Sequence[Names]) -> _Digests:
     ``read`` are the functions that the lint checked for the workflow. Digests do not depend on the module, so a
     piece may move to another file.
     """
-    return _digests(_direct_pieces(read))
+    return _named(_direct_pieces(read))
 
 
 def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
@@ -55,55 +56,91 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
     class's special method names, to detect an added method. The third holds the fields of every model that the
     workflow can encounter.
     """
-    lines = _direct_pieces(read)
-    reach = Reach(read, lines)
-    lines |= {piece: _normalized_line(piece) for piece in reach.pieces if piece not in lines}
+    project, digests = read[0].project, _direct_pieces(read)
+    reach = Reach(read[0], digests)
+    digests |= {piece: _digest_of(project, piece) for piece in reach.pieces if piece not in digests}
     extra_lines = tuple((name, _digest(line)) for name, line in reach.lines)
     specials = {
         (owner.node.name, _digest(" ".join(names))): None
         for owner, names in reach.specials.items()
-        if owner not in lines
+        if owner not in digests
     }
-    classes = [*reach.specials, *(piece for piece in lines if isinstance(piece, Class))]
-    models = {cls: model for cls in classes if (model := Model(cls, read[0])).is_model}
-    code = [node for piece in lines for node in _code(piece)]
+    classes = [*reach.specials, *(piece for piece in digests if isinstance(piece, Class))]
+    models = {cls: members for cls in classes if (members := _members(project, cls)) is not None}
+    positional: Counter[str] = Counter()
+    for piece in digests if models else ():
+        for name, count in _positional_counts(project, piece).items():
+            positional[name] = max(positional[name], count)
     fields = tuple(
-        (f"{owner.module.name}.{name}", _digest(line))
-        for owner, model in models.items()
-        if lines.pop(owner, None)
-        for name, line in model.lines(_without_methods(owner), code)
+        field
+        for owner in models
+        if digests.pop(owner, None)
+        for field in _fields(project, owner, max(positional[owner.node.name], positional["cls"]))
     )
-    listed = tuple((owner.node.name, tuple(model.members())) for owner, model in models.items())
-    return _digests(lines) + extra_lines + fields, tuple(specials), listed
+    listed = tuple((owner.node.name, members) for owner, members in models.items())
+    return _named(digests) + extra_lines + fields, tuple(specials), listed
 
 
-def _direct_pieces(read: Sequence[Names]) -> dict[Piece, str]:
-    """Return the normalized line of each piece that the workflow references by name, transitively."""
-    workflow = read[0].function
-    lines: dict[Piece, str] = {names.function: _normalized_line(names.function) for names in read}
-    lines[workflow] = normalize_workflow(workflow.node, _decorators(read[0]))
-    pending: list[tuple[_Resolve, Sequence[ast.AST], _Kinds]] = []
-    for names in read:
-        node = names.function.node
-        pending.append((names.target, [node.args, *node.body], (Variable,)))
-        # The lint does not check decorators or the pieces below, so follow the functions that they call too.
-        top = partial(names.top, names.function.module)
-        pending.append((top, _decorators(names), (Variable, Function)))
-    for resolve, code, kinds in pending:
-        for piece in _referenced_pieces(code, resolve, kinds, read[0]):
-            if piece not in lines and not is_activity_or_workflow(piece, read[0]):
-                lines[piece] = _normalized_line(piece)
-                top = partial(read[0].top, piece.module)
-                pending.append((top, _code(piece), (Variable, Function)))
-    return lines
+@per_project
+def _members(project: Project, owner: Class) -> tuple[Member, ...] | None:
+    """Return the members of a model, or None for another class."""
+    model = Model(owner, Names.at_top(project, owner.module))
+    return tuple(model.members()) if model.is_model else None
 
 
-def _digests(lines: dict[Piece, str]) -> _Digests:
+@per_project
+def _fields(project: Project, owner: Class, positional: int) -> _Digests:
+    """Return the pieces of a model whose first ``positional`` fields are used by position."""
+    model = Model(owner, Names.at_top(project, owner.module))
+    lines = model.lines(_without_methods(owner), positional)
+    return tuple((f"{owner.module.name}.{name}", _digest(line)) for name, line in lines)
+
+
+@per_project
+def _positional_counts(_project: Project, piece: Piece) -> dict[str, int]:
+    return positional_counts(_code(piece))
+
+
+def _direct_pieces(read: Sequence[Names]) -> dict[Piece, bytes]:
+    """Return the digest of each piece that the workflow references by name, transitively."""
+    project, workflow = read[0].project, read[0].function
+    digests: dict[Piece, bytes] = {workflow: _workflow_digest(project, workflow)}
+    digests |= {names.function: _digest_of(project, names.function) for names in read[1:]}
+    pending = [_named_by_checked(project, names.function) for names in read]
+    for pieces in pending:  # The list grows during iteration.
+        for piece in pieces:
+            if piece not in digests and not is_activity_or_workflow(piece, read[0]):
+                digests[piece] = _digest_of(project, piece)
+                pending.append(_named_by_unchecked(project, piece))
+    return digests
+
+
+@per_project
+def _named_by_checked(project: Project, function: Function) -> tuple[Piece, ...]:
+    """Return the pieces that a function references, except the functions that the lint follows from it."""
+    names, node = Names.of(project, function), function.node
+    top = partial(names.top, function.module)
+    return (
+        *_referenced_pieces([node.args, *node.body], names.target, (Variable,), names),
+        # The lint does not check decorators, so follow the functions that they call too.
+        *_referenced_pieces(_decorators(names), top, (Variable, Function), names),
+    )
+
+
+@per_project
+def _named_by_unchecked(project: Project, piece: Piece) -> tuple[Piece, ...]:
+    """Return the pieces that are referenced by one that the lint does not check."""
+    names = Names.at_top(project, piece.module)
+    top = partial(names.top, piece.module)
+    return tuple(_referenced_pieces(_code(piece), top, (Variable, Function), names))
+
+
+def _named(digests: dict[Piece, bytes]) -> _Digests:
     """Return (qualified name, digest) for each piece, except inner functions that another piece contains."""
     return tuple(
-        (f"{piece.module.name}.{_name(piece)}", _digest(line))
-        for piece, line in lines.items()
-        if not (isinstance(piece, Function) and piece.outer in lines)
+        (f"{piece.module.name}.{_name(piece)}", digest)
+        for piece, digest in digests.items()
+        if not (isinstance(piece, Function) and piece.outer in digests)
     )
 
 
@@ -213,5 +250,11 @@ def _is_method(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.FunctionDef) and not statement.name.startswith("__")
 
 
-def _normalized_line(piece: Piece) -> str:
-    return f"{_name(piece)} {normalize(*_code(piece))}"
+@per_project
+def _digest_of(_project: Project, piece: Piece) -> bytes:
+    return _digest(f"{_name(piece)} {normalize(*_code(piece))}")
+
+
+@per_project
+def _workflow_digest(project: Project, function: Function) -> bytes:
+    return _digest(normalize_workflow(function.node, _decorators(Names.of(project, function))))

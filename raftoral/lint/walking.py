@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.lint.indirect import is_activity_or_workflow
 from raftoral.lint.keys import is_scope, single_assignments
 from raftoral.lint.kinds import GROUPS, Names
-from raftoral.lint.modules import Function
+from raftoral.lint.modules import Function, Project, per_project
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -23,34 +23,55 @@ class Reached(NamedTuple):
 
 
 def walk(names: Names, nodes: Iterable[ast.AST]) -> Iterator[Reached]:
-    """Yield ``nodes``, their parts and the code of their helpers.
+    """Yield the effects and the yields in ``nodes``, and then those in their helpers.
 
     A generator or an effect that is assigned to a variable counts where the variable is used.
     """
-    pending = [Reached(names, node, nested=False) for node in nodes]
-    resolvers = {names.function: names}
-    assigned: dict[Function, dict[str, ast.expr]] = {}
+    pending = [(names.function, tuple(nodes), False)]
+    seen: set[tuple[Function, bool]] = set()
+    for code in pending:  # The list grows during iteration.
+        steps, helpers = _own_steps(names.project, *code)
+        yield from steps
+        for helper, nested in helpers:
+            if (helper, nested) not in seen:
+                seen.add((helper, nested))
+                pending.append((helper, tuple(helper.node.body), nested))
+
+
+@per_project
+def _own_steps(
+    project: Project, function: Function, nodes: tuple[ast.AST, ...], is_nested: bool
+) -> tuple[list[Reached], list[tuple[Function, bool]]]:
+    """Return the effects and yields in some nodes of a function, and each use of a helper with its ``nested``."""
+    names, values = Names.of(project, function), lazy_values(function)
+    steps, helpers = [], []
+    pending = [(node, is_nested) for node in nodes]
     seen: set[tuple[ast.AST, bool]] = set()
-    for reached in pending:  # The list grows during iteration.
-        names, node, nested = reached
+    for node, nested in pending:  # The list grows during iteration.
         if (node, nested) in seen or isinstance(node, ast.FunctionDef | ast.ClassDef):
             continue
         seen.add((node, nested))
-        yield reached
-        if names.function not in assigned:
-            assigned[names.function] = lazy_values(names.function)
-        values = assigned[names.function]
+        if isinstance(node, ast.Yield | ast.YieldFrom) or effect_of(node, names):
+            steps.append(Reached(names, node, nested))
         if isinstance(node, ast.Assign) and node.value in values.values():
             continue
         if isinstance(node, ast.Name) and node.id in values:
-            pending.append(Reached(names, values[node.id], nested))
+            pending.append((values[node.id], nested))
         target = names.target(node) if isinstance(node, ast.Name | ast.Attribute) else None
         if isinstance(target, Function) and not is_activity_or_workflow(target, names):
-            if target not in resolvers:
-                resolvers[target] = Names(names.project, target)
-            pending += [Reached(resolvers[target], each, nested) for each in target.node.body]
-        nested = nested or _nests(names, node)
-        pending += [Reached(names, each, nested) for each in ast.iter_child_nodes(node)]
+            helpers.append((target, nested))
+        nests = nested or _nests(names, node)
+        pending += [(each, nests) for each in ast.iter_child_nodes(node)]
+    return steps, helpers
+
+
+def effect_of(node: ast.AST, names: Names) -> str | None:
+    """Like `Names.effect`, but also for a call with a type, such as ``Checkpoint[int](...)``."""
+    if not isinstance(node, ast.Call):
+        return None
+    if isinstance(node.func, ast.Subscript):
+        node = ast.Call(node.func.value, [], [])
+    return names.effect(node)
 
 
 def lazy_values(function: Function) -> dict[str, ast.expr]:

@@ -1,0 +1,283 @@
+"""List what one function, statement or annotation refers to, for `raftoral.lint.indirect` to follow.
+
+The lists depend on the source alone, so all workflows share them. Their order determines the order of a stored
+definition's pieces.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lint.kinds import Names
+from raftoral.lint.modules import Class, Function, Module, Project, Variable, per_project
+from raftoral.lint.names import Builtin, External
+from raftoral.lint.uses import role_decorator
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.lint.names import Target
+
+_LOOKUPS: Final = ("getattr", "hasattr", "operator.attrgetter", "operator.methodcaller")
+_FACTORIES: Final = ("map", "functools.partial", "collections.defaultdict", "itertools.starmap")
+_RUN_ELSEWHERE: Final = ("Compute", "CallWorkflow", "StartWorkflow")
+
+
+@dataclass(frozen=True, slots=True)
+class Mention:
+    """A name of the project. ``instantiated`` is whether the code may construct it, if it is a class."""
+
+    target: Function | Class | Variable | Module
+    instantiated: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Inner:
+    """An inner function, whose source is part of the outer function's."""
+
+    function: Function
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """The activity or workflow that a step runs elsewhere."""
+
+    target: Target | None
+
+
+@dataclass(frozen=True, slots=True)
+class Lookup:
+    """An attribute of ``owner`` that is looked up by a name that matches the regular expression ``pattern``."""
+
+    owner: Target | None
+    pattern: str
+
+
+@dataclass(frozen=True, slots=True)
+class Alias:
+    """The value of a type alias in an annotation."""
+
+    module: Module
+    value: ast.expr
+
+
+@per_project
+def in_function(project: Project, function: Function) -> References:
+    """Return the references of a function, with its decorators and annotations."""
+    found, names = References(), Names.of(project, function)
+    node, role = function.node, role_decorator(function, names)
+    decorators = [each for each in node.decorator_list if role is None or each is not role[1]]
+    for part in (*decorators, node.args, *node.body):
+        found.read_code(part, names)
+    found.read_annotation(node.returns, names)
+    return found
+
+
+@per_project
+def in_code(project: Project, module: Module, node: ast.AST) -> References:
+    """Return the references of a module's statement."""
+    found = References()
+    found.read_code(node, Names.at_top(project, module))
+    return found
+
+
+@per_project
+def in_class(project: Project, module: Module, node: ast.AST) -> References:
+    """Return the references of a statement in a class body, where a bare name may refer to another member."""
+    found = References()
+    if isinstance(value := getattr(node, "value", None), ast.AST):
+        found.attributes.update(each.id for each in ast.walk(value) if isinstance(each, ast.Name))
+    found.read_code(node, Names.at_top(project, module))
+    return found
+
+
+@per_project
+def in_annotation(
+    project: Project, module: Module, node: ast.AST | None, owner: Class | None
+) -> References:
+    """Return the references of an annotation outside all functions. ``owner`` is the enclosing class."""
+    found = References()
+    found.read_annotation(node, Names.at_top(project, module), owner)
+    return found
+
+
+class References:
+    """The attribute names and the strings in some code, and its other references in order."""
+
+    def __init__(self) -> None:
+        self.attributes: set[str] = set()
+        self.strings: set[str] = set()
+        self.uses: dict[Mention | Inner | Step | Lookup | Alias, None] = {}
+
+    def read_code(self, node: ast.AST, names: Names, *, instantiated: bool = True) -> None:
+        """Record the references in some code. ``instantiated`` is whether it may construct the classes it names."""
+        children = [(child, instantiated) for child in ast.iter_child_nodes(node)]
+        match node:
+            case ast.arg(annotation=annotation) | ast.AnnAssign(annotation=annotation):
+                self.read_annotation(annotation, names)
+                children = [child for child in children if child[0] is not annotation]
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                inner = names.function.names.get(node.name)
+                if isinstance(inner, Function) and inner.node is node:
+                    self.uses[Inner(inner)] = None
+                    return
+            case ast.Name(ctx=ast.Load()):
+                self._reference(_resolve(node, names), instantiated=instantiated)
+            case ast.Attribute(value, name):
+                self.attributes.add(name)
+                self._reference(_resolve(node, names), instantiated=instantiated)
+                is_module = isinstance(names.target(value), Module)
+                children = [] if is_module else [(value, False)]
+            case ast.Call():
+                children = [*self._call(node, names)]
+            case ast.Constant(str(text)):
+                self.strings.add(text)
+            case ast.MatchClass(kwd_attrs=attributes):
+                self.attributes.update(attributes)
+                children = [(child, False) for child, _ in children]
+            case ast.Subscript(ast.Call(ast.Name("globals")), key):
+                self._search(names.function.module, key)
+            case ast.Subscript(value, key):
+                children = [(value, instantiated), (key, False)]
+            case ast.BinOp() | ast.Compare():
+                children = [(child, False) for child, _ in children]
+            case ast.ExceptHandler(kind):
+                children = [(child, child is not kind) for child, _ in children]
+            case _:
+                pass
+        for child, is_instantiated in children:
+            self.read_code(child, names, instantiated=is_instantiated)
+
+    def _call(self, node: ast.Call, names: Names) -> Iterator[tuple[ast.AST, bool]]:
+        """Yield each part of a call that the workflow runs, and whether a class in it may be instantiated."""
+        callee = dotted_name(names.target(node.func))
+        arguments = [*node.args]
+        if callee in _LOOKUPS:
+            keys = arguments[1:2] if callee.endswith("attr") else arguments
+            owner = names.target(arguments[0]) if arguments else None
+            for key in keys:
+                self._search(owner, key)
+            if isinstance(owner, Module):
+                del arguments[0]
+        is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
+        callee_index = 0 if is_compensation else 1
+        is_step = is_compensation or (
+            names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node)
+        )
+        if (
+            is_step
+            and arguments[callee_index:]
+            and not isinstance(arguments[callee_index], ast.Call)
+        ):
+            self.uses[Step(names.target(arguments.pop(callee_index)))] = None
+        yield node.func, True
+        for each in (*arguments, *node.keywords):
+            yield each, callee in _FACTORIES
+
+    def _search(self, owner: Target | None, key: ast.expr) -> None:
+        """Record the names that a dynamic lookup such as ``getattr(owner, key)`` can match."""
+        match key:
+            case ast.Constant(str(text)):
+                pattern = "|".join(map(re.escape, text.split(".")))
+            case _:
+                pattern = _pattern(key)
+        self.uses[Lookup(owner, pattern)] = None
+
+    def _reference(self, target: Target | None, *, instantiated: bool) -> None:
+        if isinstance(target, Function | Class | Variable | Module):
+            self.uses[Mention(target, instantiated)] = None
+
+    def read_annotation(
+        self, annotation: ast.AST | None, names: Names, owner: Class | None = None
+    ) -> None:
+        """Record the classes in an annotation, following strings and aliases. ``owner`` is the enclosing class."""
+        for node in ast.walk(annotation) if annotation is not None else ():
+            match node:
+                case ast.Constant(str(text)):
+                    self.read_annotation(_parse_annotation(text), names, owner)
+                case ast.Name(name) if owner and (
+                    inner := nested_class(names.project, owner, name)
+                ):
+                    self._reference(inner, instantiated=False)
+                case ast.Name() | ast.Attribute():
+                    target = _resolve(node, names)
+                    if isinstance(target, Class):
+                        self._reference(target, instantiated=False)
+                    for module, value in _aliased(node, target, names):
+                        self.uses[Alias(module, value)] = None
+                case _:
+                    pass
+
+
+def _resolve(node: ast.expr, names: Names) -> Target | None:
+    """Like `Names.target`, but also resolves nested classes."""
+    target = names.target(node)
+    if target is None and isinstance(node, ast.Attribute):
+        owner = _resolve(node.value, names)
+        if isinstance(owner, Class):
+            return nested_class(names.project, owner, node.attr)
+    return target
+
+
+def _aliased(
+    node: ast.expr, found: Target | None, names: Names
+) -> Iterator[tuple[Module, ast.expr]]:
+    """Yield the values of an alias: ``X = A | B``, or ``type X = A | B``."""
+    if isinstance(found, Variable):
+        yield from ((found.module, each) for each in found.values if each is not None)
+        return
+    place = (names.function.module, ast.unparse(node)) if found is None else None
+    if isinstance(found, External):
+        place = names.project.find(found.dotted, found.module)
+    elif place and isinstance(node, ast.Attribute):
+        module = names.target(node.value)
+        place = (module, node.attr) if isinstance(module, Module) else None
+    for statement in place[0].tree.body if place else ():
+        parts = vars(statement)  # Python 3.11 has no `ast.TypeAlias`.
+        if place and type(statement).__name__ == "TypeAlias" and parts["name"].id == place[1]:
+            yield place[0], parts["value"]
+
+
+@per_project
+def nested_class(_project: Project, owner: Class, name: str) -> Class | None:
+    """Return the class ``name`` defined in the body of ``owner``, or None."""
+    for part in owner.node.body:
+        if isinstance(part, ast.ClassDef) and part.name == name:
+            owners = (each.owner for each in owner.module.functions if each.owner)
+            return next((each for each in owners if each.node is part), Class(owner.module, part))
+    return None
+
+
+def _is_chained(call: ast.Call) -> bool:
+    """Return whether a call sets an option on an effect, such as ``.retry(3)``."""
+    return isinstance(call.func, ast.Attribute) and isinstance(call.func.value, ast.Call)
+
+
+def dotted_name(found: Target | None) -> str:
+    """Return the name of a builtin or of something in a library, and "" for anything else."""
+    if isinstance(found, External):
+        return found.dotted
+    return found.name if isinstance(found, Builtin) else ""
+
+
+def _pattern(text: ast.expr) -> str:
+    """Return a regular expression for the strings that an f-string or a concatenation can produce."""
+    match text:
+        case ast.Constant(str(literal)):
+            return re.escape(literal)
+        case ast.JoinedStr(parts):
+            return "".join(map(_pattern, parts))
+        case ast.BinOp(left, ast.Add(), right):
+            return _pattern(left) + _pattern(right)
+        case _:
+            return ".*"
+
+
+def _parse_annotation(text: str) -> ast.expr | None:
+    try:
+        return ast.parse(text, mode="eval").body
+    except (SyntaxError, ValueError):
+        return None
