@@ -45,7 +45,8 @@ from raftoral.replay.history import ActivityEnded, Event, RunEnded, RunStarted, 
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.driver.executor import CACHED_RUNS_MAX, Executor
-from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT, Watchdog
+from raftoral.runtime.execution.replays.guard import Guard
+from raftoral.runtime.execution.replays.watchdog import Watchdog
 from tests import virtual
 from tests.virtual import VirtualLoop
 
@@ -164,7 +165,8 @@ class Member:
         self.applied = Index(0)
         self.inbox: asyncio.Queue[tuple[Index, Millis, bytes]] = asyncio.Queue()
         self.watchdog = cluster.watchdog
-        self.attempts = Attempts(registry, cluster.loop, 4)
+        self.guard = Guard(cluster.watchdog)
+        self.attempts = Attempts(registry, cluster.loop, 4, guard=self.guard)
         if isinstance(cluster.loop, VirtualLoop):
             self._count_threads(cluster.loop)
         self.executor = self._new(cluster)
@@ -193,7 +195,7 @@ class Member:
             self.port,
             PlainLoader(self.registry),
             self.attempts,
-            cluster.watchdog,
+            self.guard,
             Random(self.node).randrange,
             cached_runs_max=cluster.cached_runs_max,
         )
@@ -224,12 +226,15 @@ class ByHand(Watchdog):
         super().__init__(limit_s=0.1)
         self.forever: list[bool] = []
 
+    def _has_used_limit(self) -> bool:
+        return True
+
     def _watch(self) -> None:
         while not self._stop.wait(0.001):
             if self.forever:
                 self.forever.clear()
-                for _ in range(CHECKS_PER_LIMIT + 1):
-                    self.check()
+                while not self.aborts and self.check():
+                    pass
 
 
 class Cluster:
@@ -402,6 +407,7 @@ class Cluster:
         for member in self.members:
             member.executor.close()
             member.attempts.close()
+            member.guard.close()
         self.watchdog.stop()
         await asyncio.sleep(0)
 

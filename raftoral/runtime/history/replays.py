@@ -11,19 +11,22 @@ import inspect
 import socket
 import subprocess
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import record_reader, unpack_record
-from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable
+from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable, UsageError
 from raftoral.ids import GroupId, RunId
 from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.workers import LENGTH, encode_frame
+from raftoral.runtime.execution.replays.guard import CONVERSION_S, SCHEMA, Guard, TooSlow
 from raftoral.runtime.views import ReplayView, WorkflowView
 from raftoral.system import import_paths
 
 if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
+    from raftoral.registry.schemas import Schemas
     from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.runtime.history.histories import Histories
     from raftoral.runtime.visibility.lookup import Lookup
@@ -46,7 +49,9 @@ class Replays:
         definitions: DefinitionService,
         loader: Loader,
         working_folder: str,
+        guard: Guard,
     ) -> None:
+        self._guard = guard
         self._working_folder = working_folder
         self._lookup = lookup
         self._histories = histories
@@ -54,13 +59,17 @@ class Replays:
         self._loader = loader
         self._lock = asyncio.Lock()
         self._process: _Process | None = None
+        self._last_schemas: tuple[Definition, Schemas] | None = None
         self._closed = False
 
     async def describe(self, name: str, version: int | None) -> WorkflowView:
         """Return a deployed version with its diagram."""
         definition = await self._definitions.find(name, version)
+        schemas = await self._schemas(definition)
         async with self._lock:
-            response = await self._process_for(definition).request("describe", str(definition))
+            response = await self._process_for(definition, schemas).request(
+                "describe", str(definition)
+            )
         return cast("WorkflowView", _WORKFLOW(response)[0])
 
     async def stops(
@@ -80,8 +89,9 @@ class Replays:
             )
         definition = await self._definitions.find(run.name, run.version)
         key = [str(definition), run.id, run.generation, run.started_at]
+        schemas = await self._schemas(definition)
         async with self._lock:
-            process = self._process_for(definition)
+            process = self._process_for(definition, schemas)
             (loaded,) = unpack_record(await process.request("open", *key))
             while loaded < run.events:
                 steps = await self._histories.public_page(
@@ -95,7 +105,21 @@ class Replays:
             response = await process.request("stops", first, last, whole)
         return cast("ReplayView", _REPLAY(response)[0])
 
-    def _process_for(self, definition: Definition) -> _Process:
+    async def _schemas(self, definition: Definition) -> Schemas:
+        """Return a workflow's JSON schemas, which the application's models may compute."""
+        if self._last_schemas is None or self._last_schemas[0] != definition:
+            key = (SCHEMA, definition.name, definition.version)
+            function = partial(self._loader.schemas, definition)
+            try:
+                schemas = await self._guard.call(
+                    key, function, CONVERSION_S, run_id="its description"
+                )
+            except TooSlow as error:
+                raise UsageError(f"a JSON schema of {definition} {error.reason}") from None
+            self._last_schemas = definition, schemas
+        return self._last_schemas[1]
+
+    def _process_for(self, definition: Definition, schemas: Schemas) -> _Process:
         """Return a process with ``definition`` loaded. Changed code needs a new process, as modules import once."""
         if self._closed:
             raise NodeStopped("this node is stopping; use another node")
@@ -118,8 +142,7 @@ class Replays:
                     function.__qualname__,
                     code.co_firstlineno,
                 ]
-            schemas = self._loader.schemas(definition)._asdict()
-            process.send_later("define", definition.encode(), schemas, *location)
+            process.send_later("define", definition.encode(), schemas._asdict(), *location)
             process.definitions[name] = definition
         return process
 

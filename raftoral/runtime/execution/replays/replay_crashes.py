@@ -6,7 +6,8 @@ one crashed, and from then on notes in it which run it is replaying. The file is
 survives the process and needs no system call.
 
 A *suspect* is a run that was noted when a process ended. A run that was noted in `CRASHES_MAX` crashes in a row is no
-longer replayed, and its owner parks it.
+longer replayed, and its owner parks it. Other application code, such as a validator, is noted as a *call* for one run.
+Such a call is refused for `REFUSED_S`. If jobs were running beside the loop, all of them become suspects.
 """
 
 from __future__ import annotations
@@ -31,15 +32,21 @@ log = logging.getLogger("raftoral.executor")
 FILE: Final = "replaying"
 CRASHES_MAX: Final = 2
 SUSPECTS_MAX: Final = 14
+JOBS_MAX: Final = 3
+"""The number of jobs that a node runs at a time."""
+REFUSED_S: Final = 600.0
 HEAVY_S: Final = 0.05
 """A replay that takes this much CPU time stays noted for `SURVIVED_S`, because a process may be killed a bit later."""
 SURVIVED_S: Final = 3.0
 """A suspect is cleared once the process has survived its replay by this long."""
 
 _SLOT_BYTES: Final = 4_200
-"""Enough for the longest run id. The slots hold the current replay, the last heavy one, and then the suspects."""
+"""Enough for the longest run id. The slots hold the current replay, the last heavy one, the suspects and the jobs."""
 _CURRENT, _HEAVY, _SUSPECTS = range(3)
-_SLOTS: Final = _SUSPECTS + SUSPECTS_MAX
+_JOBS: Final = _SUSPECTS + SUSPECTS_MAX
+_SLOTS: Final = _JOBS + JOBS_MAX
+_CALL: Final = "call"
+"""The state in the note of a call, which has a description in place of the run id."""
 
 
 class _Note(NamedTuple):
@@ -48,6 +55,13 @@ class _Note(NamedTuple):
     crashes: int
     state: str
     run_id: str
+
+
+def _note_of(subject: Run | str) -> _Note:
+    if not isinstance(subject, str):
+        return _Note(0, _state_of(subject), subject.id)
+    # The description has names from a request, which may not have been checked yet.
+    return _Note(0, _CALL, subject.encode("unicode_escape").decode()[: _SLOT_BYTES - 100])
 
 
 def _state_of(run: Run) -> str:
@@ -65,6 +79,8 @@ class ReplayCrashes:
         self._suspects = _read_suspects(self._path.read_bytes()) if self.has_crashed else {}
         self._survived_at: dict[str, float] = {}
         self._heavy_at: float | None = None
+        self._opened_at = time.monotonic()
+        self._free_job_slots = [*range(_JOBS, _SLOTS)]
         file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             # Allocate the blocks now: on a full disk, writing to the map would end the process.
@@ -87,18 +103,32 @@ class ReplayCrashes:
             return ""
         return f"{CRASH_REASON}it was running in the last {note.crashes} crashes of one node"
 
+    def refuses_call(self, description: str) -> bool:
+        """Return whether a call would probably end this process."""
+        note = self._suspects.get(_note_of(description).run_id)
+        is_recent = time.monotonic() - self._opened_at < REFUSED_S
+        return note is not None and note.crashes >= CRASHES_MAX and is_recent
+
     @contextmanager
-    def noting(self, run: Run) -> Iterator[None]:
-        """Note a run while its workflow code is running."""
-        note, started_at = _Note(0, _state_of(run), run.id), time.thread_time()
-        self._write(_CURRENT, note)
+    def noting(self, subject: Run | str, *, is_job: bool = False) -> Iterator[None]:
+        """Note a run while its workflow code is running, or the description of a call during that call."""
+        clock = time.monotonic if is_job else time.thread_time
+        note, started_at = _note_of(subject), clock()
+        slot = self._free_job_slots.pop() if is_job else _CURRENT
+        self._write(slot, note)
+        if is_job:  # Surviving an aborted first try has proved nothing.
+            self._survived_at.pop(note.run_id, None)
         try:
             yield
         finally:
-            if time.thread_time() - started_at >= HEAVY_S:
+            if clock() - started_at >= HEAVY_S:
                 self._write(_HEAVY, note)
                 self._heavy_at = time.monotonic()
-            self._write(_CURRENT, None)
+            self._write(slot, None)
+            if is_job:
+                self._free_job_slots.append(slot)
+            if note.state == _CALL:
+                self.replayed(note.run_id)
 
     def replayed(self, run_id: str) -> None:
         """Record that a run's whole history was replayed."""
@@ -126,25 +156,27 @@ class ReplayCrashes:
             self._write(_SUSPECTS + number, notes[number] if number < len(notes) else None)
 
     def _write(self, slot: int, note: _Note | None) -> None:
+        if self._map.closed:  # A cancelled job ends after the node has stopped.
+            return
         data = b"\n" if note is None else f"{note.crashes} {note.state} {note.run_id}\n".encode()
         self._map[slot * _SLOT_BYTES : slot * _SLOT_BYTES + len(data)] = data
 
 
 def _read_suspects(data: bytes) -> dict[str, _Note]:
     """Return the suspects in the file of a crashed process, counting that crash."""
-    current, heavy, *earlier = (
-        _read_note(data[at * _SLOT_BYTES :][:_SLOT_BYTES]) for at in range(_SLOTS)
-    )
-    suspects = {each.run_id: each for each in earlier if each is not None}
-    if (last := current or heavy) is None:  # That crash had another cause.
+    notes = [_read_note(data[at * _SLOT_BYTES :][:_SLOT_BYTES]) for at in range(_SLOTS)]
+    suspects = {each.run_id: each for each in notes[_SUSPECTS:_JOBS] if each is not None}
+    last_notes = notes[_CURRENT] or notes[_HEAVY], *notes[_JOBS:]
+    running = {each.run_id: each for each in last_notes if each is not None}
+    if not running:  # That crash had another cause.
         return {run_id: each for run_id, each in suspects.items() if each.crashes >= CRASHES_MAX}
-    before = suspects.pop(last.run_id, last)
-    suspects[last.run_id] = last._replace(crashes=before.crashes + 1)
-    log.error(
-        "the last process of this node ended while it ran the workflow code of run %s",
-        last.run_id,
-        extra={"run": last.run_id},
-    )
+    for name, last in running.items():
+        suspects[name] = last._replace(crashes=suspects.pop(name, last).crashes + 1)
+        log.error(
+            "the last process of this node ended while it ran the %s",
+            name if last.state == _CALL else f"workflow code of run {name}",
+            extra={} if last.state == _CALL else {"run": name},
+        )
     return dict([*suspects.items()][-SUSPECTS_MAX:])
 
 

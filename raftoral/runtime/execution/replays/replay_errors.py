@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import logging
 import shlex
-from traceback import extract_tb
+from traceback import format_exception
 from typing import TYPE_CHECKING
 
 from raftoral.replay.compatibility import EXPLAINED_EVENTS_MAX
 from raftoral.replay.divergence import explain
 from raftoral.replay.failures import failure_of
 from raftoral.replay.packing import UnreadableValue
+from raftoral.runtime.execution.replays.guard import RUN, Guard
+from raftoral.runtime.execution.replays.watchdog import StepTooLong
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.errors import NonDeterminismError
     from raftoral.ids import RunId
+    from raftoral.machines.records.runs import Run
     from raftoral.replay.divergence import Divergence
     from raftoral.replay.scheduler import Begin
     from raftoral.runtime.execution.replays.watchdog import Watchdog
@@ -68,7 +71,18 @@ def report_exception(run_id: RunId, error: BaseException) -> str:
     return f"the replay failed: {name!s}: {message!s}"
 
 
-def last_line(error: BaseException) -> str:
-    """Return ``file:line`` of the innermost frame in an exception's traceback."""
-    frames = extract_tb(error.__traceback__)
-    return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else "an unknown line"
+def log_and_describe(run: Run, error: BaseException, guard: Guard) -> str:
+    """Log an exception of a live run, and return its name and message. Its `__str__` is application code."""
+
+    def describe() -> str:
+        format_exception(error)  # As the log's handlers will, which must not be aborted.
+        name, message, _ = failure_of(error)
+        return f"{name!s}: {message!s}"
+
+    try:
+        description = guard.run((RUN, run.name, run.version), describe, run, is_final=True)
+    except StepTooLong:
+        abort = guard.watchdog.describe_abort()
+        return f"{type(error).__name__}, whose message computes for {abort}"
+    log.error("run %s", run.id, exc_info=error)
+    return description

@@ -1,20 +1,23 @@
-"""Aborts a workflow that computes for too long between two effects, so that it cannot stall a cluster.
+"""Aborts application code that computes for too long, so that it cannot stall a cluster.
 
-Workflows run in the node's own thread, which a `while True` without an effect would block forever. After the time
-limit, a second thread raises `StepTooLong` inside the step. This interrupts only Python code, not a call into C
-that never returns.
+After the time limit, a second thread raises `StepTooLong` inside the code. This interrupts only Python code, not a
+call into C that never returns.
 
-The limit is counted in checks by the watchdog thread, not read from a clock. A process that was suspended or
-starved of CPU did not compute in that time, and its steps should not be aborted.
+Elapsed time is counted in checks by that thread, so it omits the time for which the process was suspended. The code
+must also have used the limit in CPU time, unless it is blocked for much longer: waiting for a processor or for the GIL
+is not computing.
 """
 
 from __future__ import annotations
 
 import ctypes
-import sys
 import threading
 import time
+from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
+
+from raftoral.runtime.execution.replays import stacks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -26,8 +29,8 @@ T = TypeVar("T")
 CHECKS_PER_LIMIT: Final = 8
 """How many times the watchdog thread checks a step within one time limit."""
 
-BLOCKED_S: Final = 10.0
-"""How long after its limit an import is aborted, and a job that gets no CPU time."""
+IMPORT_S: Final = 10.0
+"""The extra time for an import, which an exception could leave broken for good."""
 
 
 class StepTooLong(BaseException):
@@ -41,21 +44,32 @@ class _Withdrawn(BaseException):
 class Watchdog:
     """Limits each ``with watchdog: ...`` block in one thread to ``limit_s`` seconds."""
 
-    def __init__(self, limit_s: float, *, uses_threads: bool = False) -> None:
+    blocked_s = 1.5
+    """The extra time for a step that has not used its CPU time, because it is blocked or starved."""
+
+    def __init__(
+        self, limit_s: float, interval_s: float | None = None, *, uses_threads: bool = False
+    ) -> None:
         self.limit_s = limit_s
+        self.interval_s = interval_s or limit_s / CHECKS_PER_LIMIT
+        """The time between two checks."""
         self.uses_threads = uses_threads
-        """Whether jobs may run in threads; see `raftoral.runtime.execution.replays.guard`."""
+        """Whether the node's jobs run in threads. In virtual time they do not."""
+        self.checks_allowed = 0
+        """Set it before a block to abort that after so many checks, whatever CPU time it has used."""
+        self.is_cancelled = False
+        """Set it to abort at every check."""
         self.aborts = 0
-        """How often a job was aborted, which invalidates its result."""
-        self.is_brief = False
-        """Set before a block to abort it at its second check."""
+        """How often the current block was aborted."""
+        self.line = ""
+        """Where the last block was aborted, or else was seen last. Empty if no two checks have seen one step."""
         self.crashes: ReplayCrashes | None = None
-        """Where to note the run whose code is running. Set only if the node's last process crashed."""
+        """Where to note the code that is running. Set only if the node's last process crashed."""
         self._lock = threading.Lock()
         self._checks: int | None = None
         """The number of checks that have seen the current step. None between steps."""
-        self._checks_max = CHECKS_PER_LIMIT * (1 + BLOCKED_S / limit_s)
-        self._fired = False
+        self._cpu_time: Callable[[], float] = time.process_time
+        self._cpu_at_first_check = 0.0
         self._watched = 0
         self._step_started = threading.Event()
         """Set when a step starts, so that the watchdog thread can sleep while the node is idle."""
@@ -65,6 +79,8 @@ class Watchdog:
     def start(self) -> None:
         """Start watching the calling thread."""
         self._watched = threading.get_ident()
+        if hasattr(time, "pthread_getcpuclockid"):
+            self._cpu_time = partial(time.clock_gettime, time.pthread_getcpuclockid(self._watched))
         self._thread.start()
 
     def stop(self) -> None:
@@ -74,22 +90,46 @@ class Watchdog:
         if self._thread.is_alive():
             self._thread.join()
 
+    def may_enter(self) -> bool:
+        """Return whether the caller is the watched thread, outside of any block."""
+        return self._checks is None and self._watched == threading.get_ident()
+
     def __enter__(self) -> None:
         """Start timing the block. `StepTooLong` is raised in it if it exceeds the limit."""
         with self._lock:
-            self._fired = False
-            self._checks = 0
+            self._checks, self.line = 0, ""
         if not self._step_started.is_set():
             self._step_started.set()
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object = None, *_: object) -> None:
+        """Stop timing. Code that has caught its abort took a path that no replay would, so it has no result either."""
         with self._lock:
-            self._checks = None
-            self.is_brief = False
-            if self._fired:
-                # The step may have just finished by itself, so an exception that is still pending must not be raised.
-                self._fired = False
-                self._withdraw()
+            self._checks, self.checks_allowed = None, 0
+            if not self.aborts:
+                return
+            self.aborts = 0
+            self._withdraw()
+        if kind is not StepTooLong:
+            raise StepTooLong
+
+    end_block = __exit__
+
+    def reset(self) -> None:
+        """Make sure that an aborted block has ended. The abort may have been raised at the entry of `__exit__`."""
+        self.end_block(StepTooLong)
+
+    def describe_abort(self) -> str:
+        """Return the limit and the line of the last abort."""
+        return f"more than {self.limit_s:g} s at {self.line}"
+
+    @contextmanager
+    def limited_to(self, limit_s: float) -> Iterator[None]:
+        """Use another limit for a while."""
+        usual, self.limit_s = self.limit_s, limit_s
+        try:
+            yield
+        finally:
+            self.limit_s = usual
 
     def _withdraw(self) -> None:
         """Cancel a `StepTooLong` that was requested but has not been raised yet."""
@@ -102,6 +142,12 @@ class Watchdog:
         except _Withdrawn:
             pass
 
+    def pace(self) -> bool:
+        """Restart the limit within a block. This is a `Scheduler.pause` that never pauses."""
+        if self._checks:
+            self._checks = 0
+        return False
+
     def each(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items inside one watched block, restarting the time limit for each."""
         for item in items:
@@ -109,7 +155,7 @@ class Watchdog:
             yield item
 
     def _watch(self) -> None:
-        while not self._stop.wait(self.limit_s / CHECKS_PER_LIMIT):
+        while not self._stop.wait(self.interval_s):
             self._step_started.clear()
             # `stop` may have set the event just before we cleared it, and nothing would set it again.
             if not self._stop.is_set() and not self.check():
@@ -123,86 +169,38 @@ class Watchdog:
         with self._lock:
             if self._checks is None:
                 return False
-            self._checks += 1
-            if self._checks > (1 if self.is_brief else CHECKS_PER_LIMIT) and (
-                self._checks > self._checks_max or not _is_importing(self._watched)
-            ):
-                self._fired = True
+            checks = self._checks = self._checks + 1
+            if checks == 1:
+                self._cpu_at_first_check = self._cpu_time()
+            if (checks > 1 or self.is_cancelled) and self._must_abort(checks):
                 # Restart the count: the step's exception handlers may also compute for too long.
                 self._checks = 0
-                _raise_in(self._watched, StepTooLong)
-            return True
-
-
-class JobWatchdog(Watchdog):
-    """Limits the CPU time of each step of one job in a thread. The node's loop calls `check`."""
-
-    def __init__(self, limit_s: float) -> None:
-        super().__init__(limit_s)
-        self.line = ""
-        self._cpu_clock: int | None = None
-        self._step_at = self._yielded_at = 0.0
-
-    def run(self, job: Callable[[Watchdog], T]) -> T:
-        """Run a job in the calling thread."""
-        self._watched = threading.get_ident()
-        if hasattr(time, "pthread_getcpuclockid"):
-            self._cpu_clock = time.pthread_getcpuclockid(self._watched)
-        try:
-            self.pace()
-            return job(self)
-        finally:
-            super().__exit__()
-
-    def __enter__(self) -> None:
-        self.pace()
-
-    def __exit__(self, *_: object) -> None:
-        self.pace()
-
-    def pace(self) -> bool:
-        """Restart the limit, and release the GIL each millisecond, so that the loop does not wait 5 ms for it."""
-        self._checks, self._step_at = 0, time.thread_time()
-        if self._step_at - self._yielded_at > 0.001:
-            self._yielded_at = self._step_at
-            time.sleep(1e-5)
-        return False
-
-    def check(self) -> bool:
-        """Abort the step if it has used its CPU time, or has been blocked for long."""
-        with self._lock:
-            if self._checks is None:
-                return False
-            self._checks += 1
-            is_over = self._checks > self._checks_max or (
-                self._checks > CHECKS_PER_LIMIT and self._has_used_limit()
-            )
-        if is_over:
-            self.abort()
-        return True
-
-    def _has_used_limit(self) -> bool:
-        if self.aborts or self._cpu_clock is None:
-            return True
-        used = time.clock_gettime(self._cpu_clock) - self._step_at
-        return used > self.limit_s and not _is_importing(self._watched)
-
-    def abort(self) -> None:
-        """Raise `StepTooLong` in the job, unless it has ended."""
-        with self._lock:
-            if self._checks is not None and (frame := sys._current_frames().get(self._watched)):  # noqa: SLF001
-                self.line = self.line or f"{frame.f_code.co_filename}:{frame.f_lineno}"
-                self._fired, self._checks = True, 0
                 self.aborts += 1
                 _raise_in(self._watched, StepTooLong)
+            return True
+
+    def _must_abort(self, checks: int) -> bool:
+        """Note the line of a step that has lasted so many checks, and return whether to abort it."""
+        frames = stacks.frames_of(self._watched)
+        if not self.aborts:
+            self.line = stacks.application_line(frames)
+        overtime_s = (checks - 0.5) * self.interval_s - self.limit_s
+        if any(frame.f_code in _BOUNDARIES for frame in frames):
+            return False
+        if stacks.is_importing(frames):
+            return overtime_s > IMPORT_S
+        if self.aborts or self.is_cancelled:
+            return True
+        if self.checks_allowed:
+            return checks > self.checks_allowed
+        return overtime_s > self.blocked_s or (overtime_s > 0 and self._has_used_limit())
+
+    def _has_used_limit(self) -> bool:
+        return self._cpu_time() - self._cpu_at_first_check >= self.limit_s
 
 
-def _is_importing(thread: int) -> bool:
-    """Return whether a thread is importing a module, which an exception could leave broken for good."""
-    frame = sys._current_frames().get(thread)  # noqa: SLF001
-    while frame is not None and frame.f_code.co_name != "_find_and_load":
-        frame = frame.f_back
-    return frame is not None
+_BOUNDARIES: Final = (Watchdog.__enter__.__code__, Watchdog.__exit__.__code__)
+"""An exception in these would leave the block open, and a later abort would hit the node's own code."""
 
 
 def _raise_in(thread: int, error: type[BaseException]) -> None:

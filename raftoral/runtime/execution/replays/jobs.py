@@ -1,0 +1,127 @@
+"""Runs application code in a thread of its own, as a *job*.
+
+A job shares the GIL with the node's loop, which must get it back after each system call. At Python's default switch
+interval that takes 5 ms, so an iteration with a hundred calls would outlast the election timeout. The interval is
+therefore shortened while a job runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raftoral.replay.scheduler import pacing
+from raftoral.runtime.execution.replays.watchdog import StepTooLong, Watchdog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+SWITCH_INTERVAL_S: Final = 0.0002
+ABORTS_MAX: Final = 3
+"""A thread that survives this many aborts is blocked in C or catches them. Nothing waits for it any longer."""
+
+
+class TooSlow(Exception):
+    """Application code has no result, because it was aborted. The message has the limit and the line."""
+
+    @property
+    def reason(self) -> str:
+        """The rest of a sentence whose subject is the code."""
+        return f"computes for {self}"
+
+
+class _SwitchInterval:
+    """Shortens the interpreter's switch interval while any thread is in this context."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._users = 0
+        self._original = self._shortened = 0.0
+
+    def __enter__(self) -> None:
+        with self._lock:
+            self._users += 1
+            if self._users == 1:
+                self._original = sys.getswitchinterval()
+                sys.setswitchinterval(min(self._original, SWITCH_INTERVAL_S))
+                self._shortened = sys.getswitchinterval()
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users and sys.getswitchinterval() == self._shortened:
+                sys.setswitchinterval(self._original)
+
+
+_short_switches: Final = _SwitchInterval()
+
+
+class JobWatchdog(Watchdog):
+    """Limits each step of one job. The whole job is watched, so a ``with`` block in it only restarts the limit."""
+
+    blocked_s = 10.0
+
+    def __enter__(self) -> None:
+        self.pace()
+
+    def __exit__(self, *_: object) -> None:
+        self.pace()
+
+
+def run_here(job: Callable[[Watchdog], T], watchdog: Watchdog) -> T:
+    """Run a job in the thread that ``watchdog`` watches. Raises `TooSlow`, even if the job catches its abort."""
+    token = pacing.set(watchdog.pace)
+    try:
+        Watchdog.__enter__(watchdog)
+        try:
+            return job(watchdog)
+        finally:
+            watchdog.end_block()
+    except StepTooLong:
+        raise TooSlow(watchdog.describe_abort()) from None
+    finally:
+        pacing.reset(token)
+
+
+def start_thread(job: Callable[[Watchdog], T], watchdog: JobWatchdog) -> asyncio.Future[Any]:
+    """Start a job. The future gets a pair: its result and its exception."""
+    loop = asyncio.get_running_loop()
+    ended = loop.create_future()
+
+    def work() -> None:
+        outcome: tuple[Any, BaseException | None]
+        with _short_switches:
+            try:
+                watchdog.start()
+                outcome = run_here(job, watchdog), None
+            except BaseException as error:
+                outcome = None, error
+            watchdog.stop()
+        with suppress(RuntimeError):  # The node has stopped.
+            loop.call_soon_threadsafe(ended.set_result, outcome)
+
+    threading.Thread(target=Context().run, args=[work], name="raftoral-job", daemon=True).start()
+    return ended
+
+
+async def run_in_thread(job: Callable[[Watchdog], T], watchdog: JobWatchdog) -> T:
+    """Run a job and return its result. Raises `TooSlow`. A cancellation aborts the job."""
+    ended = start_thread(job, watchdog)
+    try:
+        while not ended.done():
+            if watchdog.aborts >= ABORTS_MAX:
+                raise TooSlow(watchdog.describe_abort())
+            await asyncio.wait([ended], timeout=watchdog.interval_s * ABORTS_MAX)
+    except asyncio.CancelledError:
+        watchdog.is_cancelled = True
+        raise
+    result, error = ended.result()
+    if error is not None:
+        raise error
+    return result  # type: ignore[no-any-return]
