@@ -17,7 +17,7 @@ from raftoral.client.traffic import REPEATED
 from raftoral.convert import from_plain
 from raftoral.errors import Unavailable
 from raftoral.registry.screening import INPUT_WARNINGS, log_once
-from raftoral.runtime.operations import runs
+from raftoral.runtime.operations import arguments, runs
 from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, READ, WAITS_FULL, WORK, lane_of
 
 if TYPE_CHECKING:
@@ -48,6 +48,10 @@ class HttpTransport:
         """Execute an operation and return its result. One with a ``timeout`` is polled until its response is final."""
         if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
+        if isinstance(op, runs.Query) and op.consistent:
+            sent = sent.replace(
+                timeout_ms=math.ceil(1000 * min(arguments.seconds(self.http.timeout), POLL_SECONDS))
+            )
         if not (timeout := getattr(op, "timeout", 0)):
             return op.result_of(await self._queued(sent, lane_of(op), SLOW_SECONDS * op.slow))
         deadline, pause, lane = time.monotonic() + timeout, BRIEF_WAIT_S, WORK
