@@ -307,15 +307,16 @@ def _remove_oldest(
     """Remove a message and return its record; raise `Refused` unless it is the oldest and has this ``value``."""
     seen = kind.find(txn, run_id, mail_id)
     oldest = None if seen is None else runs.oldest_mail(txn, run_id, seen.name, kind.box)
-    # Compare bytes, because `True == 1` in Python.
-    if seen is None or oldest is None or _pack_message(*oldest) != _pack_message(mail_id, value):
+    if seen is None or oldest is None or not _is_same_message(oldest, (mail_id, value)):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
     txn.delete(kind.mail_key(run_id, seen.name, seen.number))
     return seen
 
 
-def _pack_message(mail_id: str, payload: Value) -> bytes:
-    return normalize_packed(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
+def _is_same_message(*messages: tuple[str, Value]) -> bool:
+    """Compare the bytes of two ids with their payloads, because ``True == 1`` in Python."""
+    one, other = (pack(each, floats=True, bytes_max=EVENT_BYTES_MAX) for each in messages)
+    return one == other or normalize_packed(one) == normalize_packed(other)
 
 
 def mailbox_name(kind: _Kind, name: str) -> str:

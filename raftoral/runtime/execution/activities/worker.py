@@ -20,8 +20,9 @@ from time import monotonic
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.codec import pack, unpack, unpack_record
-from raftoral.convert import holds_objects, result_as
+from raftoral import wire
+from raftoral.codec import pack, unpack, unpack_record, unpack_trusted
+from raftoral.convert import fast, holds_objects, result_as
 from raftoral.convert.arguments import Arguments, converted_parameters, map_arguments, read_argument
 from raftoral.errors import Cancelled
 from raftoral.ids import Epoch, RunId
@@ -221,7 +222,7 @@ class Worker:
         token, labelled = attempt_context.set(context), attempting.set(Attempting(*labels))
         try:
             function = _find(*location)
-            args, kwargs = cast("list[Any]", unpack(arguments))
+            args, kwargs = _split_arguments(arguments)
             _check_binds(function, args, kwargs)
             args, kwargs = _convert_arguments(function, rules, args, kwargs, by_name=not typed)
             call = partial(function, *args, **kwargs)
@@ -295,6 +296,12 @@ def _import_main(file: str) -> ModuleType:
     return sys.modules[MAIN]
 
 
+def _split_arguments(data: bytes) -> tuple[Any, Any]:
+    """Return the positional and the named arguments of a call, each still packed."""
+    args, kwargs = cast("list[bytes]", wire.split(data))
+    return wire.split(args), wire.split(kwargs)
+
+
 def _convert_arguments(
     function: Callable[..., Any],
     rules: Rules,
@@ -303,13 +310,13 @@ def _convert_arguments(
     *,
     by_name: bool,
 ) -> Arguments:
-    """Convert the arguments to the types that the function declares. Those of a call ``by_name`` are raw data."""
+    """Convert packed arguments to the types that the function declares. Those of a call ``by_name`` are raw data."""
     hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
 
-    def convert(value: Any, name: str) -> Any:
-        if name in raw and not holds_objects(value):
+    def convert(data: bytes, name: str) -> Any:
+        if name in raw and not holds_objects(value := unpack_trusted(data)):
             return read_argument(function, value, name)
-        return rules.values.read_unchecked(value, hints.get(name, Any), name)
+        return fast.read_unchecked(data, hints.get(name, Any), rules.values, name)
 
     return map_arguments(function, args, kwargs, convert)
 

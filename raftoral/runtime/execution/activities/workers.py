@@ -28,8 +28,17 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.at_fork import close_in_forks
-from raftoral.codec import pack, pack_record, unpack, unpack_record
-from raftoral.convert import EXACT_VALUES
+from raftoral.codec import (
+    DEPTH_MAX,
+    SMALL_BYTES_MAX,
+    VALUE_DEPTH_MAX,
+    Encoded,
+    pack,
+    pack_record,
+    unpack,
+    unpack_record,
+)
+from raftoral.convert import EXACT_VALUES, Values, fast
 from raftoral.errors import CorruptionError
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import EVENT_BYTES_MAX
@@ -130,7 +139,6 @@ def request_of(
     If ``typed`` is set, the result is checked against the function's return type. ``attempt`` labels log records.
     """
     values = context.rules.values
-    plain = [values.encode([*call.args], "args"), values.encode(dict(call.kwargs), "kwargs")]
     heartbeat = EXACT_VALUES.encode(context.last_heartbeat)
     rules = [context.rules.number, values.is_exact]
     results = context.pulse.results
@@ -139,7 +147,7 @@ def request_of(
         None if results is None else [*results.info],
         [*location_of(function)],
         [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
-        pack(plain, floats=True, names=("args", "kwargs")),
+        _pack_arguments([*call.args], dict(call.kwargs), values),
         [
             context.run_id,
             context.generation,
@@ -150,6 +158,13 @@ def request_of(
         ],
         pack([heartbeat, context.idempotency_key, *rules], floats=True),
     )
+
+
+def _pack_arguments(args: list[Any], kwargs: dict[str, Any], values: Values) -> bytes:
+    if data := fast.pack_encoded([args, kwargs], values):
+        return data
+    stored = [values.encode(args, "args"), values.encode(kwargs, "kwargs")]
+    return pack(stored, floats=True, names=("args", "kwargs"))
 
 
 class Workers:
@@ -441,7 +456,9 @@ class _Worker(asyncio.Protocol):
                 self.take(job)
             case "done" if job is not None:
                 ok, data, is_heeded, leaves_programs = fields
-                value = unpack(data)
+                value: Any = unpack(data, VALUE_DEPTH_MAX if ok else DEPTH_MAX)
+                if ok and len(data) > SMALL_BYTES_MAX:
+                    value = Encoded(data)
                 job.context.pulse.is_heeded = is_heeded
                 if leaves_programs:
                     self.abandon()
