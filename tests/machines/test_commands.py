@@ -30,6 +30,7 @@ EVERY: list[Command] = [
     commands.Park(RunId("r-1"), Epoch(9), "KeyError: 5"),
     commands.Resume(RunId("r-1"), "q-2"),
     commands.RetryRun(RunId("r-1"), 3),
+    commands.StageFork(b"digest", Position(0), [b"a"], [5]),
     commands.Adopt(
         RunId("r-2"), RunId("r-1"), Position(2), 3, "w", Version(1), "m", Index(4), [b"a"], ["x"]
     ),

@@ -14,7 +14,14 @@ from raftoral.machines import keyspace, outbox
 from raftoral.machines.children import lineage
 from raftoral.machines.context import Refused
 from raftoral.machines.events import Forgotten
-from raftoral.machines.records import generation_counters, notes, purged_runs, runs, search
+from raftoral.machines.records import (
+    generation_counters,
+    notes,
+    purged_runs,
+    runs,
+    search,
+    staged_forks,
+)
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -51,6 +58,7 @@ def has_expiring(reader: Reader) -> bool:
         keyspace.STARTED_BY,
         keyspace.MIGRATED,
         keyspace.EXPIRING_NOTES,
+        keyspace.STAGED_FORKS,
     )
     return reader.get(keyspace.PARTIAL_DELETE) is not None or any(
         any(True for _ in reader.scan(prefix)) for prefix in prefixes
@@ -111,6 +119,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
         budget -= _remove(context, run_id, generation, budget) if is_valid else 1
     budget -= purged_runs.release_expired(context.txn, now, max(budget, 0))
     budget -= notes.drop_expired(context.txn, now, max(budget, 0))
+    budget -= staged_forks.drop_expired(context.txn, now, max(budget, 0))
     return ["ok", command.limit - budget]
 
 

@@ -1,15 +1,18 @@
-"""Fork: start a run from the first events of another, which the command carries."""
+"""Fork: start a run from the first events of another, which its commands carry."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from hashlib import sha256
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import normalize_packed, pack
+from raftoral.codec import normalize_packed, pack, pack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
-from raftoral.ids import Millis
+from raftoral.ids import Millis, Position
+from raftoral.machines import commands
 from raftoral.machines.context import Refused, check_slot
-from raftoral.machines.records import generation_counters, purged_runs, runs, search
+from raftoral.machines.records import generation_counters, purged_runs, runs, search, staged_forks
 from raftoral.machines.retry import truncation
 from raftoral.machines.runs import (
     owners,
@@ -30,13 +33,57 @@ from raftoral.replay.history import (
 from raftoral.replay.rules import rules_of
 
 if TYPE_CHECKING:
-    from raftoral.machines import commands
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
     from raftoral.replay.history import Event
 
 FORK_BYTES_MAX: Final = 384 * 1024
 """The most history, in bytes, that one log entry can carry."""
+
+EVENT_OVERHEAD_BYTES: Final = 14
+"""The most that a command needs for the length and the time of an event."""
+
+
+def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
+    """Return commands of one log entry each that have the effect of ``command`` if they are applied in order."""
+    events, times = command.events, command.times
+    starts, size = [0], 0
+    for position, data in enumerate(events):
+        if size + len(data) > FORK_BYTES_MAX:
+            starts.append(position)
+            size = 0
+        size += len(data) + EVENT_OVERHEAD_BYTES
+    if len(starts) == 1:
+        return [command]
+    digest = sha256(pack_record([command.run_id, events, times])).digest()
+    parts = [
+        commands.StageFork(digest, Position(start), events[start:end], times[start:end])
+        for start, end in pairwise(starts)
+    ]
+    last = starts[-1]
+    return [*parts, replace(command, events=events[last:], times=times[last:], staged=digest)]
+
+
+def stage(context: CommandContext, command: commands.StageFork) -> Result:
+    """Store a part of a large fork."""
+    _check_digest(command.digest)
+    staged_forks.put(context.txn, command, retention.age(context))
+    return ["ok"]
+
+
+def _check_digest(digest: bytes) -> None:
+    if len(digest) != sha256().digest_size:
+        raise UsageError("the digest of a staged fork must be a SHA-256")
+
+
+def check_size(events: list[bytes], *, is_staged: bool) -> None:
+    """Raise `LimitExceeded` if a fork cannot copy ``events``."""
+    limit = history.HISTORY_BYTES_MAX if is_staged else FORK_BYTES_MAX
+    if sum(map(len, events)) > limit:
+        raise LimitExceeded(
+            f"the first {len(events):,} events take more than {limit:,} bytes, the "
+            "limit for a fork; fork at an earlier position"
+        )
 
 
 def fork(context: CommandContext, command: commands.Adopt) -> Result:
@@ -46,6 +93,10 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     check_slot(context.txn, command.run_id)
     search.check_names(command.search)
     source = f"{command.source_id}@{command.position}"
+    if command.staged:
+        _check_digest(command.staged)
+        first, stamps = staged_forks.take(context.txn, command.staged)
+        command = replace(command, events=first + command.events, times=stamps + command.times)
     existing = runs.find(context.txn, command.run_id)
     if existing is not None:
         same = (source, command.name, command.version)
@@ -112,11 +163,9 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
 
 def _decode_prefix(command: commands.Adopt) -> list[Event]:
     """Decode the events of a fork, and check that they are a valid prefix of a history."""
-    if sum(map(len, command.events)) > FORK_BYTES_MAX:
-        raise LimitExceeded(
-            f"the first {command.position:,} events take more than {FORK_BYTES_MAX:,} bytes, the "
-            "limit for a fork; fork at an earlier position"
-        )
+    check_size(command.events, is_staged=bool(command.staged))
+    if command.staged and len(command.events) < command.position:
+        raise Refused("unavailable", "the first events of the fork have expired; try again")
     if not 0 < len(command.events) == command.position < history.HISTORY_EVENTS_MAX:
         raise UsageError(
             f"cannot fork at position {command.position:,} with {len(command.events):,} events"

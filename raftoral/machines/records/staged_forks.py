@@ -1,0 +1,43 @@
+"""The parts of forks that exceed one log entry. They are stored until their `Adopt`, or until they expire."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import keyspace
+
+if TYPE_CHECKING:
+    from raftoral.ids import Millis
+    from raftoral.kv import Transaction
+    from raftoral.machines.commands import StageFork
+
+KEEP_MS: Final = 600_000
+
+
+def put(txn: Transaction, part: StageFork, age: Millis) -> None:
+    """Store a part. ``age`` is the group's age; see `raftoral.machines.runs.retention`."""
+    key = keyspace.STAGED_FORKS + part.digest + keyspace.u64(part.position)
+    txn.put(key, keyspace.u64(age + KEEP_MS) + pack_record([part.events, part.times]))
+
+
+def take(txn: Transaction, digest: bytes) -> tuple[list[bytes], list[int]]:
+    """Delete the parts of a fork, and return their events and times in order."""
+    events: list[bytes] = []
+    times: list[int] = []
+    for key, data in [*txn.scan(keyspace.STAGED_FORKS + digest)]:
+        txn.delete(key)
+        more_events, more_times = unpack_record(data[8:])
+        events += more_events
+        times += more_times
+    return events, times
+
+
+def drop_expired(txn: Transaction, age: Millis, limit: int) -> int:
+    """Delete up to ``limit`` parts of forks that were refused or abandoned, and return their number."""
+    parts = txn.scan(keyspace.STAGED_FORKS)
+    expired = [*islice((key for key, data in parts if keyspace.number_of(data[:8]) <= age), limit)]
+    for key in expired:
+        txn.delete(key)
+    return len(expired)
