@@ -26,7 +26,7 @@ PARTS = (
     "debugger",
     "observing",
 )
-SLOW_PARTS = ("stored", "growth", "streams")
+SLOW_PARTS = ("stored", "growth", "streams", "long_run")
 """These are measured only when they are named."""
 FIELDS = ("name", "value", "unit", "ratio", "against")
 
