@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 
 from raftoral.replay.failures import keep_outcome_unknown, outcome_of_failure
 from raftoral.replay.history import ActivityEnded, AttemptOutcome
+from raftoral.replay.waits import ComputeWait
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.replay.history import Failure
-    from raftoral.replay.waits import ComputeWait
+    from raftoral.replay.waits import Wait
 
 
 def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> ActivityEnded:
@@ -56,3 +57,12 @@ def outcome_of_interruption(wait: ComputeWait) -> AttemptOutcome:
     """Return the outcome of a cancelled step's interrupted attempt. Earlier rules count it only for a saga."""
     is_counted = wait.rules.records_outcomes or wait.effect.options.undo is not None
     return AttemptOutcome.UNKNOWN if is_counted else AttemptOutcome.NOT_STARTED
+
+
+def has_unrecorded_doubt(wait: Wait) -> bool:
+    """Return whether the outcome of an open step is unknown, although its last failure does not say so."""
+    return (
+        isinstance(wait, ComputeWait)
+        and wait.outcome is AttemptOutcome.UNKNOWN
+        and not outcome_of_failure(wait.failure).may_have_effect
+    )

@@ -14,14 +14,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftoral.codec import normalize_packed, pack_record, unpack_record
+from raftoral.codec import normalize_packed, pack_record, trim_defaults, unpack_record
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
+from raftoral.replay.attempt_outcomes import is_in_doubt, recorded_outcome, step_outcomes
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
-from raftoral.replay.failures import outcome_unknown
+from raftoral.replay.failures import outcome_of_failure
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptFailed,
+    AttemptOutcome,
     ChildRequested,
     Remembered,
     ValueRecorded,
@@ -53,6 +55,8 @@ class ReusableStep(NamedTuple):
 
     ``renewal`` is the generation in which the step last got a new key regardless of its call, or 0. It is appended to
     an explicit key.
+
+    ``outcome`` is the `AttemptOutcome` of a step that must be attempted although it may have taken effect.
     """
 
     call: bytes
@@ -60,6 +64,7 @@ class ReusableStep(NamedTuple):
     other: int
     answer: bytes = b""
     renewal: int = 0
+    outcome: str = ""
 
 
 DEFAULT_PATH = ""
@@ -129,6 +134,16 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
         if record is not None and normalize_packed(record.call) == normalize_packed(call)
         else b""
     )
+
+
+def earlier_outcome(reader: Reader, run: Run, path: str, call: bytes) -> AttemptOutcome:
+    """Return the outcome with which a step that makes ``call`` starts after a retry."""
+    record = _find(reader, run.id, path)
+    if not (record and record.outcome) or normalize_packed(record.call) != normalize_packed(call):
+        return AttemptOutcome.NOT_STARTED
+    # A step that was done is attempted again only if its result was lost.
+    is_partial = record.outcome == AttemptOutcome.PARTIAL
+    return AttemptOutcome.PARTIAL if is_partial else AttemptOutcome.UNKNOWN
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
@@ -207,9 +222,10 @@ def record_dropped(
     outcome: a saga may still have to resolve them. ``new_key`` is the `new_key_record`.
     """
     next_generation = run.generation + 1
-    was_interrupted = (
-        run.status == runs.TERMINATED and runs.rules_of(context.txn, run).retries_undo_end
-    )
+    rules = runs.rules_of(context.txn, run)
+    was_interrupted = run.status == runs.TERMINATED and rules.retries_undo_end
+    outcomes = step_outcomes(dropped) if rules.records_outcomes else {}
+    effects = {path: each.value for path, each in outcomes.items() if each.may_have_effect}
     in_doubt = _steps_in_doubt(dropped) if was_interrupted else ()
     for path in undone:
         _put(context, run, f"{UNDO}{path}", new_key)
@@ -218,14 +234,17 @@ def record_dropped(
             case ActivityEnded(path) if path.startswith(UNDO):
                 continue  # The loop above has stored a record for each compensation whose step will be repeated.
             case ActivityEnded(path, call, ok):
-                is_reusable = (ok or path in handled) and not event.partial
+                is_reusable = (
+                    recorded_outcome(event) is AttemptOutcome.DONE if ok else path in handled
+                )
                 if path in undone or (renewed and not is_reusable and path not in in_doubt):
                     record = new_key
                 else:
                     keys = key_generation(context.txn, run, path, call)
                     answer = encode(event, floats=True) if is_reusable else b""
                     renewal = _renewal(context.txn, run, path)
-                    record = ReusableStep(call, keys, next_generation, answer, renewal)
+                    outcome = "" if is_reusable else effects.get(path, "")
+                    record = ReusableStep(call, keys, next_generation, answer, renewal, outcome)
             case ValueRecorded(path, kind):
                 record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
@@ -236,7 +255,7 @@ def record_dropped(
 def _steps_in_doubt(events: Iterable[Event]) -> set[str]:
     """Return the steps that failed with an unknown outcome, unless a saga has found that they had no effect."""
     is_unknown = {
-        event.path: outcome_unknown(event.value)
+        event.path: is_in_doubt(event)
         for event in events
         if isinstance(event, ActivityEnded) and not event.ok
     }
@@ -288,7 +307,7 @@ def renew_keys(
     were attempted.
     """
     for event in kept:
-        if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):
+        if isinstance(event, ActivityEnded) and is_in_doubt(event):
             keys = key_generation(context.txn, run, event.path, event.call)
             renewal = _renewal(context.txn, run, event.path)
             record = ReusableStep(event.call, keys, run.generation + 1, renewal=renewal)
@@ -309,7 +328,7 @@ def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
     for event in events:
         if isinstance(event, AttemptFailed) and not event.path.endswith(OUTCOME):
             next_at[event.path] = event.next_at
-            if event.lost or outcome_unknown(event.error):
+            if event.lost or outcome_of_failure(event.error).may_have_effect:
                 in_doubt.add(event.path)
         elif isinstance(event, ActivityEnded):
             next_at.pop(event.path, None)
@@ -317,5 +336,7 @@ def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
 
 
 def _put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:
-    fields = record if record.renewal else record[:-1]  # As earlier releases store it.
+    fields = record[
+        : max(4, len(trim_defaults(record)))
+    ]  # Earlier releases always store ``answer``.
     context.txn.put(keyspace.dropped_step_key(run.id, path), pack_record(fields))
