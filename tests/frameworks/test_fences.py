@@ -17,7 +17,9 @@ from raftoral import (
     current_attempt,
     workflow,
 )
+from raftoral.replay.attempt_outcomes import step_outcomes
 from raftoral.replay.context import ActivityContext
+from raftoral.replay.history import decode
 from raftoral.runtime.execution.activities.results import NodeResults
 from raftoral.runtime.execution.driver import pending_bars
 from raftoral.runtime.execution.driver.fences import Fences
@@ -167,6 +169,7 @@ def test_a_cancelled_step_does_not_commit(open_bank, kind, in_saga):
         started.cancel()
         assert node.wait(started.id).status == "cancelled"
         assert (bank.calls, bank.finish(), bank.bars()) == ([-30], [], ["debit"])
+        assert step_outcomes(map(decode, node.history(started.id).events)) == {"debit": "no_effect"}
 
 
 def test_a_step_that_stops_early_does_not_commit_even_if_it_is_still_awaited(

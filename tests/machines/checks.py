@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from raftoral.codec import unpack_record
@@ -12,6 +13,7 @@ from raftoral.machines.children import children
 from raftoral.machines.queues import queues
 from raftoral.machines.records import runs, search
 from raftoral.machines.runs import listing, retention
+from raftoral.machines.starts.transitions import SECTIONS
 
 if TYPE_CHECKING:
     from raftoral.kv import MemoryKeyValue
@@ -37,7 +39,7 @@ def check_queues(state: MemoryKeyValue) -> None:
 def check_indexes(state: MemoryKeyValue) -> None:
     """Check that the indexes and counts hold what the records say, no more and no less."""
     check_queues(state)
-    records = [run_id(key) for key, _ in state.scan(b"r/") if key.endswith(b"/s")]
+    records = [run_id(key) for key, _ in state.scan(b"r/") if section_of(key) == b"s"]
     expected: set[bytes] = set()
     statuses: Counter[str] = Counter()
     waiting = dict(outbox.messages(state))
@@ -112,6 +114,15 @@ def make_old(state: MemoryKeyValue, now: int) -> None:
     """Make a group a hundred years older, so that the time of all that has ended is over."""
     age = keyspace.number_of((state.get(keyspace.AGE) or bytes(8))[:8])
     state.put(keyspace.AGE, keyspace.u64(age + 100 * 365 * 86_400_000) + keyspace.u64(now))
+
+
+@lru_cache(4_096)
+def section_of(key: bytes) -> bytes:
+    """Return the row of `SECTIONS` that a key of a run belongs to. Fails if it has none."""
+    name = key.split(b"/", 2)[2]
+    rows = [each for each in SECTIONS if each == name or (b"/" in each and name.startswith(each))]
+    assert len(rows) == 1, f"say in `transitions.SECTIONS` what becomes of {key}"
+    return rows[0]
 
 
 def run_id(key: bytes) -> RunId:

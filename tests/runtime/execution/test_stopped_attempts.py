@@ -115,6 +115,24 @@ def test_a_cancellation_drops_a_step_with_a_compensation_that_has_not_started(tm
 
 
 @pools
+@pytest.mark.long
+def test_a_cancelled_step_is_unknown_only_if_it_had_its_worker_or_thread(
+    tmp_path, monkeypatch, pool
+):
+    """Neither step has a compensation."""
+    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 0.05)
+
+    async def story():
+        async with waiting_step(tmp_path, pool) as made:
+            for run_id, outcome in ("r", "not_started"), ("0", "unknown"):
+                made.do(Cancel(run_id, ""))
+                await made.ended(run_id)
+                assert events(made, run_id)[-2].outcome == outcome
+
+    on_real_loop(story)
+
+
+@pools
 def test_a_step_that_has_not_started_by_its_deadline_had_no_effect(tmp_path, pool):
     """Its outcome is known, so a saga does not attempt it to find out."""
 
