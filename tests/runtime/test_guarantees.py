@@ -232,7 +232,7 @@ def test_a_step_in_flight_can_end_a_paused_run(seconds, status):
 
 
 def test_a_waiting_run_needs_no_permit_to_be_resumed_or_to_clean_up():
-    """The queue grants none."""
+    """The queue grants none. Only a run that has worked before its retry has anything to clean up."""
 
     async def story(node):
         await node.set_queue(Queue("closed", concurrency=0))
@@ -244,7 +244,12 @@ def test_a_waiting_run_needs_no_permit_to_be_resumed_or_to_clean_up():
         await node.reaches("cancelled", "cancelled")
         await node.resume("resumed")
         await node.reaches("resumed", "completed")
-        assert names() == ["clean", "step"]
+        assert names() == ["step"]
+        for request in (node.retry, node.resume, node.terminate, node.retry, node.cancel):
+            await request("cancelled")
+            await asyncio.sleep(10)
+        await node.reaches("cancelled", "cancelled")
+        assert names() == ["step", "first", "clean"]
 
     play(story)
 

@@ -21,19 +21,19 @@ from raftoral import (
 )
 from raftoral.machines import keyspace, outbox, settling
 from raftoral.machines.children import children, earlier_children
-from raftoral.machines.queues import queues
+from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
 from raftoral.machines.retry import outcomes
 from raftoral.machines.runs import deletion, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
-from raftoral.owner import capacity, decisions
+from raftoral.owner import capacity, decisions, endings
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
 from raftoral.replay import failures
 from raftoral.replay.effects.sagas import Undo
-from raftoral.replay.history import TimerFired, decode
+from raftoral.replay.history import AttemptOutcome, TimerFired, decode
 from raftoral.replay.joins import Join
 from raftoral.replay.remembered import Memory
 from raftoral.replay.scheduler import Scheduler
@@ -399,6 +399,8 @@ MUTANTS = (
               runs.Retry, _start_over, "work retry"),
     _bug("accounting/a retry decides a wait differently", "retry: forget how the dropped waits ended",
          outcomes, "record", lambda _: lambda *arguments: arguments[-1], "book0"),
+    _bug("accounting/an outcome denies a step's work", "take an interrupted attempt for one that never started",
+         endings, "outcome_of_interruption", _returning(AttemptOutcome.NOT_STARTED), "work takes race"),
     _handling("accounting/work starts after terminate", "ignore terminate",
               runs.Terminate, _ignore, 'work :"terminate"'),
     _handling("accounting/a cancelled run continues as new", "ignore cancel", runs.Cancel, _ignore, '"do":"cancel"'),
@@ -415,6 +417,8 @@ MUTANTS = (
 
     _bug("limits/an attempt is counted that never started", "count the attempt that waits at a deadline",
          decisions, "_deadline_event", _count_the_next_attempt, "deadline"),
+    _bug("limits/runs exceed their concurrency", "clean up in a run that was never admitted",
+         queued_runs, "was_never_admitted", _returning(False), 'run_queue lease "do":"cancel"'),
     _bug("limits/a step has too many attempts", "attempt once more",
          RetryPolicy, "repeats", _one_more_attempt, "work script tries"),
     _bug("limits/failed attempts exceed their share of a history", "record every failed attempt",

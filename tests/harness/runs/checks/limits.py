@@ -210,7 +210,12 @@ def _calls_by_permit(record, run):
 
 
 def _needs_no_permit(record, first):
-    """Return whether a run was cancelled before this first call, while it waited in its queue or was paused there."""
+    """Return whether a run was cancelled before this first call, while it waited in its queue or was paused there.
+
+    That excuses only a run that may have been admitted before a retry or a restart.
+    """
+    if not (record.accepted(first.run, "retry") or record.restarts(first.run)):
+        return False
     starts = _starts(record, first.run)
     for request in reversed(record.accepted(first.run, "cancel", "retry", "start_again")):
         before = request.before
@@ -249,12 +254,8 @@ def queues_limit_children(record):
             continue
         if record.accepted(child, "resume") or record.inherited(child, "retry", "start_again"):
             continue
-        # A child that is cancelled in its queue cleans up without a permit.
-        events = (each for history in record.histories[child] for each in history.timed())
-        until = min((at for at, e in events if isinstance(e, h.CancelRequested)), default=NEVER)
-        until -= record.slack_ms
         calls = [call for call in record.services.calls if call.run == child]
-        if calls and calls[0].started < until:
+        if calls:
             # A plain function may outlast its run.
             end = min(calls[-1].ended or NEVER, record.views[child].ended_at or NEVER)
             spans.append((calls[0].started, end, request.key))
