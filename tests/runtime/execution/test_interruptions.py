@@ -17,6 +17,9 @@ from raftoral import (
     remember,
     workflow,
 )
+from raftoral.replay.attempt_outcomes import step_outcomes
+from raftoral.replay.history import decode
+from raftoral.runtime.execution.driver import eviction
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -158,3 +161,32 @@ async def test_a_run_from_before_the_time_was_set_back_parks_after_it_has_contin
         await node.signal("ahead", "go")
         await lose_permit(node, 5)
         assert "interrupted 5 times" in (await node.reaches("ahead", "parked")).reason
+
+
+@run
+async def test_a_cancelled_step_that_loses_its_permit_has_an_unknown_outcome():
+    """The pause has kept the cancellation from reaching its attempt."""
+    async with started("") as node:
+        await asyncio.sleep(1)
+        await node.pause("r")
+        await node.cancel("r")
+        await lose_permit(node, 1, after_s=1)
+        assert (await node.show("r")).status == "cancelled"
+        assert step_outcomes(map(decode, (await node.history("r")).events)) == {"work": "unknown"}
+
+
+@run
+async def test_a_paused_run_is_not_evicted_while_only_its_owner_knows_of_an_attempt():
+    """The first cancellation of a task leaves no event."""
+    async with started("") as node:
+        await asyncio.sleep(3)
+        await node.pause("r")
+        (executor,) = node.engine.executors.values()
+        executor.cached["r"].attempts["work"].task.cancel()
+        await asyncio.sleep(1)
+        assert executor.cached["r"].core.is_evictable()
+        assert not eviction._may_evict(executor.cached["r"])
+        await node.cancel("r")
+        await node.resume("r")
+        await node.reaches("r", "cancelled")
+        assert step_outcomes(map(decode, (await node.history("r")).events)) == {"work": "unknown"}

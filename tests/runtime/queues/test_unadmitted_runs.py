@@ -30,7 +30,7 @@ from tests.runtime.virtual_node import virtual_node
 RWF = """
 activity dock.free()
 
-workflow berth() version 1 {
+workflow berth version 1 () {
   try { sleep 1h } finally { compute dock.free() }
 }
 """
@@ -119,7 +119,7 @@ def test_neither_a_closed_child_nor_its_fork_cleans_up():
             await asyncio.sleep(1)
             await getattr(node, action)("p")
             child = await node.reaches("p/0/ship", status)
-        await node.fork(child.id, child.events - 1, id="f")
+        await node.fork(child.id, child.events - 1, new_id="f")
         await node.reaches("f", "cancelled")
 
     assert frees_in(story) == 0
