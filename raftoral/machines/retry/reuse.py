@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.codec import normalize_packed, pack_record, trim_defaults, unpack_record
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
-from raftoral.replay.attempt_outcomes import is_in_doubt, recorded_outcome, step_outcomes
+from raftoral.replay.attempt_outcomes import has_whole_result, is_in_doubt, step_outcomes
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import outcome_of_failure
 from raftoral.replay.history import (
@@ -234,9 +234,7 @@ def record_dropped(
             case ActivityEnded(path) if path.startswith(UNDO):
                 continue  # The loop above has stored a record for each compensation whose step will be repeated.
             case ActivityEnded(path, call, ok):
-                is_reusable = (
-                    recorded_outcome(event) is AttemptOutcome.DONE if ok else path in handled
-                )
+                is_reusable = has_whole_result(event) if ok else path in handled
                 if path in undone or (renewed and not is_reusable and path not in in_doubt):
                     record = new_key
                 else:

@@ -44,7 +44,7 @@ TABLE = [
     ("hang raise",      "",          "crash",               "no_effect   unknown      no_effect"),
     ("hang unreached",  "",          "terminate retry",     "unknown     unknown      unknown"),
     ("hang",            "", "pause crash cancel resume",    "unknown     unknown      unknown"),
-    ("stuck",           "", "pause stop cancel resume",     "unknown     unknown      unknown"),
+    ("heed",            "", "pause stop cancel resume",     "unknown     unknown      unknown"),
     # The saga has resolved these steps before the retry.
     ("reset unreached", "",          "wait retry",          "unknown     unknown      done"),
     ("reset raise",     "",          "wait retry",          "no_effect   no_effect    done"),
@@ -60,7 +60,7 @@ ERRORS = {
     "reset": ConnectionResetError,
     "inner_cancel": asyncio.CancelledError,
 }
-SECONDS = {"hang": 15, "stuck": 600, "heed": 2, "heed_raise": 2}
+SECONDS = {"hang": 15, "heed": 2, "heed_raise": 2}
 
 
 @workflow("one_step", version=1)
