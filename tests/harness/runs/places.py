@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 from zlib import crc32
 
+from tests.harness.pauses import random_pauses
 from tests.harness.runs import world_stage
 from tests.harness.runs.cluster_stage import ClusterPlayer, ClusterStage
 from tests.harness.runs.comparison import DIFFER, Comparison
@@ -41,6 +42,13 @@ def _without_bugs(story):
 def on_cluster(story):
     """Play a story on three simulated nodes that crash. Its text seeds the faults."""
     return _agreed(play(story, ClusterStage(crc32(dumps(story).encode())), ClusterPlayer))
+
+
+def in_slices(story):
+    """Play a story on one node whose replays pause at random. Rests are short, so the laws on lateness still apply."""
+    with random_pauses(crc32(dumps(story).encode()), rest_max_s=0.001):
+        record = play(story)
+    return _agreed(record)
 
 
 def in_world(story):
@@ -89,6 +97,7 @@ def on_real_node(story):
 PLACES = {
     "node": play,
     "cluster": on_cluster,
+    "slices": in_slices,
     "world": in_world,
     "rwf": as_rwf,
     "real": on_real_node,

@@ -26,7 +26,12 @@ from tests.harness.runs.transcript import transcript
 from tests.harness.sim.mutants import planted
 from tests.harness.sim.stack.mutants import OWNER_MUTANTS
 
-SEEDS = {"cluster": range(8), "world": [*range(30), 8_000_014, 8_000_025], "rwf": range(12)}
+SEEDS = {
+    "cluster": range(8),
+    "world": [*range(30), 8_000_014, 8_000_025],
+    "rwf": range(12),
+    "slices": range(8),
+}
 
 UNPRINTED = {
     "RetryPolicy": "a named policy is resolved to `Retry` at compile time, so it has no behavior of its own",

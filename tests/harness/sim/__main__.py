@@ -13,7 +13,7 @@ from tests.harness.sim.cluster import Options
 from tests.harness.sim.mutants import MUTANTS
 from tests.harness.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
 from tests.harness.sim.stack.incidents import HEALTH, HEALTH_MUTANTS
-from tests.harness.sim.stack.layer import GROUPS, ROUTINE, WORKFLOWS
+from tests.harness.sim.stack.layer import GROUPS, ROUTINE, SLICES, WORKFLOWS
 from tests.harness.sim.stack.links import LINKS
 from tests.harness.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
 from tests.harness.sim.stack.operating import OPERATION_MUTANTS, OPERATIONS
@@ -22,7 +22,18 @@ from tests.harness.sim.stack.streaming import STREAM_MUTANTS, STREAMS
 
 LAYERS = {
     layer.name: layer
-    for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE, OPERATIONS, HEALTH, SEATS, LINKS, STREAMS)
+    for layer in (
+        CONSENSUS,
+        WORKFLOWS,
+        GROUPS,
+        ROUTINE,
+        OPERATIONS,
+        HEALTH,
+        SEATS,
+        LINKS,
+        STREAMS,
+        SLICES,
+    )
 }
 
 
@@ -42,7 +53,7 @@ def main(arguments: list[str] | None = None) -> int:
         default=CONSENSUS.name,
         help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
         "long activities under planned work; pauses, restored runs and keys; doctor under lasting faults; "
-        "more nodes than replicas; long delays and little bandwidth; streams",
+        "more nodes than replicas; long delays and little bandwidth; streams; replays that pause",
     )
     parser.add_argument(
         "--spread",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tests.harness.pauses import random_pauses
 from tests.harness.sim.soak import Layer
 from tests.harness.sim.stack.cluster import StackCluster
 from tests.harness.sim.stack.resizing import ResizingCluster
@@ -62,7 +63,18 @@ RARE: Final = (
 )
 """What a long soak must have seen; what stays at zero was not tested."""
 
+
+class PausingCluster(StackCluster):
+    """Whole nodes whose replays pause and rest at random."""
+
+    def run(self, *args, **kwargs):
+        """Run the seed, and count in ``pauses``."""
+        with random_pauses(self.seed) as self.pauses:
+            return super().run(*args, **kwargs)
+
+
 WORKFLOWS: Final = Layer("workflows", StackCluster, RARE)
+SLICES: Final = Layer("slices", PausingCluster, RARE)
 GROUPS: Final = Layer(
     "groups",
     ResizingCluster,
