@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from raftoral.client import Client
+from raftoral import Client
 from tests.harness.bench.processes import Cluster
 
 APP = Path(__file__).with_name("loops_app.py")
