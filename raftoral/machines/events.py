@@ -27,6 +27,8 @@ class Settled:
     run: Run
     base: Position
     events: list[bytes]
+    former_fault: str = ""
+    """Why the run was parked before the group appended them, which its end clears."""
 
 
 @dataclass(frozen=True, slots=True)
