@@ -158,6 +158,32 @@ def test_a_terminated_step_is_barred_until_the_run_is_retried(open_bank):
         assert (bank.bars(), bank.finish()) == ([], [-30])
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_a_terminated_run_is_replayed_for_its_bars(request, tmp_path, is_encrypted):
+    """It was evicted while its step waited for the next attempt."""
+    bank = Bank(new_url(request, "sqlite"))
+    bank.inside = lambda: 1 / 0
+    create_ring(tmp_path / "keys")
+    keys = tmp_path / "keys" if is_encrypted else None
+
+    @workflow("patient", version=1)
+    def patient(cents: int) -> Flow[None]:
+        yield from Compute("debit", "post", cents).retry(2, first="1h", longest="1h")
+
+    bank.registry.add_workflow(patient)
+    with BlockingNode(bank.registry, listen="127.0.0.1:0", groups=1, encryption=keys) as node:
+        until(lambda: node.node._engine.executors)
+        [executor] = node.node._engine.executors.values()
+        executor.cached_runs_max = 0
+        started = node.start(patient, -30)
+        until(lambda: bank.calls and not executor.cached)
+        assert not bank.bars()
+        started.terminate()
+        until(lambda: bank.bars() == ["debit"])
+    bank.engine.dispose()
+
+
 @pytest.mark.parametrize("kind", ["postgres", "sqlite"])
 @pytest.mark.parametrize("in_saga", [False, True])
 def test_a_cancelled_step_does_not_commit(open_bank, kind, in_saga):

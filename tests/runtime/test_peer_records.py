@@ -147,6 +147,7 @@ _RUN = _map(error=_map(), attempts=_MAPS, standing=_MAPS, owners=_MAPS, actions=
 EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.show": _RUN,
     "run.list": _row(_each(_RUN)),
+    "run.pending": lambda rows: {run: _map(standing=_MAPS)(row) for run, row in rows.items()},
     "run.history": _row(_map()),
     "run.steps": _row(),
     "run.items": _row(),
@@ -276,6 +277,13 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             assert (failed.error.name, failed.owners[0].position) == ("Busy", 0)
             assert retrying.standing[0].name == retrying.attempts[0].activity == "busy"
             assert retrying.actions[0].by == "ann"
+            others = [f"other-{number}" for number in range(30)]  # Each member owns some.
+            for run_id in others:
+                await outsider.start("echo", id=run_id)
+            assert {each.id for each in await member.list(where='step == "echo"')} == {*others}
+            for run_id in others:
+                await outsider.update(run_id, "echo", "")
+                await member.wait(run_id)
             assert await outsider.list("failed") == await member.list("failed") != []
             assert [each.value async for each in outsider.stream("failed")] == ["trying"]
             events = (await member.history("failed")).events

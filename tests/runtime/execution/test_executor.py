@@ -43,7 +43,7 @@ from raftoral.replay.history import (
     TimerFired,
 )
 from raftoral.runtime.execution.driver import live_runs
-from raftoral.runtime.execution.driver.executor import YOUNG_S
+from raftoral.runtime.execution.driver.eviction import UNREAD_S
 from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT
 from tests.runtime.executors import (
     ByHand,
@@ -1024,7 +1024,7 @@ async def test_runs_that_wait_need_no_generator() -> None:
         assert live_runs.waiting_for(owner, asleep) == "signal say (say#0)"
         for run_id in ids:  # As a list by step does.
             await owner.wait_until_decrypted(run_id)
-            assert [each.name for each in owner.pending_steps(run_id, wake=False)] == ["say"]
+            assert [each.name for each in owner.pending_steps(run_id)] == ["say"]
         await made.until(lambda: len(owner.cached) <= 5)
         for run_id in ids:
             made.signal(run_id, "say", "1", "hello")
@@ -1054,7 +1054,7 @@ async def test_an_heir_wakes_the_runs_that_it_takes_over() -> None:
 
 @run
 async def test_many_runs_are_replayed_in_slices() -> None:
-    """After a start one turn of the loop replays for a slice only; own runs come first."""
+    """After a start one turn of the loop replays for a slice only; other nodes' runs are not replayed."""
     ours = registry(patient)
     async with cluster(ours, ours) as made:
         ids = [f"r{number}" for number in range(60)]
@@ -1069,26 +1069,26 @@ async def test_many_runs_are_replayed_in_slices() -> None:
             mine.executor.load()
             assert 1 <= len(mine.executor.cached) <= 2
             await made.until(lambda: len(mine.executor.cached) >= len(own))
-            assert set(list(mine.executor.cached)[: len(own)]) == own
-            await made.until(lambda: len(mine.executor.cached) == len(ids))
+            await made.until(lambda: not mine.executor._agenda)
+            assert set(mine.executor.cached) == own
         for run_id in ids:
             made.signal(run_id, "say", "1", "hello")
         await made.ended(*ids)
 
 
 @run
-async def test_a_run_of_another_owner_is_followed_once_it_is_not_young() -> None:
-    """Most runs end before; what goes on is ready for a take-over, and what is taken over is replayed."""
+async def test_a_run_of_another_owner_is_replayed_only_while_views_need_it() -> None:
+    """Neither its age nor its events load it."""
     ours = registry(patient)
     async with cluster(ours, ours) as made:
         made.start("r", patient, number=1)
-        await made.until(lambda: made.find("r").length == 3)
-        other = next(each for each in made.members if each is not made.owner("r"))
-        other.executor.tick()
-        assert RunId("r") not in other.executor.cached
-        await asyncio.sleep(YOUNG_S + 0.1)
-        other.executor.tick()
-        assert RunId("r") in other.executor.cached
+        other = next(each for each in made.members if each is not made.owner("r")).executor
+        for _ in range(2):
+            await asyncio.sleep(UNREAD_S + 1)
+            other.tick()
+            assert not other.cached
+            await other.wait_until_caught_up("r", 1)
+            assert [each.name for each in other.pending_steps("r")] == ["say"]
 
 
 @run

@@ -191,7 +191,7 @@ def test_a_member_without_the_code_asks_the_owner(monkeypatch):
     def shown():
         views = cluster.ask(number, lambda engine: engine.services.lookup.show("r"))
         cluster.until(views.__len__)
-        assert (views[0].owner, views[0].standing) == (owner, [])
+        assert (views[0].owner, bool(views[0].standing)) == (owner, bool(views[0].progress))
         return [*map(astuple, views[0].progress)]
 
     assert shown() == [("items", 6, 2, 1, 2, 0)]

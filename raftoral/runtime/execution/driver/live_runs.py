@@ -6,14 +6,12 @@ from collections import Counter
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from raftoral.replay.waits import ComputeWait
 from raftoral.runtime.execution.driver.step_counts import attempt_states
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.ids import NodeId, RunId
-    from raftoral.replay.interpreter import Replay
     from raftoral.runtime.execution.driver.executor import Executor
     from raftoral.runtime.execution.driver.step_counts import AttemptState, PendingStep
 
@@ -40,17 +38,6 @@ def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
         return "node that can run it"
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
-
-
-def has_parallel_activities(replay: Replay) -> bool:
-    """Return whether a run waits for several activities, so that one may wait for a handover while another runs."""
-    return sum(isinstance(each, ComputeWait) for each in replay.waits.values()) > 1
-
-
-def uses_workers(executor: Executor, replay: Replay) -> bool:
-    """Return whether a run waits for an activity that runs in a worker process."""
-    calls = (each.effect.call for each in replay.waits.values() if isinstance(each, ComputeWait))
-    return any(executor.implementation(call)[1] for call in calls)
 
 
 def waiting_for(executor: Executor, run_id: RunId) -> str:

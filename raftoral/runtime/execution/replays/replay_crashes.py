@@ -1,6 +1,6 @@
 """Finds the run whose workflow code ends this node's process, for example by exhausting its memory.
 
-Every member of a group replays every run, so one such run would end all nodes, again at each start. A node therefore
+Each next owner replays the run, so one such run would end all nodes in turn, again at each start. A node therefore
 keeps a file in its data folder, and removes it when it stops cleanly. A process that finds the file knows that the last
 one crashed, and from then on notes in it which run it is replaying. The file is mapped into memory, so a note
 survives the process and needs no system call.
