@@ -11,9 +11,11 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from raftoral.runtime.execution.driver.object_sizes import estimate_size
+from raftoral.runtime.execution.replays.guard import RUN
 from raftoral.runtime.settings import CACHE_MB
 
 if TYPE_CHECKING:
@@ -92,8 +94,9 @@ class CacheBudget:
         if replay is None or not cached.core.is_evictable():
             return
         started, size = self._guard.clock(), run.size
-        with suppress(BaseException), self._guard.watchdog:  # `__sizeof__` is application code.
-            size += estimate_size(replay.root, replay.cells)
+        with suppress(BaseException):  # `__sizeof__` is application code.
+            estimate = partial(estimate_size, replay.root, replay.cells)
+            size += self._guard.run((RUN, run.name, run.version), estimate, run, is_final=True)
         cached.weigh_at = cached.cost + REWEIGH_FACTOR * (self._guard.clock() - started)
         self.total += size - cached.size
         cached.size, self._newest = size, cached.id

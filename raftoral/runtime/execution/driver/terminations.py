@@ -104,7 +104,9 @@ class Terminations:
         replay, waits = Replay(run.id, loader.start(code), known=events), list["Wait"]()
         try:
             key = TERMINATION, run.name, run.version
-            await self._guard.run_job(key, partial(_collect_waits, replay, events, waits))
+            await self._guard.run_job(
+                key, partial(_collect_waits, replay, events, waits), run_id=run.id
+            )
         finally:
             # If one branch loops or diverges, the steps of the others are still open.
             if self._is_unchanged(run):
@@ -139,4 +141,4 @@ def _collect_waits(
         replay.feed_all(events)
     finally:
         waits += replay.waits.values()
-        replay.close()
+        replay.close_fully()
