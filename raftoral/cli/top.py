@@ -42,6 +42,8 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
             render.table(columns, rows)
     for view in report.rollbacks:
         print(f"{rollback_line(view)}. See `raftoral versions compare {shlex.quote(view.name)}`")
+    for warning in report.warnings:
+        render.line(f"{warning.text}. {warning.hint}")
 
 
 def top(

@@ -1,0 +1,73 @@
+"""Names the workflow code that takes the nodes' time or memory, for `raftoral doctor` and `raftoral attention`.
+
+Each node reports its own among its `Symptoms`. The reports have versions and source lines, but no values.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.runtime.execution.driver.cache_budget import MB, MemoryUse
+from raftoral.runtime.execution.replays.guard import RUN, SlowCode
+from raftoral.runtime.explanations import literal, plural
+from raftoral.runtime.peer_records import read_response
+from raftoral.runtime.views import WarningView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from raftoral.ids import NodeId
+    from raftoral.runtime.monitoring.symptoms import Symptoms
+
+REPORTED_MAX: Final = 10
+SLOW_S: Final = 5
+"""Code that was never aborted is reported after this much time in long calls. A busy machine causes some too."""
+
+
+def slow_rows(records: Iterable[SlowCode]) -> list[list[Any]]:
+    """Return a node's slowest code as it is sent to peers."""
+    notable = [each for each in records if each.aborts or each.seconds >= SLOW_S]
+    notable.sort(key=lambda each: (not each.aborts, -each.seconds))
+    return [
+        [*each._replace(seconds=max(1, round(each.seconds)))] for each in notable[:REPORTED_MAX]
+    ]
+
+
+def code_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
+    """Yield a warning for each version with slow code, and for each node whose memory budget is full."""
+    by_code: dict[tuple[object, ...], list[SlowCode]] = {}
+    for _, reported in sorted(symptoms.items()):
+        for row in reported.slow_code:
+            code = read_response(SlowCode, row)
+            by_code.setdefault((code.kind, code.workflow, code.version), []).append(code)
+    yield from map(_slow_warning, by_code.values())
+    for node, reported in sorted(symptoms.items()):
+        if reported.memory:
+            yield _memory_warning(node, read_response(MemoryUse, reported.memory))
+
+
+def _slow_warning(reports: list[SlowCode]) -> WarningView:
+    code = max(reports, key=lambda each: (each.aborts, each.seconds))
+    aborts, seconds = sum(each.aborts for each in reports), sum(each.seconds for each in reports)
+    name = code.workflow + f" version {code.version}" * bool(code.version)
+    subject = name if code.kind == RUN else f"the {code.kind} code of {name}"
+    text = f"{subject} has recently computed for {seconds:,} s at {code.line}"
+    hint = "Correct that code, or move the work into an activity"
+    if aborts:
+        text += f", and was aborted {plural(aborts, 'time')}"
+    if aborts and code.kind == RUN:
+        where = shlex.quote(f"workflow == {literal(code.workflow)} and version == {code.version}")
+        hint += f". To end all live runs of that version, see `raftoral bulk terminate --where {where} --dry-run`"
+    return WarningView("code_slow", "warning" if aborts else "note", text, hint)
+
+
+def _memory_warning(node: NodeId, use: MemoryUse) -> WarningView:
+    return WarningView(
+        "cache_full",
+        "note",
+        f"the memory budget of node {node} is full: {use.workflow} version {use.version} takes "
+        f"{use.size / MB:,.1f} MB for {plural(use.runs, 'run')} waiting at {use.line}",
+        "Evicted runs are replayed when they continue. Keep less in that workflow's variables, or raise --cache-mb",
+        node=node,
+    )
