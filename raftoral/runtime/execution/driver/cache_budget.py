@@ -157,7 +157,7 @@ class CacheBudget:
             return None
         sizes, counts = Counter[tuple[str, int, str]](), Counter[tuple[str, int, str]]()
         for cached, _, line in self._runs.values():
-            place = cached.core.run.name, cached.core.run.version, line
+            place = cached.core.run.name, int(cached.core.run.version), line
             sizes[place] += cached.size
             counts[place] += 1
         [(place, size)] = sizes.most_common(1)

@@ -141,4 +141,4 @@ def _collect_waits(
         replay.feed_all(events)
     finally:
         waits += replay.waits.values()
-        replay.close_fully()
+        replay.close()
