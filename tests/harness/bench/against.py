@@ -33,6 +33,9 @@ FIGURES = {
 RAW = Path("build/against/figures.json")
 """The figures of each round so far, by number of nodes."""
 
+CLUSTER_SHAPES = ("tiny", "list_json", "list_model")
+"""The shapes that are also measured on several nodes, where each takes twice as long."""
+
 SLICE_S = {"median_ms": 0.15, "steps_per_s": 0.5}
 IDLE_S = 10
 """A multiple of the periods of a node's regular work."""
@@ -82,7 +85,8 @@ def one_round(pythons: Sequence[Path], nodes: int, seconds: float) -> dict[str, 
         in_turn(programs, "steps_per_s tiny 0.5", 0)  # The warm-up.
         for name, slice_s in SLICE_S.items():
             figures[name] = [*map(median, in_turn(programs, f"{name} tiny {slice_s}", seconds))]
-        return figures | {shape: step_costs(programs, shape, seconds / 2) for shape in SHAPES}
+        shapes = SHAPES if nodes == 1 else CLUSTER_SHAPES
+        return figures | {shape: step_costs(programs, shape, seconds / 2) for shape in shapes}
 
 
 def main() -> None:
@@ -104,10 +108,10 @@ def main() -> None:
             figures = one_round(pythons[order], nodes, args.seconds)
             rounds.append({name: pair[order] for name, pair in figures.items()})
             RAW.write_text(json.dumps(seen))
-        for name, what in FIGURES.items():
+        for name in (each for each in FIGURES if each in rounds[0]):
             old, new = zip(*(each[name] for each in rounds), strict=True)
             ratios = [ours / theirs for theirs, ours in zip(old, new, strict=True)]
-            label = f"{nodes} node{'s' * (nodes > 1)}, {what}"
+            label = f"{nodes} node{'s' * (nodes > 1)}, {FIGURES[name]}"
             print(
                 f"{label:40}{median(old):10,.1f}{median(new):11,.1f}  {median(ratios):.2f} "
                 f"({min(ratios):.2f} to {max(ratios):.2f})",
