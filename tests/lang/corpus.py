@@ -20,13 +20,14 @@ if TYPE_CHECKING:
 HERE = Path(__file__).parent
 
 
+@functools.cache
 def formatted(text: str) -> str | None:
     """Return the canonical text, or None for a text that does not parse."""
     return format_source(Source("x.rwf", text).clean(), Diagnostics())
 
 
 def sources() -> Iterator[tuple[str, str]]:
-    """Every text of this project that parses, by a name for people."""
+    """Every text of this project, by a name for people."""
     yield "effects", EFFECTS
     yield "failing", FAILING
     for folder in (asset("workflows"), asset("grammar"), HERE, HERE.parent / "repl"):
@@ -37,7 +38,26 @@ def sources() -> Iterator[tuple[str, str]]:
         yield f"reference {number}", text
 
 
-CORPUS = {name: text for name, text in sources() if formatted(text) is not None}
+@functools.cache
+def corpus() -> dict[str, str]:
+    """Return the texts that parse, by name. That takes a second, so no module calls it at import."""
+    return {name: text for name, text in sources() if formatted(text) is not None}
+
+
+def for_each(cases):
+    """Turn a law that takes a name into one test, with a subtest for each name in ``cases()``."""
+
+    def decorate(law):
+        def test(subtests):
+            assert cases()
+            for name in cases():
+                with subtests.test(name):
+                    law(name)
+
+        test.__doc__ = law.__doc__
+        return test
+
+    return decorate
 
 
 @functools.cache

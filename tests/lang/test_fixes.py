@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-import pytest
 
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.fixing import apply_fixes, apply_safe_fixes
 from raftoral.lang.read import read
 from raftoral.lang.source import Source, Span
+from tests.lang.corpus import for_each
 
 if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostic
@@ -25,22 +25,20 @@ def reports(source: Source) -> tuple[Diagnostic, ...]:
     return read(source).diagnostics.all()
 
 
-def offered() -> list[tuple[Source, Diagnostic, Fix]]:
+@cache
+def offered() -> dict[str, tuple[Source, Diagnostic, Fix]]:
     """Return every fix that the corpus of mistakes gets."""
     found = []
     for path in FILES:
         source = Source(path.name, re.sub(r" *###.*", "", path.read_text())).clean()
         found += [(source, one, fix) for one in reports(source) for fix in one.fixes]
-    return found
+    return {f"{each[0].path} {number}": each for number, each in enumerate(found)}
 
 
-OFFERED = offered()
-
-
-@pytest.mark.parametrize("number", range(len(OFFERED)))
-def test_a_fix_answers_its_report(number: int) -> None:
+@for_each(offered)
+def test_a_fix_answers_its_report(name: str) -> None:
     """After the change the report is gone, and what is read before it is as it was."""
-    source, report, fix = OFFERED[number]
+    source, report, fix = offered()[name]
     text, count = apply_fixes(source.text, [fix])
     assert count == 1
     before = [(one.code, one.message) for one in reports(source)]
@@ -51,11 +49,11 @@ def test_a_fix_answers_its_report(number: int) -> None:
 
 def test_most_misspelt_words_have_a_fix() -> None:
     """Names, words and slips are offered for replacement, some of them safely."""
-    assert len(OFFERED) > 25
+    assert len(offered()) > 25
     assert {"RWF0001", "RWF0002", "RWF0003", "RWF0005", "RWF0201", "RWF0203"} <= {
-        one.code for _, one, _ in OFFERED
+        one.code for _, one, _ in offered().values()
     }
-    assert {one.code for _, one, fix in OFFERED if fix.safe} >= {"RWF0003", "RWF0005"}
+    assert {one.code for _, one, fix in offered().values() if fix.safe} >= {"RWF0003", "RWF0005"}
 
 
 def test_safe_fixes_are_made_until_none_is_left() -> None:

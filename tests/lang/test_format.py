@@ -13,7 +13,7 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import FIELDS, LISTS, MEMBERS, WIDTH, format_source
 from raftoral.lang.source import Source
-from tests.lang.corpus import CORPUS, formatted, read_tokens
+from tests.lang.corpus import corpus, for_each, formatted, read_tokens
 
 _SKIPPED = re.compile(r'"""[\s\S]*?"""|"(?:\\.|[^"\\\n])*"|(#[^\n]*)')
 
@@ -40,31 +40,31 @@ def without_blanks(text: str) -> str:
 
 def test_the_corpus_is_large_enough() -> None:
     """The laws below are about dozens of texts."""
-    assert len(CORPUS) > 40
+    assert len(corpus()) > 40
 
 
-@pytest.mark.parametrize("name", CORPUS)
+@for_each(corpus)
 def test_nothing_is_lost(name: str) -> None:
     """Formatting keeps every token but commas, and every comment, in their order."""
-    text = CORPUS[name]
+    text = corpus()[name]
     found = formatted(text)
     assert found is not None
     assert tokens(found) == tokens(text)
     assert comments(found) == comments(text)
 
 
-@pytest.mark.parametrize("name", CORPUS)
+@for_each(corpus)
 def test_twice_is_once(name: str) -> None:
     """Formatting what is formatted changes nothing."""
-    once = formatted(CORPUS[name])
+    once = formatted(corpus()[name])
     assert once is not None
     assert formatted(once) == once
 
 
-@pytest.mark.parametrize("name", CORPUS)
+@for_each(corpus)
 def test_the_layout_of_the_author_does_not_matter(name: str) -> None:
     """Whatever blanks and line ends stand between the tokens, the answer is the same."""
-    text = without_comments(CORPUS[name])
+    text = without_comments(corpus()[name])
     chance = Random(name)
     words = list(map(str, read_tokens(text)))
     wanted = formatted(text)
@@ -74,10 +74,10 @@ def test_the_layout_of_the_author_does_not_matter(name: str) -> None:
         assert formatted(shaken) == without_blanks(wanted)
 
 
-@pytest.mark.parametrize("name", CORPUS)
+@for_each(corpus)
 def test_comments_anywhere_are_kept(name: str) -> None:
     """A comment between any two tokens, behind the first or on its own line, survives as it is."""
-    text = CORPUS[name]
+    text = corpus()[name]
     chance = Random(name)
     places = [token.end_pos or 0 for token in read_tokens(text)]
     for _ in range(2):
@@ -92,21 +92,21 @@ def test_comments_anywhere_are_kept(name: str) -> None:
         assert formatted(found) == found, shaken
 
 
-@pytest.mark.parametrize("name", CORPUS)
+@for_each(corpus)
 def test_the_meaning_stays(name: str) -> None:
     """A formatted text compiles to the same meaning, or has the same mistakes."""
-    before = compile_source(Source("x.rwf", CORPUS[name]))
-    found = formatted(CORPUS[name])
+    before = compile_source(Source("x.rwf", corpus()[name]))
+    found = formatted(corpus()[name])
     assert found is not None
     after = compile_source(Source("x.rwf", found))
     assert [one.code for one in before.diagnostics] == [one.code for one in after.diagnostics]
     assert [one.meaning_hash for one in before.units] == [one.meaning_hash for one in after.units]
 
 
-@pytest.mark.parametrize("name", CORPUS)
+@for_each(corpus)
 def test_lines_fit(name: str) -> None:
     """No line is wider than it must be: 100 columns, but for a text that no break can shorten."""
-    found = formatted(without_comments(CORPUS[name]))
+    found = formatted(without_comments(corpus()[name]))
     assert found is not None
     for line in found.splitlines():
         assert len(line) <= WIDTH or '"' in line

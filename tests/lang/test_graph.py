@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from itertools import combinations
 from xml.etree import ElementTree as ET
 
@@ -18,23 +19,21 @@ from raftoral.lang.graph.svg import svg
 from raftoral.lang.parse import parse
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
-from tests.lang.corpus import CORPUS
+from tests.lang.corpus import corpus, for_each
 from tests.lang.diagrams import EVERYTHING
 
 
+@cache
 def workflows() -> dict[str, tuple[ast.WorkflowDef, Source]]:
     """Return every workflow of the corpus, and one that has every statement."""
     found = {}
-    for name, text in {**CORPUS, "everything": EVERYTHING}.items():
+    for name, text in {**corpus(), "everything": EVERYTHING}.items():
         source = Source(f"{name}.rwf", text).clean()
         tree = parse(source, Diagnostics())
         for one in tree.items if tree else ():
             if isinstance(one, ast.WorkflowDef) and one.block:
                 found[f"{name} {one.name.text} {one.version}"] = (one, source)
     return found
-
-
-WORKFLOWS = workflows()
 
 
 def nodes(flow: Flow) -> list[Node]:
@@ -56,7 +55,7 @@ def nodes(flow: Flow) -> list[Node]:
 
 def test_every_statement_is_drawn() -> None:
     """The workflow with every statement becomes a node of each kind, in the words of its source."""
-    one, source = WORKFLOWS["everything everything 1"]
+    one, source = workflows()["everything everything 1"]
     found = nodes(flow_of(one, source))
     kinds = {node.kind for node in found if not isinstance(node, Choice | Guard)}
     assert kinds == {
@@ -73,10 +72,10 @@ def test_every_statement_is_drawn() -> None:
     assert texts["local = (cell - 1) // 2"].kind == "let"
 
 
-@pytest.mark.parametrize("name", WORKFLOWS)
+@for_each(workflows)
 def test_nothing_covers_anything(name: str) -> None:
     """The boxes of a picture lie on the paper, and none over another."""
-    picture = ET.fromstring(svg(*WORKFLOWS[name]))
+    picture = ET.fromstring(svg(*workflows()[name]))
     width, height = float(picture.get("width", "0")), float(picture.get("height", "0"))
     boxes = []
     for shape in picture.iter("{http://www.w3.org/2000/svg}rect"):
@@ -94,10 +93,10 @@ def test_nothing_covers_anything(name: str) -> None:
         assert apart, (one, other)
 
 
-@pytest.mark.parametrize("name", WORKFLOWS)
+@for_each(workflows)
 def test_every_node_has_its_whole_text_as_a_tooltip(name: str) -> None:
     """What is cut off in a box can be read by pointing at it."""
-    one, source = WORKFLOWS[name]
+    one, source = workflows()[name]
     picture = ET.fromstring(svg(one, source))
     hints = [title.text or "" for title in picture.iter("{http://www.w3.org/2000/svg}title")]
     for node in nodes(flow_of(one, source)):
@@ -105,20 +104,20 @@ def test_every_node_has_its_whole_text_as_a_tooltip(name: str) -> None:
             assert any(hint.endswith(node.text) for hint in hints)
 
 
-@pytest.mark.parametrize("name", WORKFLOWS)
+@for_each(workflows)
 def test_every_line_of_a_chart_leads_from_a_node_to_a_node(name: str) -> None:
     """In the Mermaid text every node is declared once, and all but the first are reached.
 
     In a program with mistakes a statement may be there that nothing leads to.
     """
-    text = mermaid(*WORKFLOWS[name])
+    text = mermaid(*workflows()[name])
     declared = re.findall(r"^ *(?:subgraph )?(n\d+)[\[({]", text, re.MULTILINE)
     assert len(declared) == len(set(declared))
     ends = re.findall(r'^ *(n\d+) -\.?->(?:\|"[^"|]*"\|)? (n\d+)$', text, re.MULTILINE)
     frames = set(re.findall(r"subgraph (n\d+)", text))
     assert {name for line in ends for name in line} <= set(declared)
     reached = {to for _, to in ends}
-    if not read(WORKFLOWS[name][1]).diagnostics.has_errors:
+    if not read(workflows()[name][1]).diagnostics.has_errors:
         assert set(declared) - reached - frames == {"n1"}, text
     for line in text.splitlines():
         assert '"' not in re.sub(r'"[^"]*"', "", line), line
@@ -163,6 +162,6 @@ def test_the_picture_of_the_reference_is_that_of_the_workflow(rewrite: bool) -> 
 
 def test_the_picture_of_the_examples_is_that_of_its_file() -> None:
     """The picture in the list of workflows is what `raftoral graph` draws of the file beside it."""
-    (found,) = [each for name, each in WORKFLOWS.items() if "patterns.deferred_choice" in name]
+    (found,) = [each for name, each in workflows().items() if "patterns.deferred_choice" in name]
     page = (asset("workflows") / "README.md").read_text()
     assert f"```mermaid\n{mermaid(*found)}```\n" in page

@@ -6,7 +6,6 @@ from importlib.metadata import entry_points
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-import pytest
 from pygments import token as t
 from pygments.lexers import get_lexer_by_name, get_lexer_for_filename
 
@@ -14,7 +13,7 @@ from raftoral.lang import grammar
 from raftoral.lang.lexer import RwfLexer
 from raftoral.lang.types import SIMPLE
 from raftoral.lang.words import GROUPS, TYPES
-from tests.lang.corpus import CORPUS, parser, read_tokens
+from tests.lang.corpus import corpus, for_each, parser, read_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,10 +46,10 @@ def painted(text: str) -> Iterator[tuple[int, Any, str]]:
     yield from RwfLexer(stripnl=False, ensurenl=False).get_tokens_unprocessed(text)
 
 
-@pytest.mark.parametrize("name", CORPUS)
+@for_each(corpus)
 def test_painters_see_what_the_parser_sees(name: str) -> None:
     """Each token of the grammar is painted as its kind, a word as a word and a name as a name."""
-    text = CORPUS[name]
+    text = corpus()[name]
     kinds = {start: kind for start, kind, _ in painted(text)}
     assert t.Error not in kinds.values()
     fixed = grammar.fixed_texts(parser())

@@ -2,35 +2,38 @@
 
 from __future__ import annotations
 
+from functools import cache
 from random import Random
-
-import pytest
 
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.editor.completion import Document
 from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
-from tests.lang.corpus import CORPUS
+from tests.lang.corpus import corpus, for_each
 from tests.lang.diagrams import EVERYTHING
 
-SOUND = {
-    name: text
-    for name, text in {**CORPUS, "everything": EVERYTHING}.items()
-    if "import" not in text and not read(Source("x.rwf", text).clean()).diagnostics.has_errors
-}
+
+@cache
+def sound():
+    """Return the programs without errors or imports."""
+    return {
+        name: text
+        for name, text in {**corpus(), "everything": EVERYTHING}.items()
+        if "import" not in text and not read(Source("x.rwf", text).clean()).diagnostics.has_errors
+    }
 
 
 def test_the_corpus_is_large_enough() -> None:
     """The law below is about many programs, with every kind of statement among them."""
-    assert len(SOUND) > 12
-    assert "everything" in SOUND
+    assert len(sound()) > 12
+    assert "everything" in sound()
 
 
-@pytest.mark.parametrize("name", SOUND)
+@for_each(sound)
 def test_renaming_everywhere_changes_nothing(name: str) -> None:
     """A name of a program, changed at its declaration and all its uses, is as good as before."""
-    document = Document("x.rwf", SOUND[name], lambda path: None)
+    document = Document("x.rwf", sound()[name], lambda path: None)
     assert document.index is not None
     before = [one.code for one in document.read.diagnostics.all()]
     symbols = document.index.symbols

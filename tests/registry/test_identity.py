@@ -90,7 +90,7 @@ FILES = {"app.py": APP, "shop_rules.py": RULES, "shop_prices.py": RULES}
 @pytest.fixture
 def define(tmp_path: Path) -> Iterator[Callable[..., Definition]]:
     """Return what gives the definition of `order` as a program registers it that has just started."""
-    names, path = set(sys.modules), [*sys.path]
+    path = [*sys.path]
 
     def define(*edits: tuple[str, str]) -> Definition:
         assert all(any(old in text for text in FILES.values()) for old, _ in edits)
@@ -103,8 +103,9 @@ def define(tmp_path: Path) -> Iterator[Callable[..., Definition]]:
 
     yield define
     sys.path[:] = path
-    for name in sys.modules.keys() - names:
-        del sys.modules[name]
+    # Only the application's modules: a second copy of a lazily imported module of the library has other classes.
+    for name in FILES:
+        sys.modules.pop(name.removesuffix(".py"), None)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from tests.harness.conformance.cases import CASES, NOT_EXPRESSIBLE
-from tests.harness.conformance.programs import PROGRAMS, UNWRITTEN
+from tests.harness.conformance.programs import UNWRITTEN, programs
 from tests.harness.conformance.requirements import folder, read
 from tests.harness.conformance.runner import verdict
 
@@ -18,7 +18,7 @@ def main() -> int:
     parser.add_argument("corpora", type=Path, help="a folder with */test-requirements/*/*.yaml")
     parser.add_argument("--lang", choices=("python", "rwf"), default="python")
     given = parser.parse_args()
-    cases, reasons = (PROGRAMS, UNWRITTEN) if given.lang == "rwf" else (CASES, NOT_EXPRESSIBLE)
+    cases, reasons = (programs(), UNWRITTEN) if given.lang == "rwf" else (CASES, NOT_EXPRESSIBLE)
     paths = folder(given.corpora)
     if not paths:
         print(f"no requirements under {given.corpora}", file=sys.stderr)

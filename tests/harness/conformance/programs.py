@@ -1,12 +1,13 @@
 """The requirements as `.rwf` files, one a suite; each has the activities of its Python case.
 
-Children are `.rwf` as well. `PROGRAMS` has all of them by id, `rwf/*.rwf` their text.
+Children are `.rwf` as well. `programs` has all of them by id, `rwf/*.rwf` their text.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -28,7 +29,8 @@ UNWRITTEN: Final[dict[str, str]] = {**NOT_EXPRESSIBLE}
 """Why there is no program; what no Python workflow can do no program can."""
 
 
-def _programs() -> dict[str, Callable[[], Case]]:
+@cache
+def programs() -> dict[str, Callable[[], Case]]:
     """Return the cases of all files; `ValueError` with the reports for a file that has any."""
     found: dict[str, Callable[[], Case]] = {}
     for path in FILES:
@@ -47,6 +49,3 @@ def _case(
     number: str, definition: Definition, children: tuple[Definition, ...]
 ) -> Callable[[], Case]:
     return lambda: replace(CASES[number](), flow=definition, children=children)
-
-
-PROGRAMS: Final = _programs()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
 
@@ -14,31 +14,22 @@ from raftoral.lang.format import format_source
 from raftoral.lang.source import Source
 from tests.harness.conformance.cases import CASES, NOT_EXPRESSIBLE
 from tests.harness.conformance.mapping import difference
-from tests.harness.conformance.programs import FILES, PROGRAMS, UNWRITTEN
+from tests.harness.conformance.programs import FILES, UNWRITTEN, programs
 from tests.harness.conformance.requirements import folder, read
 from tests.harness.conformance.runner import lists_all, run, told, verdict
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.harness.conformance.cases import Case
 
 ROOT = os.environ.get("RAFTORAL_CORPORA", "")
 PATHS = folder(Path(ROOT)) if ROOT else []
 ENDS: Final = ("ExecutionSucceeded", "ExecutionFailed")
-LANGUAGES: Final[dict[str, tuple[dict[str, Callable[[], Case]], dict[str, str]]]] = {
-    "python": (CASES, NOT_EXPRESSIBLE),
-    "rwf": (PROGRAMS, UNWRITTEN),
-}
 
 
 @pytest.mark.skipif(not PATHS, reason="set RAFTORAL_CORPORA to a folder with such requirements")
-@pytest.mark.parametrize("language", LANGUAGES)
+@pytest.mark.parametrize("language", ["python", "rwf"])
 @pytest.mark.parametrize("path", PATHS, ids=lambda path: path.stem)
 def test_a_requirement_is_met_also_with_a_crash_at_every_event(path: Path, language: str) -> None:
     """Result and order of events are the required ones; a crash after any event changes nothing."""
     one = read(path)
-    cases, reasons = LANGUAGES[language]
+    cases, reasons = (programs(), UNWRITTEN) if language == "rwf" else (CASES, NOT_EXPRESSIBLE)
     if one.id in reasons:
         pytest.skip(reasons[one.id])
     assert one.id in cases
@@ -50,9 +41,9 @@ def test_a_requirement_is_met_also_with_a_crash_at_every_event(path: Path, langu
 def test_a_history_that_lacks_an_event_or_a_detail_meets_nothing(path: Path) -> None:
     """Without any one of its wanted events, or of what they tell, a history is not the required one."""
     one = read(path)
-    if one.id not in PROGRAMS or not lists_all(one):
+    if one.id not in programs() or not lists_all(one):
         pytest.skip("it has no program, or leaves events open")
-    case = PROGRAMS[one.id]()
+    case = programs()[one.id]()
     events = told(case, run(one, case))
     if one.events[-1]["EventType"] not in ENDS:
         events = [event for event in events if event.type not in ENDS]
@@ -70,10 +61,10 @@ def wanted(event: dict[str, Any]) -> bool:
     return isinstance(details, dict) and any(value != "*" for value in details.values())
 
 
-@pytest.mark.parametrize("language", LANGUAGES)
+@pytest.mark.parametrize("language", ["python", "rwf"])
 def test_what_is_not_expressible_has_a_reason_and_no_workflow(language: str) -> None:
     """Each requirement either has a workflow or a reason why it has none."""
-    cases, reasons = LANGUAGES[language]
+    cases, reasons = (programs(), UNWRITTEN) if language == "rwf" else (CASES, NOT_EXPRESSIBLE)
     assert all(reasons.values())
     assert not cases.keys() & reasons.keys()
     assert cases.keys() | reasons.keys() == CASES.keys() | NOT_EXPRESSIBLE.keys()
