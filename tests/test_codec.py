@@ -56,6 +56,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.long
 @given(values)
 def test_a_value_comes_back_as_it_was(value: Value) -> None:
     """Reading the bytes of any storable value gives that value, of the same type."""
@@ -65,6 +66,7 @@ def test_a_value_comes_back_as_it_was(value: Value) -> None:
     assert pack(back) == pack(value)
 
 
+@pytest.mark.long
 @given(st.dictionaries(st.text(max_size=5), scalars, max_size=8))
 def test_the_order_of_a_map_does_not_matter(value: dict[str, Value]) -> None:
     """Two maps of the same pairs have the same bytes however they were made."""
@@ -288,6 +290,7 @@ def _nested_in(value: object, depth: int) -> object:
     return value
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_bytes_are_read_if_and_only_if_pack_would_write_them(seed: int) -> None:
     """For anything that msgpack reads: `unpack` takes it exactly if packing it gives those bytes."""

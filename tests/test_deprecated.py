@@ -125,6 +125,7 @@ def formatted(text, tmp_path):
     return file.read_text()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("top", "line", "new"),
     [
@@ -166,6 +167,7 @@ def test_fmt_leaves_a_call_whose_rewriting_would_change_the_hash(call, tmp_path)
     assert "new version" in warning.notes[0]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("top", "line"),
     [
@@ -196,6 +198,7 @@ def test_a_tested_variable_may_still_be_treated_as_optional(line) -> None:
     assert compile_source(Source("w.rwf", text.replace("var v", "let v"))).has_errors
 
 
+@pytest.mark.long
 def test_a_text_that_the_first_release_compiled_differently_is_still_its_version(
     tmp_path, monkeypatch
 ) -> None:
@@ -240,6 +243,7 @@ def test_an_old_command_line_becomes_the_one_that_the_warning_names(
     assert (f"is deprecated; use `raftoral {new}`" in capsys.readouterr().err) == (old != new)
 
 
+@pytest.mark.long
 def test_an_old_script_of_the_debugger_keeps_its_commands_and_exit_codes(tmp_path, capsys) -> None:
     """`step` moves by events, `b` goes back, and `e` shows the last event."""
     history, script = str(GOLDEN / "rwf-order.rhx"), tmp_path / "steps.txt"
@@ -264,6 +268,7 @@ def test_an_old_script_of_the_debugger_keeps_its_commands_and_exit_codes(tmp_pat
     assert main(["repl", str(other), "--history", history, "--script", str(script)]) == 1
 
 
+@pytest.mark.long
 def test_the_first_client_still_drives_a_node() -> None:
     """Its methods have their own arguments and results."""
     text = (

@@ -26,6 +26,7 @@ def some_key(chance: Random) -> bytes:
     return bytes(chance.choice(b"\x00ab\xfe\xff") for _ in range(chance.randrange(4)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_a_map_agrees_with_a_dictionary(seed: int) -> None:
     """Any puts and deletes leave what a dictionary holds, scanned in any way."""
@@ -47,6 +48,7 @@ def test_a_map_agrees_with_a_dictionary(seed: int) -> None:
     assert store.items() == plain
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_an_overlay_shows_its_writes_over_the_base(seed: int) -> None:
     """Reads through two overlays equal a dictionary that took every write at once."""

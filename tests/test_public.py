@@ -8,6 +8,8 @@ import subprocess
 import sys
 from importlib import import_module
 
+import pytest
+
 import raftoral
 
 
@@ -33,6 +35,7 @@ def test_a_command_does_not_wait_for_the_engine() -> None:
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.long
 def test_a_node_needs_none_of_the_libraries_that_only_some_applications_have() -> None:
     """Models are known by what they have, so pydantic and attrs are imported by those who use them."""
     code = "import raftoral, sys; raftoral.Node, raftoral.Client; print({*sys.modules} & {'pydantic', 'attr'})"

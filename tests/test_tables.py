@@ -12,6 +12,7 @@ ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
 _DOTTED = re.compile(r"`(?:raftoral\.)?([a-z_]+(?:\.[A-Za-z_]+)+)`")
 
 
+@pytest.mark.long
 def test_every_dotted_name_in_the_architecture_exists() -> None:
     """This covers the walks, the invariants, the design notes and the recipes."""
     pages = [ROOT / "CONTRIBUTING.md", *(ROOT / "docs" / "design").glob("*.md")]

@@ -113,6 +113,7 @@ def test_a_finished_call_that_is_now_rejected_is_not_made_again():
 
 
 # ------------------------------------------------------------------ between turns
+@pytest.mark.sampled
 @pytest.mark.parametrize("via", ["deps", "prompt"])
 def test_a_sub_agent_parks_if_a_stored_sibling_had_changed_deps(via):
     """No later request of the parent shows the change."""
@@ -149,6 +150,7 @@ def test_a_hand_off_parks_if_its_response_was_replaced():
     check_parks(lambda: desk.run("go", instructions=f"{is_first()}"), "agent 'desk' has another")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", ["direct", "in a part", "after a writer"])
 @pytest.mark.parametrize("cause", ["deploy", "outage"])
 def test_an_agent_parks_if_the_one_before_it_ends_differently(cause, shape):

@@ -11,6 +11,8 @@ from raftoral.replay.history import Remembered
 from tests.agents.playing import world_of
 from tests.agents.random_agents import Ledger, RandomAgent
 
+pytestmark = pytest.mark.long
+
 
 def run_durably(seed, fails_at=None, crashes_at=()):
     """Return the result, the ledger and the number of parts. The node crashes after the parts in ``crashes_at``."""

@@ -41,6 +41,7 @@ def test_only_cr_and_lf_end_a_line_of_a_stream(end, size):
     assert [*iter_blocking(connection._iter_lines(parts()))] == LINES
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "refusal",
     [
@@ -127,6 +128,7 @@ def test_run_is_one_request(node):
     assert wire.seen == ["POST"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("old", [False, True])
 def test_run_ends_in_the_same_ways_on_a_node_that_does_not_wait(node, monkeypatch, old):
     """With a result, parked, or at its timeout; and after the first request for a long run."""
@@ -147,6 +149,7 @@ def test_run_needs_the_scope_to_read(node):
         client.run(mirror, 1)
 
 
+@pytest.mark.long
 def test_an_async_client_serves_one_loop_after_another_and_need_not_be_closed(node, caplog):
     """Its connections end with each loop. A name in its URL is not sent, as by the blocking client."""
     client = AsyncClient(node.url.replace("//", "//me:secret@"), token=node.create_token("all"))

@@ -105,6 +105,7 @@ def test_refusals_are_counted_between_two_lines(caplog: pytest.LogCaptureFixture
     assert [line.split()[1] for line in caplog.messages] == ["1", "3"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "sent"),
     [(b"", b""), (b"", GET[:-2]), (b"", POST), (b"", POST + b'{"name":'), (GET, GET[:-2])],
@@ -147,6 +148,7 @@ def test_an_idle_connection_outlives_what_clients_keep(monkeypatch: pytest.Monke
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_an_answer_may_take_longer_than_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever waits for a run has sent its request, so the limit is not for it."""
     monkeypatch.setattr(connections, "REQUEST_SECONDS", 0.05)

@@ -16,6 +16,9 @@ import pytest
 from raftoral import BlockingNode, Flow, Money, ReceiveSignal, Registry, workflow
 from tests.values.samples import EVERYTHING, carrying, holder
 
+pytestmark = pytest.mark.long
+
+
 DOCS = Path(__file__).parents[2] / "docs"
 FLOWS = """
 record Order { id: string, total: money<EUR>, tags: list<string> }
@@ -118,7 +121,6 @@ with AuthenticatedClient(sys.argv[1], sys.argv[2], httpx_args={"trust_env": Fals
 """
 
 
-@pytest.mark.long
 def test_a_client_generated_from_openapi_has_every_operation_and_calls_a_node(node, tmp_path):
     """The generator drops what it cannot read with a warning, so a warning fails."""
     token = node.create_token("all")

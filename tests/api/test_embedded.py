@@ -81,6 +81,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         assert not thread.is_alive()
 
 
+@pytest.mark.long
 def test_commands_reach_a_node_in_a_service(
     service: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,6 +102,7 @@ def test_other_nodes_are_told_the_ports_that_were_given_out(service: str) -> Non
     assert 0 not in [int(each.rpartition(":")[2]) for each in (node.address, node.http)]
 
 
+@pytest.mark.long
 def test_a_stream_of_a_mounted_api_goes_on_though_it_is_cut(
     service: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +180,7 @@ assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("more", ["", "import atexit; atexit.register(node.stop)", FORKS])
 def test_a_blocking_node_stops_when_the_interpreter_ends(tmp_path: Path, more: str) -> None:
     """Nothing has to be called for it, and it does no harm if it is. A forked process asks its parent's node."""
@@ -194,6 +197,7 @@ print(node.id)
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.long
 def test_a_script_without_a_main_guard_is_told_about_it(tmp_path: Path) -> None:
     """The processes of its activities import it, which must not start another node."""
     done = run_script(

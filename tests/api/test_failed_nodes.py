@@ -82,6 +82,7 @@ def test_a_node_opens_again_after_a_storage_error(tmp_path, broken):
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "text"),
     [
@@ -105,6 +106,7 @@ def test_a_node_stays_failed_after_other_errors(tmp_path, error, text):
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_waiting", [True, False], ids=["a worker", "a new process"])
 def test_another_process_takes_over_from_a_failed_node(tmp_path, is_waiting):
     """It gets the folder and the HTTP port, and the failed process becomes its worker."""

@@ -89,6 +89,7 @@ def rpc(node, auth):
         yield call
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["ReadStream", "Watch", "Follow", "Changes"])
 def test_wait_ms_ends_a_grpc_stream_without_ok(rpc, method):
     """OK would say that the run has ended."""
@@ -175,6 +176,7 @@ def test_a_lone_surrogate_is_kept_in_a_value_and_refused_elsewhere(node, web, rp
         assert post(path, **body).status_code == 400, body
 
 
+@pytest.mark.long
 def test_a_quiet_stream_gets_its_headers_and_pings(monkeypatch):
     """A proxy needs both. A relay stands in for it, and reads the node's HTTP/2 frames."""
     monkeypatch.setattr("raftoral.api.grpc.KEEP_ALIVE_SECONDS", 0.05)

@@ -54,6 +54,7 @@ def watched(monkeypatch):
     return seen
 
 
+@pytest.mark.long
 def test_the_waits_of_one_client_share_connections(monkeypatch, watched):
     """Each ends with its own result or error, or on its timeout. Cancelling some strands none."""
 
@@ -77,6 +78,7 @@ def test_the_waits_of_one_client_share_connections(monkeypatch, watched):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_the_threads_of_a_blocking_client_share_connections(monkeypatch, watched):
     """They take turns to send the shared requests."""
 
@@ -97,6 +99,7 @@ def test_the_threads_of_a_blocking_client_share_connections(monkeypatch, watched
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_the_waits_of_many_clients_leave_room_for_other_calls(monkeypatch):
     """Excess waits and streams get a 503, which clients retry for as long as they wait."""
 
@@ -122,6 +125,7 @@ def test_the_waits_of_many_clients_leave_room_for_other_calls(monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_waits_poll_a_node_that_cannot_share_them(monkeypatch):
     """A node of release 0.4 lacks that call."""
     refused = []
@@ -144,6 +148,7 @@ def test_waits_poll_a_node_that_cannot_share_them(monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_an_update_without_a_slot_to_wait_in_is_sent_again(monkeypatch):
     """It is handled once, and its caller gets the response."""
 

@@ -41,6 +41,7 @@ def test_every_path_of_a_configuration_is_anchored_once(folders):
     assert NodeConfig().anchored() == NodeConfig(working_folder=str(there))
 
 
+@pytest.mark.long
 def test_a_node_a_worker_and_a_client_keep_their_paths(folders):
     """The takeover and the restart happen after the change of directory."""
     here, there = folders
@@ -106,6 +107,7 @@ def test_a_worker_process_imports_from_the_first_directory(folders, monkeypatch)
     asyncio.run(main())
 
 
+@pytest.mark.long
 @only_linux
 def test_a_data_folder_may_have_any_name(folders):
     """A worker reaches the node and takes over, and no other folder appears."""

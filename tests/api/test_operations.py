@@ -123,6 +123,7 @@ def test_a_handle_follows_its_run(api):
         assert (last.position + len(last.events), last.complete) == (count, True)
 
 
+@pytest.mark.long
 def test_a_schema_keeps_its_floats(api, callers):
     """It crosses as JSON, which keeps the order of its fields."""
     schemas = api.describe("label").schemas
@@ -286,6 +287,7 @@ def test_a_worker_with_other_code_starts_and_deploys_nothing(callers, data, new)
     assert callers["worker"].deploy(mirror)[0].version == 1
 
 
+@pytest.mark.long
 def test_interceptors_see_each_call_once(tmp_path):
     """In the worker that makes it, or on the node if it comes from outside, whatever its headers say."""
 

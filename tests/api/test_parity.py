@@ -186,6 +186,7 @@ def stable(method, result):
     return [stable("", each) for each in result] if isinstance(result, list) else result
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "examples"), [(1, 6), pytest.param(2, 30, marks=pytest.mark.long)]
 )

@@ -53,6 +53,7 @@ class Some:
 SOME = Some()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("use", "expected", "answer"),
     [
@@ -178,6 +179,7 @@ def test_a_schedule_is_dropped_as_it_was_seen() -> None:
     ]
 
 
+@pytest.mark.long
 def test_a_change_that_is_repeated_carries_the_same_request() -> None:
     """A client that got no answer asks with the same id, so that the change is made once."""
     asked: list[str] = []
@@ -319,6 +321,7 @@ def test_an_update_that_is_not_answered_is_no_error() -> None:
 
 
 # ------------------------------------------------------------------ streams
+@pytest.mark.long
 def test_a_run_is_watched_until_the_time_is_up() -> None:
     """Each change of the standing is told; after the timeout the stream ends in good order."""
     node = FakeNode()

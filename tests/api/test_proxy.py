@@ -38,6 +38,7 @@ workflow outer version 1 (who: string) -> string {
 """
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.skipif(NGINX is None, reason="nginx is not installed: apt install nginx-light"),
     pytest.mark.processes,
 ]

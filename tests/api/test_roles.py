@@ -28,6 +28,7 @@ def _short_waits(monkeypatch):
     monkeypatch.setattr(workers, "POLL_INTERVAL_S", 0.01)
 
 
+@pytest.mark.long
 def test_a_client_never_claims_the_folder(tmp_path):
     """It fails without a server, leaves the folder free when the server stops, and finds the next one."""
     data = tmp_path / "data"
@@ -58,6 +59,7 @@ def test_a_client_needs_a_folder_and_a_known_role():
         member(None, role="worker")
 
 
+@pytest.mark.long
 def test_a_command_takes_over_only_from_the_same_command(tmp_path, caplog):
     """A shell that outlives the server leaves its runs alone; a second worker replaces the first."""
     data = tmp_path / "data"

@@ -35,6 +35,7 @@ def test_client_sees_what_the_node_said() -> None:
     with_client(FakeNode(), use)
 
 
+@pytest.mark.long
 def test_client_waits_no_longer_than_told() -> None:
     """A run that goes on is returned as it stands after the timeout."""
     node = FakeNode()
@@ -74,6 +75,7 @@ def test_client_raises_the_class_that_the_node_raised() -> None:
     with_client(FakeNode(), use)
 
 
+@pytest.mark.long
 def test_client_repeats_while_the_node_is_unavailable() -> None:
     """A node between two leaders is asked again for the client's patience, then the error is told."""
     node = FakeNode(failing=errors.Unavailable("no leader"))
@@ -87,6 +89,7 @@ def test_client_repeats_while_the_node_is_unavailable() -> None:
     with_client(node, use)
 
 
+@pytest.mark.long
 def test_client_asks_the_next_node_if_one_is_away_or_cannot_serve() -> None:
     """Given several nodes, a call fails only if none of them can answer it."""
     lost = FakeNode(failing=errors.Unavailable("this node has left the cluster"))
@@ -105,6 +108,7 @@ def test_client_asks_the_next_node_if_one_is_away_or_cannot_serve() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_client_waits_for_a_node_that_restarts() -> None:
     """A node that has answered before is waited for; one that never did is not."""
 
@@ -195,6 +199,7 @@ def test_beyond_loopback_is_refused() -> None:
     open_listener("0.0.0.0", 0, insecure=True).close()
 
 
+@pytest.mark.long
 def test_stop_is_quick_with_a_request_in_flight() -> None:
     """Leaving the context ends within seconds although a client still waits."""
 

@@ -105,6 +105,7 @@ def test_the_command_line_refuses_options_without_a_start(capsys):
     assert "need --start WORKFLOW" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_a_plain_run_is_encrypted_from_its_first_restart_without_plain_mail(tmp_path):
     """Until then it gets plain values, since a run never mixes the two."""
 

@@ -27,6 +27,7 @@ def blocking_member(data, **settings):
     return BlockingNode(Registry(workflows=[echo]), data=data, listen=LISTEN, groups=1, **settings)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", [None, "client"])
 def test_a_stop_fails_the_calls_that_a_worker_forwards(tmp_path, role):
     """They do not reconnect, and the run is unaffected."""
@@ -52,6 +53,7 @@ def test_a_stop_fails_the_calls_that_a_worker_forwards(tmp_path, role):
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_stop_leaves_no_thread_blocked(tmp_path):
     """That includes a call that is not waiting for the node."""
     with blocking_member(tmp_path), ThreadPoolExecutor(4) as pool:
@@ -135,6 +137,7 @@ def app(environ, respond):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("thread_count", ["1", "2"])
 def test_a_relayed_stream_does_not_prevent_the_stop_of_a_gunicorn_worker(
     tmp_path, pytestconfig, thread_count

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+@pytest.mark.long
 def test_workers_share_a_node_and_one_takes_over(tmp_path: Path) -> None:
     """A call that is under way when the node ends is answered by the next one, and so is its repetition."""
 
@@ -66,6 +67,7 @@ def test_two_nodes_in_one_folder_are_a_mistake(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_successor_tries_until_it_can_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -91,6 +93,7 @@ def test_a_successor_tries_until_it_can_start(
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_callers_learn_why_a_successor_cannot_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +174,7 @@ def test_the_socket_is_private_wherever_it_has_to_be(
     rmtree(short)
 
 
+@pytest.mark.long
 def test_a_command_finds_the_node_of_its_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -34,6 +34,7 @@ def url():
         yield node.url
 
 
+@pytest.mark.long
 def test_no_option_of_any_command_drops_a_value(capsys):
     """Each is repeatable, or a second value is refused before the command runs."""
     checked = 0
@@ -114,6 +115,7 @@ def test_several_statuses(url, capsys):
         assert {each["id"] for each in json.loads(capsys.readouterr().out)} == ids
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "found"),
     [

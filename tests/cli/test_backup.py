@@ -13,6 +13,7 @@ from raftoral.cli import main
 ECHO = "workflow echo version 1 (text: string) -> string { return text }"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_a_backup_of_many_chunks_is_restored(tmp_path, capsys, monkeypatch, is_terminal) -> None:
     """A terminal gets the progress, a pipe does not; a file that is damaged in a chunk is refused as such."""

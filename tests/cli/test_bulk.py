@@ -96,6 +96,7 @@ def test_a_time_is_not_looked_up_by_its_text() -> None:
     assert Range(search.facet("due", instant)) in sources(Filter(), where, 0, None)
 
 
+@pytest.mark.long
 def test_counts_are_those_of_the_lists(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs from before the first count are counted too, and every change after it."""
     monkeypatch.setattr(counts, "SLICE", 1)
@@ -115,6 +116,7 @@ def test_counts_are_those_of_the_lists(client: Client, monkeypatch: pytest.Monke
         assert found == Counter((run.status, run.name) for run in client.list())
 
 
+@pytest.mark.long
 def test_a_bulk_command_asks_first_and_can_be_repeated(
     client: Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

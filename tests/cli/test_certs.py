@@ -80,6 +80,7 @@ def test_options_that_cannot_work(
     assert told.count("\n") == 1
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 @pytest.mark.parametrize("sort", ["folder", "files"])
@@ -108,6 +109,7 @@ def test_a_node_starts_beyond_loopback_with_certificates(
     assert "Traceback" not in told
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 def test_a_joiner_of_another_authority_gets_one_message(certs: Path, tmp_path: Path) -> None:

@@ -122,6 +122,7 @@ def test_the_application_is_compared(tmp_path: Path, capsys: Capture) -> None:
     assert "there is no file nothing.py" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_the_example_fits_its_application(capsys: Capture) -> None:
     """Nothing is found in the samples: not in order.rwf with the application beside it, not in any."""
     app = str(asset("workflows") / "order.py")

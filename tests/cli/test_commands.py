@@ -210,6 +210,7 @@ def test_what_cannot_work_exits_with_2(
     assert shown.out == ""
 
 
+@pytest.mark.long
 def test_optimized_python_is_refused() -> None:
     """A node does not start without its assertions."""
     done = subprocess.run(
@@ -223,6 +224,7 @@ def test_optimized_python_is_refused() -> None:
     assert "python -O" in done.stderr
 
 
+@pytest.mark.long
 def test_taken_http_port_is_told() -> None:
     """Starting on a taken port exits with 5 and names who has it."""
     with open_listener("127.0.0.1", 0) as sock:
@@ -255,6 +257,7 @@ def test_run_prints_the_id(served: Served, capsys: pytest.CaptureFixture[str]) -
     assert served.node.inputs["o-1"] == {"a": 1}
 
 
+@pytest.mark.long
 def test_run_reads_input_from_a_file_and_from_a_pipe(served: Served, tmp_path: Path) -> None:
     """--input takes @FILE and - besides JSON."""
     (tmp_path / "in.json").write_text('{"a": 2}')
@@ -383,6 +386,7 @@ def test_the_doctor_says_what_is_wrong_and_what_helps(
     assert ("Start one with `raftoral dev`" in said, said.count("--node")) == (True, 1)
 
 
+@pytest.mark.long
 def test_a_removal_is_waited_for_unless_told_otherwise(
     served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -418,6 +422,7 @@ def test_a_removal_that_cannot_be_is_told(
     assert "no other node is available to report the progress" in capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("args", [["list"], ["show", "s"], ["history", "s"], ["status"], ["nodes"]])
 def test_json_output_is_json(
     served: Served, args: list[str], capsys: pytest.CaptureFixture[str]
@@ -462,6 +467,7 @@ def test_a_bug_is_one_line_and_no_traceback(
     assert "its log has the details" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_an_unavailable_node_is_asked_again(
     served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -471,6 +477,7 @@ def test_an_unavailable_node_is_asked_again(
     assert main(["nodes"]) == 0
 
 
+@pytest.mark.long
 def test_output_cut_short_is_no_error(served: Served) -> None:
     """A reader that closes the pipe early causes no complaint."""
     for n in range(300):

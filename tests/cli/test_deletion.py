@@ -29,6 +29,8 @@ from raftoral.console import actions
 from raftoral.errors import DiskFull
 from raftoral.storage.disk_space import MIB, DiskSpace, Level
 
+pytestmark = pytest.mark.long
+
 
 @workflow("keep", version=1)
 def keep(data: bytes) -> Flow[int]:

@@ -206,6 +206,7 @@ def begin(here: Here, machine: Machine, stack: ExitStack) -> subprocess.Popen[by
     return process
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("example", [compose, kubernetes])
 def test_an_example_starts_a_cluster_and_stops_a_node(
     example: Any, tmp_path: Path, stack: ExitStack
@@ -252,6 +253,7 @@ def test_clients_and_prometheus_reach_the_api_but_not_the_peers():
     assert [[*each] for each in sources[port]] == [["podSelector"], ["namespaceSelector"]]
 
 
+@pytest.mark.long
 def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: Path) -> None:
     """Both documented builds use the root as context, and what is copied from there builds the package."""
     root = DEPLOY.parent
@@ -283,6 +285,7 @@ def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: P
     assert (tmp_path / home / image()[1]["RAFTORAL_APP"].partition(":")[0]).is_file()
 
 
+@pytest.mark.long
 def test_a_service_waits_for_the_machines_that_its_file_names(
     tmp_path: Path, stack: ExitStack
 ) -> None:

@@ -85,6 +85,7 @@ def until_parked(node, run_id):
     assert node.wait(run_id, 20, or_parked=True).status == "parked"
 
 
+@pytest.mark.long
 def test_parked_runs_move_on_without_their_code(started, tmp_path, capsys):
     old, new = tmp_path / "orders_old.py", tmp_path / "orders_new.py"
     old.write_text(APP.format(1, "step"))

@@ -10,6 +10,7 @@ from tests.cli.processes import started
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
 
+@pytest.mark.long
 def test_a_segmentation_fault_logs_the_stacks(monkeypatch):
     """The process still ends by the signal, so that its supervisor sees the cause."""
     monkeypatch.delenv("PYTHONFAULTHANDLER", raising=False)

@@ -20,7 +20,7 @@ from tests.cli.processes import free_address, started
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 APP = """
 from raftoral.registry.app import Registry
@@ -140,7 +140,6 @@ WORD = """workflow word version 1 () -> string {
 """
 
 
-@pytest.mark.long
 def test_dev_follows_the_files_of_its_application(tmp_path: Path) -> None:
     """Saved code takes effect under its version. A mistake is told, and the node starts after the next save."""
     http, file, text = free_address(), tmp_path / "app.py", tmp_path / "word.rwf"
@@ -220,7 +219,6 @@ def test_a_taken_peer_port_is_told(tmp_path: Path) -> None:
     assert "Traceback" not in err
 
 
-@pytest.mark.slow
 def test_the_demo_holds(tmp_path: Path) -> None:
     """Three processes, one killed owner: nothing lost, nothing settled twice, nothing left behind."""
     done = subprocess.run(
@@ -239,8 +237,6 @@ def test_the_demo_holds(tmp_path: Path) -> None:
     assert [each.name for each in tmp_path.iterdir()] in ([], [f"raftoral-{os.getuid()}"])
 
 
-@pytest.mark.long
-@pytest.mark.slow
 def test_a_killed_agent_pays_for_no_answer_twice(tmp_path: Path) -> None:
     """Its owner dies while three searches run side by side; another node does the one that is missing."""
     done = subprocess.run(

@@ -61,6 +61,7 @@ def page(node, path):
     return httpx.get(node.url + path, headers={"x-raftoral-fresh": "1"}, timeout=90).text
 
 
+@pytest.mark.long
 def test_the_printed_advice_leads_to_the_fix(node, cli):
     """A retry is offered only once there is code that it works on."""
     assert "continues it" not in cli("show a")
@@ -116,6 +117,7 @@ workflow hold version {version} (n: int) -> int raises Expired {{
 """
 
 
+@pytest.mark.long
 def test_the_printed_retry_leaves_out_declared_errors(node, cli, tmp_path):
     """They are ordinary outcomes, which no fix has to repair."""
     for version, result in ((1, "n"), (2, "1 // n")):
@@ -134,6 +136,7 @@ def test_the_printed_retry_leaves_out_declared_errors(node, cli, tmp_path):
         assert [each.id for each in node.list(where=where)] == ["bug"]
 
 
+@pytest.mark.long
 def test_a_started_timer_keeps_its_end_and_a_fork_gets_the_new_one(node, cli, tmp_path):
     """Each command that changes the code of a sleeping run says so."""
     node.deploy(HOLD.format(version=1, sleep="1d", result="n"))
@@ -192,6 +195,7 @@ def test_attention_counts_waits_apart_from_failures(node, cli):
     assert ("live" in failures, "live" in waits) == (False, True)
 
 
+@pytest.mark.long
 def test_a_retry_on_another_version_needs_the_scope_operate(node):
     """Like a migration. Its dry run does not, and hides the values of the history."""
     node.deploy(source(2, stage='"n1"'))

@@ -22,6 +22,7 @@ __all__ = ["served"]
 NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("args", "call", "says"),
     [
@@ -106,6 +107,7 @@ def test_a_trigger_names_its_moment(served: Served, capsys: pytest.CaptureFixtur
     assert abs(kwargs["at"] - datetime.now(UTC)) < timedelta(minutes=5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("found", "says"),
     [
@@ -174,6 +176,7 @@ def test_retry_and_fork_print_what_goes_on(
     assert served.node.policies == ["retry_failed"]
 
 
+@pytest.mark.long
 def test_a_failure_carries_its_name_and_details(served: Served) -> None:
     """The failure of a callback arrives whole; its token may come from a pipe."""
     url = {"RAFTORAL_NODE": served.url}

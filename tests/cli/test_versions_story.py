@@ -12,19 +12,20 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftoral import BlockingNode, Registry
 from raftoral.cli import main
 from tests import transcript
 
 if TYPE_CHECKING:
-    import pytest
-
     from tests.transcript import Block
 
 STORY = Path(__file__).parent / "transcripts" / "versions.txt"
 GUIDE = Path(__file__).parents[2] / "docs" / "ship" / "versions.md"
 
 
+@pytest.mark.long
 def test_the_story_of_two_versions(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

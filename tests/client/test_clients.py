@@ -127,6 +127,7 @@ def test_code_belongs_to_nodes() -> None:
         client.deploy(here)
 
 
+@pytest.mark.long
 def test_a_long_wait_outlives_the_restart_of_a_node() -> None:
     """Patience begins with the first failure, not with the call, which may wait for days."""
     node = FakeNode()
@@ -145,6 +146,7 @@ def test_a_long_wait_outlives_the_restart_of_a_node() -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_many_runs_can_be_waited_for_at_once() -> None:
     """A client has as many connections as it needs: two hundred waits do not stand in a queue."""
     node = FakeNode()

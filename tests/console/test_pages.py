@@ -104,6 +104,7 @@ def test_what_needs_a_person_has_one_row_for_each_cause(
         assert line in capsys.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("run", "title"),
     [
@@ -157,6 +158,7 @@ def test_totals_find_their_step_in_the_picture_of_a_file_that_was_not_formatted(
     assert re.search(f'"n step" data-at="{found.line}:', day.client.describe("fan").picture)
 
 
+@pytest.mark.long
 def test_a_reader_sees_no_payload_and_changes_nothing(day: Shop) -> None:
     """Not even just after somebody with all scopes has seen the same pages. Each form of those is refused."""
     paths = [
@@ -180,6 +182,7 @@ def test_a_reader_sees_no_payload_and_changes_nothing(day: Shop) -> None:
     assert day.web.get("/", headers=day.signed_in("act")).status_code == 403
 
 
+@pytest.mark.long
 def test_nothing_is_inline_and_nothing_from_a_run_is_markup(day: Shop) -> None:
     """So the policy needs no exception."""
     shop.order(day.client, HOSTILE, HOSTILE)
@@ -220,6 +223,7 @@ def test_an_action_is_done_once_and_has_a_name(day: Shop) -> None:
     assert "(ann) from 127.0.0.1: 'POST /v1/runs/v-3/signals/no': ok" in day.member.log.read_text()
 
 
+@pytest.mark.long
 def test_a_stream_ends_with_its_token_and_streams_are_limited(day: Shop) -> None:
     """The page that is one too many is told to ask from time to time."""
     events = {"accept": "text/event-stream"}
@@ -245,6 +249,7 @@ def test_a_stream_ends_with_its_token_and_streams_are_limited(day: Shop) -> None
     until(is_free)
 
 
+@pytest.mark.long
 def test_a_list_can_be_followed(day: Shop) -> None:
     """The next page comes when a run fits. The stream ends with its token, also if nothing changes."""
     reader = Client(day.member.url, token=(token := day.client.create_token("read")))
@@ -330,6 +335,7 @@ def test_the_verdict_says_who_may_still_die(day: Shop) -> None:
     ]
 
 
+@pytest.mark.long
 def test_a_mounted_console_of_an_encrypted_cluster(tmp_path: Path) -> None:
     """Links and the cookie stay under its path, other origins get nothing, and a lost replay process is replaced."""
     main(["keys", "create", keys := str(tmp_path / "keys.json")])
@@ -363,6 +369,7 @@ def test_a_mounted_console_of_an_encrypted_cluster(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.long
 def test_parts_are_shown_as_text_to_those_who_may_read_values() -> None:
     """The page of a run has the parts up to its stop, and never as markup."""
 

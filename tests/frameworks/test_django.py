@@ -9,7 +9,7 @@ import pytest
 
 from tests.docs.check import ROOT
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("frameworks")]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("frameworks")]
 
 
 def run_cases(database, selection):

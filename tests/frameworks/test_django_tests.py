@@ -121,6 +121,7 @@ FILES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     [["django", "test", "shop", "--noinput"], ["pytest", "-q", "shop/tests.py"]],

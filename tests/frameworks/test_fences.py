@@ -144,6 +144,7 @@ def test_a_step_that_runs_out_of_time_is_barred_before_it_fails(open_bank, kind,
         assert bank.calls in ([-30], [])  # A busy machine may not get that far in time.
 
 
+@pytest.mark.long
 def test_a_terminated_step_is_barred_until_the_run_is_retried(open_bank):
     """Nothing waits for that bar, since a termination is immediate."""
     with open_bank("postgres") as (bank, node):
@@ -211,6 +212,7 @@ def test_a_step_that_stops_early_does_not_commit_even_if_it_is_still_awaited(
         assert (node.wait(started.id).status, bank.finish()) == ("cancelled", [])
 
 
+@pytest.mark.long
 def test_a_cancelled_step_stops_waiting_for_a_lock(open_bank, monkeypatch):
     """Even in a saga, which interrupts no attempt."""
     monkeypatch.setattr(abandoned, "CHECK_EVERY_S", 0.01)
@@ -286,6 +288,7 @@ def unreachable(bank, after_commit=False):
     is_down[0] = False
 
 
+@pytest.mark.long
 def test_without_its_database_a_step_ends_and_is_barred_later(open_bank):
     """Its outcome is unknown, since a restored cluster cannot know what the lost one has committed."""
     with open_bank("sqlite", poolclass=sa.NullPool) as (bank, node):
@@ -295,6 +298,7 @@ def test_without_its_database_a_step_ends_and_is_barred_later(open_bank):
         assert until(bank.bars) == ["debit"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["failed", "terminated", "encrypted"])
 def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypatch, end):
     """The run has ended, so the next process finds the step by its record."""
@@ -321,6 +325,7 @@ def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypa
     assert bank.finish() == [-30]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", ["none", "once"])
 @pytest.mark.parametrize("committed", [False, True])
 def test_a_saga_keeps_querying_until_the_database_responds(open_bank, limit, committed):

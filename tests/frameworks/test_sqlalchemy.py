@@ -206,6 +206,7 @@ def test_the_orm_is_flushed_and_its_hooks_see_the_commit(local):
     assert seen == [("x",)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committed", [False, True])
 @pytest.mark.parametrize("reachable", [False, True])
 def test_a_commit_whose_response_is_lost(request, monkeypatch, committed, reachable):
@@ -315,6 +316,7 @@ def test_what_is_recorded_is_what_was_committed(local):
     assert run(opening, real=True).result == [(2, 70)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("difference", ["nothing", "search_path", "translation", "other option"])
 def test_functions_join_only_if_their_engines_agree(request, difference):
     """With two schemas each has its transaction and its row. With one table and two settings, neither can."""
@@ -349,6 +351,7 @@ def once(item: str) -> Flow[str]:
     return (yield from Compute("write", "write", item).at_most_once())
 
 
+@pytest.mark.long
 def test_serialization_failures_are_retried_within_bounds(request, monkeypatch):
     """Not in an `at_most_once` step. The level holds for one step, which keeps its own lock timeout."""
     monkeypatch.setattr("raftoral.transactions.steps.LONGEST_DELAY_S", 0)
@@ -378,6 +381,7 @@ def test_serialization_failures_are_retried_within_bounds(request, monkeypatch):
         backend.sql.transactional(lambda _: write("z"))()
 
 
+@pytest.mark.long
 def test_serializable_steps_do_not_conflict_over_their_rows(request):
     """Each has inserted its row before any writes its result, and none may be repeated."""
     backend, together = Backend(new_url(request, "postgres"), session=False), threading.Barrier(4)
@@ -415,6 +419,7 @@ def test_a_deadlock_is_retried(request, kind):
     assert backend.query("select total from sums") == [(2,), (2,)]
 
 
+@pytest.mark.long
 def test_an_async_session_starts_a_run(request):
     """The node finds the database in its registry, and delivers on the application's loop."""
     backend = Backend(new_url(request, "postgres"), is_async=True, driver="asyncpg", outbox=True)
@@ -489,6 +494,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_worker_process_that_dies_after_its_commit(local, tmp_path):
     """The next process gets the typed result, which its node decrypts. Processes also bar, and compare calls."""

@@ -3,6 +3,8 @@
 
 def new_url(request, kind):
     """Return the URL of a new database; ``kind`` starts with `sqlite`, `postgres` or `mariadb`."""
+    if request.scope == "function" and not kind.startswith("sqlite"):
+        assert request.node.get_closest_marker("long"), "mark a test that needs a server as `long`"
     if kind.startswith("postgres"):
         server = request.getfixturevalue("postgres")
         return f"postgresql+psycopg://test@127.0.0.1:{server.port}/{server.new_database()}"

@@ -60,6 +60,7 @@ def test_python_names_and_signatures(release) -> None:
     ), lost
 
 
+@pytest.mark.sampled
 @each_release
 def test_commands_and_options(release) -> None:
     """Each command takes the arguments, options and choices that it took."""
@@ -67,6 +68,7 @@ def test_commands_and_options(release) -> None:
     assert not (lost := unexplained(release, losses)), lost
 
 
+@pytest.mark.long
 @each_release
 def test_http_api_and_metrics(release, served) -> None:
     """Routes, operation ids, schema names and fields are there, and no request needs more than it did."""
@@ -100,6 +102,7 @@ def test_stored_records_only_grow_at_their_end(release) -> None:
     assert not (lost := unexplained(release, losses)), lost
 
 
+@pytest.mark.long
 @each_release
 def test_shipped_workflows_keep_their_meaning_hashes(release, tmp_path) -> None:
     """Otherwise a cluster would refuse the same file under its deployed version."""

@@ -156,6 +156,7 @@ def test_who_proposed_hears_of_the_commit_before_the_leader_applies() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_a_node_outside_the_group_proposes() -> None:
     """Who has no member here gets the machine's answer from the leader, whomever it asks first."""
 
@@ -433,6 +434,7 @@ def test_a_whole_cluster_restarts() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_a_busy_group_keeps_little_of_its_log_in_memory() -> None:
     """A node has 32 groups, and each has a log that grows for a long time before it is compacted."""
 

@@ -35,6 +35,7 @@ async def crash_and_restart(cluster: ToyCluster, random: Random) -> None:
         node.add(G1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(4))
 def test_crashes_of_all_around_compactions_lose_no_answer(seed: int) -> None:
     """Whenever all crash while logs are compacted, every answered command is there, once, in order."""
@@ -264,7 +265,7 @@ def test_a_snapshot_that_arrives_damaged_is_not_acknowledged() -> None:
     run(test, COMPACTING)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_large_snapshot_keeps_nobody_waiting() -> None:
     """While 40 MB travel to a newcomer the others commit, nobody stands for election, and it arrives."""
 

@@ -7,6 +7,8 @@ import dataclasses
 from random import Random
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftoral.groups.clock import SystemClock
 from raftoral.groups.host import Host
 from raftoral.ids import Index, NodeId, Term
@@ -260,6 +262,7 @@ def test_a_removed_member_can_forget_all_that_it_stored() -> None:
 
 
 # ------------------------------------------------------------------ sockets
+@pytest.mark.long
 def test_a_snapshot_over_sockets_has_a_connection_of_its_own() -> None:
     """Chunks come in beside the connection of the pair, and go on after a loss of their own one."""
 

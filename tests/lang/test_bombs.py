@@ -13,8 +13,6 @@ import pytest
 
 from tests.lang.bombs import COMPILED, RUN
 
-pytestmark = pytest.mark.timeout(600)  # The first test waits for all bombs.
-
 
 @pytest.fixture(scope="module")
 def outcomes() -> dict[str, dict[str, object]]:

@@ -267,6 +267,7 @@ def test_bounds_say_how_many_must_succeed_and_may_fail(
         assert made.result() == result
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("bounds", "fails", "ends"),
     [

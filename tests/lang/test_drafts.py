@@ -49,6 +49,7 @@ def passes(program):
         assert run_trial(program.tests[0], program, crash_behind=event).wrong == ()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "test", "is_new"),
     [
@@ -90,6 +91,7 @@ def test_it_works_as_written(body, test, is_new):
     assert laid.units[1].meaning_hash == program.units[1].meaning_hash
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "test", "count"),
     [

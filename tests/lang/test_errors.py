@@ -20,6 +20,7 @@ def stripped(text: str) -> str:
     return re.sub(r" *###.*", "", text)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_each_line_gets_the_reports_that_it_names(path: Path) -> None:
     """A mistake is reported on its line, by its code and message, and nothing else is."""

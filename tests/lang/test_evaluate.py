@@ -284,6 +284,7 @@ def test_a_loop_beyond_its_bound_fails() -> None:
     assert Drive(exact).result() == 5
 
 
+@pytest.mark.long
 def test_fuel_ends_what_would_not_end() -> None:
     """A million pure steps without an effect fail the run, past every catch and finally."""
     text = """

@@ -69,6 +69,7 @@ def test_it_runs(body: str, test: str) -> None:
     assert run_trial(compiled.tests[0], compiled).wrong == ()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "body",
     [
@@ -96,6 +97,7 @@ def test_what_is_not_known_is_an_error(body: str) -> None:
     assert "none" in error.message or "why" in error.message
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("form", "clauses"),
     [

@@ -7,6 +7,8 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.fixing import apply_fixes, apply_safe_fixes
 from raftoral.lang.read import read
@@ -35,6 +37,7 @@ def offered() -> dict[str, tuple[Source, Diagnostic, Fix]]:
     return {f"{each[0].path} {number}": each for number, each in enumerate(found)}
 
 
+@pytest.mark.long
 @for_each(offered)
 def test_a_fix_answers_its_report(name: str) -> None:
     """After the change the report is gone, and what is read before it is as it was."""

@@ -43,6 +43,7 @@ def test_the_corpus_is_large_enough() -> None:
     assert len(corpus()) > 40
 
 
+@pytest.mark.long
 @for_each(corpus)
 def test_nothing_is_lost(name: str) -> None:
     """Formatting keeps every token but commas, and every comment, in their order."""
@@ -61,6 +62,7 @@ def test_twice_is_once(name: str) -> None:
     assert formatted(once) == once
 
 
+@pytest.mark.long
 @for_each(corpus)
 def test_the_layout_of_the_author_does_not_matter(name: str) -> None:
     """Whatever blanks and line ends stand between the tokens, the answer is the same."""
@@ -74,6 +76,7 @@ def test_the_layout_of_the_author_does_not_matter(name: str) -> None:
         assert formatted(shaken) == without_blanks(wanted)
 
 
+@pytest.mark.long
 @for_each(corpus)
 def test_comments_anywhere_are_kept(name: str) -> None:
     """A comment between any two tokens, behind the first or on its own line, survives as it is."""
@@ -92,6 +95,7 @@ def test_comments_anywhere_are_kept(name: str) -> None:
         assert formatted(found) == found, shaken
 
 
+@pytest.mark.long
 @for_each(corpus)
 def test_the_meaning_stays(name: str) -> None:
     """A formatted text compiles to the same meaning, or has the same mistakes."""
@@ -113,6 +117,7 @@ def test_lines_fit(name: str) -> None:
         assert line == line.rstrip()
 
 
+@pytest.mark.long
 def test_what_the_project_ships_is_canonical() -> None:
     """The workflows to copy from look as `raftoral fmt` leaves them."""
     for path in sorted(asset("workflows").rglob("*.rwf")):
@@ -147,6 +152,7 @@ def test_a_broken_text_is_reported() -> None:
     assert [one.code for one in diagnostics.all()] == ["RWF0001"]
 
 
+@pytest.mark.long
 def test_deep_texts_are_formatted() -> None:
     """No nesting needs a deep stack."""
     for text in (

@@ -76,6 +76,7 @@ def test_layout_comments_and_local_names_do_not_change_the_meaning() -> None:
     assert unit("# more\n" + ORDER).text_hash != base.text_hash
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -210,6 +211,7 @@ def spoilt(data: bytes, chance: Random) -> bytes:
     return bytes(changed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["trip", "approval", "batch", "shop_v2", "patterns/09_tolerance"])
 def test_a_spoilt_program_with_branches_is_refused_or_runs_harmlessly(name: str) -> None:
     """Races, sagas, queries, enums and functions too: in a world, to the end."""
@@ -255,6 +257,7 @@ POOL: list[Any] = [
 ]  # fmt: skip
 
 
+@pytest.mark.long
 def test_well_formed_nonsense_is_refused_or_runs_harmlessly() -> None:
     """A program whose parts were exchanged never raises a foreign error and never hangs."""
     chance = Random(5)

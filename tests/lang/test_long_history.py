@@ -30,6 +30,7 @@ def loop(body):
     return f"var n = done\nwhile n < 3000 max 30_000 {{\nn = n + 1\n{body}\n}}\nreturn n"
 
 
+@pytest.mark.long
 def test_a_loop_restarts_in_time_and_within_the_computed_size():
     """Each iteration has two events."""
     (unit,) = compiled(loop(f'log "a"\n{CHECK}\nif long {{ restart with (done: n) }}')).units

@@ -17,6 +17,7 @@ from raftoral.lang.source import Source
 from tests.lang import edits, mistakes
 
 
+@pytest.mark.long
 def test_the_score_of_the_corpus_does_not_fall() -> None:
     """Only the listed exceptions get a worse report than a teacher's, and none a wrong fix."""
     assert len(mistakes.FILES) >= 300
@@ -31,6 +32,7 @@ def test_an_error_in_a_later_line_does_not_change_the_advice(line) -> None:
     assert (syntax.fixes[0].title, types.code) == ("write `await go as sent`", "RWF0213")
 
 
+@pytest.mark.long
 def test_a_small_edit_is_found() -> None:
     """A little of `make fuzz`."""
     score = edits.Score()
@@ -69,6 +71,7 @@ def test_the_formatter_does_not_join_an_unfinished_line_with_the_next(tmp_path: 
     assert (main(["fmt", str(file)]), file.read_text()) == (1, text)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("filler", [" ", "\n", " \n", "a", "1", "."])
 @pytest.mark.parametrize("head", ["if ", "log a"])
 def test_a_mistake_behind_much_filler_takes_no_quadratic_time(head: str, filler: str) -> None:

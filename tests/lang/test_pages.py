@@ -69,6 +69,7 @@ def reportable() -> Iterable[str]:
                     yield from re.findall(r"\ARWF\d{4}\Z", node.value)
 
 
+@pytest.mark.long
 def test_every_code_has_a_page_and_every_page_a_code() -> None:
     """What can be reported can be explained, and nothing else is."""
     assert set(reportable()) == set(pages())

@@ -22,6 +22,8 @@ from tests.lang.pairs import Pair, registry_of
 if TYPE_CHECKING:
     from raftoral.lang.compile import WorkflowUnit
 
+pytestmark = pytest.mark.long
+
 
 def most_events(unit: WorkflowUnit) -> int:
     """Return how long the history can be, if a list whose length the text does not say has three."""
@@ -97,7 +99,6 @@ def test_a_program_by_chance_and_its_twin_have_one_history(seed: int) -> None:
     check(seed)
 
 
-@pytest.mark.long
 def test_the_pairs_are_worth_running() -> None:
     """They use every effect, many get far, and some fail."""
     kinds: set[str] = set()

@@ -40,6 +40,7 @@ def test_every_example_workflow_compiles(path: Path) -> None:
     assert render_all(compiled.diagnostics, compiled.source) == ""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_every_example_passes_its_own_tests(path: Path) -> None:
     """The test blocks of the examples hold, in runs on the engine's own rules."""

@@ -117,6 +117,7 @@ def test_a_source_cannot_command_the_terminal() -> None:
     assert '1 | workflow w version 1 () { log "\ufffd[2J" nothing }' in said
 
 
+@pytest.mark.long
 def test_every_slip_gets_one_report_that_helps() -> None:
     """It has a fix, or says how the thing is written."""
     files = sorted(Path(__file__).with_name("slips").glob("*.rwf"))

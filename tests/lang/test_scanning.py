@@ -75,6 +75,7 @@ def seen(parser: Lark, text: str) -> list[Any]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_it_finds_what_larks_own_finds(path: Path) -> None:
     """In each sample, and where it is damaged: the same tokens, and the same that could have come."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import cache
 from random import Random
 
+import pytest
+
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.editor.completion import Document
 from raftoral.lang.fixing import apply_fixes
@@ -30,6 +32,7 @@ def test_the_corpus_is_large_enough() -> None:
     assert "everything" in sound()
 
 
+@pytest.mark.long
 @for_each(sound)
 def test_renaming_everywhere_changes_nothing(name: str) -> None:
     """A name of a program, changed at its declaration and all its uses, is as good as before."""

@@ -15,6 +15,9 @@ from raftoral.lang.grammar import STARTS, grammar_text
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.long
+
+
 ORDER = (asset("workflows") / "order.rwf").read_text()
 
 

@@ -35,6 +35,7 @@ def bodies(text: str) -> list[list[ast.Stmt]]:
     return [statements(one.block) for one in found if one.block is not None]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_what_runs_take_is_listed(path: Path) -> None:
     """Statements are numbered as the program numbers them, and no run takes a way that is not there."""
@@ -119,6 +120,7 @@ def test_branches_are_described_in_plain_words() -> None:
     ]
 
 
+@pytest.mark.long
 def test_noting_uses_no_fuel() -> None:
     """A condition that is asked once more for the notes costs the run nothing."""
     text = """

@@ -29,6 +29,7 @@ def checked(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Checked]:
     return folder, check_paths([folder])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_each_line_gets_the_reports_that_it_names(
     path: Path, checked: tuple[Path, Checked]
@@ -90,6 +91,7 @@ def test_a_helper_that_calls_itself_is_read_once(tmp_path: Path) -> None:
     assert read.call_count < 10
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["contextlib", "dataclasses", "inspect", "asyncio.tasks"])
 def test_any_function_can_be_read(name: str) -> None:
     """Code that is nothing like a workflow is read as if it were one, without an exception."""

@@ -180,6 +180,7 @@ def test_digests_stay_as_they_are() -> None:
 
 
 # ------------------------------------------------------------------ laws
+@pytest.mark.long
 def test_a_formatter_changes_no_line(tmp_path: Path) -> None:
     """Files of the library, written anew by two formatters of other taste, have the lines they had."""
     for path in FILES:
@@ -200,6 +201,7 @@ def test_a_formatter_changes_no_line(tmp_path: Path) -> None:
     assert changed > len(FILES) / 2
 
 
+@pytest.mark.long
 def test_no_local_variables_name_shows() -> None:
     """Each variable that is local by Python's own tables may have another name."""
     renamed = 0

@@ -336,6 +336,7 @@ test "t" for w version 2 {
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("written", "label", "active"),
     [
@@ -405,6 +406,7 @@ workflow w version 1 (status: Status) {
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [
@@ -466,6 +468,7 @@ def test_hints_show_the_types_that_are_not_written(editor: Editor) -> None:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-32"])
 def test_edits_fit_the_text_of_the_editor_in_its_encoding(tmp_path, encoding):
     """Columns count as announced, lines end only at CR and LF, and formatting gives what `fmt` does."""

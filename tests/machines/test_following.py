@@ -69,6 +69,7 @@ def stored(events: list[bytes]) -> Group:
     return group
 
 
+@pytest.mark.long
 @trees
 def test_the_code_follows_every_retry_and_goes_on_to_an_end(flow: Workflow[Any, Any]) -> None:
     """What a retry keeps replays without a divergence, and the run can be brought to an end."""
@@ -92,6 +93,7 @@ def test_the_code_follows_every_retry_and_goes_on_to_an_end(flow: Workflow[Any, 
     assert retried >= SEEDS / 2
 
 
+@pytest.mark.sampled
 @trees
 def test_the_code_follows_every_fork(flow: Workflow[Any, Any]) -> None:
     """Each beginning of a history that nothing is open in can be forked, and replays in its place."""

@@ -46,6 +46,7 @@ def test_whatever_is_new_is_in_the_table() -> None:
     assert [*RELEASES] == [*range(OLDEST, NEWEST + 1)]
 
 
+@pytest.mark.long
 def test_every_feature_that_the_source_asks_for_is_in_a_table() -> None:
     """A misspelt name would otherwise raise only during an upgrade, and an unused one would rot."""
     source = "\n".join(path.read_text() for path in Path(raftoral.__file__).parent.rglob("*.py"))

@@ -24,6 +24,7 @@ from tests.machines.hostile import nonsense, plausible, topology, value
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_an_execution_group_takes_any_bytes(seed: int) -> None:
     """No command raises; each answer is ok or a refusal that can be sent; indexes stay in step."""
@@ -39,6 +40,7 @@ def test_an_execution_group_takes_any_bytes(seed: int) -> None:
             check_indexes(state)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_the_management_group_takes_any_bytes(seed: int) -> None:
     """No command raises in group 0 either, nor does a definition with wild fields."""
@@ -65,6 +67,7 @@ def test_the_management_group_takes_any_bytes(seed: int) -> None:
         assert result[0] in ("ok", "refused")
 
 
+@pytest.mark.long
 def test_a_log_gives_the_same_bytes_whatever_the_hash_seed() -> None:
     """Two processes with other hash seeds end with the same state and answers, byte for byte."""
     digests = {

@@ -5,6 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from raftoral.codec import pack
 from raftoral.ids import SLOTS, Index, Millis, RunId, Version
 from raftoral.kv import MemoryKeyValue
@@ -36,6 +38,7 @@ def found(group: Group, **cells: Any) -> list[str]:
     return [run.id for run in listed if wanted.matches(group.state, run)]
 
 
+@pytest.mark.long
 def test_every_filter_shows_what_a_look_at_all_runs_shows() -> None:
     """Whatever index a list is read from, it shows the same runs in the same order, page by page."""
     for seed in range(4):

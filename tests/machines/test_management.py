@@ -116,6 +116,7 @@ def test_a_node_moves_and_keeps_its_name() -> None:
     assert zero.apply(commands.MoveNode(NodeId(9), "b:2", ""))[:2] == ["refused", "usage"]
 
 
+@pytest.mark.long
 def test_many_nodes_are_listed_by_id() -> None:
     """Ids are ordered as numbers, also above 255."""
     zero = Zero()
@@ -286,6 +287,7 @@ def test_the_last_node_does_not_leave() -> None:
     assert "last one" in refused[2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(12))
 def test_whoever_comes_and_goes_the_topology_makes_sense(seed: int) -> None:
     """After any commands: ids are never given twice, somebody stays, groups mean those who stay."""

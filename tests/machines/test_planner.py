@@ -13,6 +13,7 @@ from raftoral.machines.cluster import management, planner
 from tests.machines.planned import Planned
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [4, 5, 9, 32, 50])
 def test_all_nodes_get_equally_many_places(count: int) -> None:
     """However many nodes come, their places differ by one at most, after as few moves as possible."""
@@ -120,6 +121,7 @@ def test_who_left_a_group_may_come_back_once_it_has_closed_it() -> None:
     assert management.groups(zero.state)[group] == [1, 2, 3]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [3, 4, 7, 9, 20])
 def test_leaders_are_spread_as_places_are(count: int) -> None:
     """Each group has a member to lead it, and no node is to lead two more than another."""

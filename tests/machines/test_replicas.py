@@ -36,6 +36,7 @@ class Resized(Planned):
         return planner.next_move(self.state, self.ids(), up).move
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [3, 4, 5, 6, 9])
 def test_groups_grow_and_shrink_evenly(nodes):
     """Each direction takes about two moves a group, and leaves all nodes with equally many places."""
@@ -61,6 +62,7 @@ def test_few_groups_are_copied_at_once():
     assert zero.next() is not None
 
 
+@pytest.mark.long
 def test_a_silent_node_gets_no_place_and_is_dropped_first():
     """Otherwise three replicas with a dead one among them would survive nothing."""
     zero = Resized(5, replicas=5)
@@ -77,6 +79,7 @@ def test_a_silent_node_gets_no_place_and_is_dropped_first():
     assert zero.next(up) == MoveMember(1, 4, NO_NODE)
 
 
+@pytest.mark.long
 def test_zones_stay_spread():
     """Five replicas are in five zones, and three still in three."""
     zero = Resized(10, *"abcde")
@@ -90,6 +93,7 @@ def test_zones_stay_spread():
                 assert len({zones[each] for each in members}) == len(members)
 
 
+@pytest.mark.long
 def test_a_late_move_never_passes_the_number():
     """A planner with an old view cannot take a group below three, or above five."""
     zero = Resized(6)
@@ -102,6 +106,7 @@ def test_a_late_move_never_passes_the_number():
     assert zero.apply(MoveMember(1, NO_NODE, NO_NODE))[:2] == ["refused", "stale"]
 
 
+@pytest.mark.long
 def test_a_node_that_leaves_is_replaced_in_groups_of_five():
     """Its places go to others at once, so it stays until they vote."""
     zero = Resized(6, replicas=5)

@@ -280,6 +280,7 @@ def test_a_time_of_a_schedule_runs_once_also_after_its_run_was_removed() -> None
     assert children.start_rejected(begin, FAILED) == commands.ScheduledEnded("s", RunId("s@1"))
 
 
+@pytest.mark.long
 def test_the_ids_of_children_are_free_with_their_history() -> None:
     """Only messages begin them, and late copies of those are dropped by their number."""
     group = looked_after()

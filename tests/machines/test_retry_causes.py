@@ -125,6 +125,7 @@ def reporting():
         raise
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("message", ["down", "{} is down"])
 @pytest.mark.parametrize(
     "body", [in_parallel, nested, as_children, collecting, translating, reporting]
@@ -234,6 +235,7 @@ def by_race():
         raise WorkflowFailed("TooLate")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", [commands.Cancel, commands.Terminate])
 @pytest.mark.parametrize("body", [by_deadline, by_race])
 @pytest.mark.parametrize("takes", ["1s", "20m"])

@@ -110,6 +110,7 @@ CLEANUPS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "body", [reraising, *(guarded(lambda: call("bad"), each) for each in CLEANUPS.values())]
 )

@@ -19,6 +19,7 @@ def check_even(zero):
     assert all(0.65 <= found[node] * len(nodes) <= 1.35 for node in nodes), found
 
 
+@pytest.mark.long
 def test_shares_are_even_while_twelve_groups_grow_to_a_hundred_nodes():
     """Nodes join one by one."""
     zero = Planned(groups=12)
@@ -28,6 +29,7 @@ def test_shares_are_even_while_twelve_groups_grow_to_a_hundred_nodes():
         check_even(zero)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [13, 17, 22, 29, 33, 35, 47])
 def test_shares_are_even_when_the_nodes_join_at_once(count):
     """The moves start from three nodes that have all replicas."""
@@ -36,6 +38,7 @@ def test_shares_are_even_when_the_nodes_join_at_once(count):
     check_even(zero)
 
 
+@pytest.mark.long
 def test_shares_are_even_while_nodes_leave():
     """In this order, filling the vacancies alone would leave some nodes with too few runs."""
     random, zero = Random(1), Planned(groups=12)

@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import raftoral
 
 PACKAGE = Path(raftoral.__file__).parent
@@ -56,6 +58,7 @@ def readers_of(pattern):
     }
 
 
+@pytest.mark.long
 def test_every_use_of_the_time_is_classified():
     """See `raftoral.machines.group_time`.
 

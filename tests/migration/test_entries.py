@@ -41,6 +41,7 @@ def migrated(log, monkeypatch, every=20):
     return new
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(len(LOGS)))
 def test_applying_and_converting_commute(seed, monkeypatch):
     """It makes no difference whether an entry was applied before the migration or after it."""

@@ -16,6 +16,7 @@ from tests.migration.sagas import FLOWS
 HISTORIES = msgpack.unpackb(lzma.decompress(Path(__file__).with_name("histories.xz").read_bytes()))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("lockstep", [False, True])
 @pytest.mark.parametrize("name", FLOWS)
 def test_failed_compensations_replay_as_they_were_recorded(name, lockstep):

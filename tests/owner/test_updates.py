@@ -84,6 +84,7 @@ def has(cluster, kind):
     return any(h.is_kind(data, kind) for data in cluster.history(R))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("cause", ["pause", "in flight", "takeover"])
 @pytest.mark.parametrize("shape", ["flat", "nested", "loop", "signal"])
 @executors.run

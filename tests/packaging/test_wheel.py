@@ -12,9 +12,10 @@ import pytest
 
 from raftoral import __version__
 
-ROOT = Path(__file__).parents[2]
+pytestmark = pytest.mark.long
 
-pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")

@@ -311,12 +311,14 @@ def test_the_model_has_every_step_of_etcds_sample() -> None:
     assert len(spec.nodes) == 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_has_every_step_of_a_life(seed: int) -> None:
     """Losses, elections, changes of members and a restart are steps that etcd's model has."""
     check(json.dumps(line) for line in a_life(seed))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_the_model_has_every_step_of_a_simulated_run(seed: int) -> None:
     """So are those of `make sim SEED=n TRACE=FILE`, with crashes and partitions."""
@@ -325,6 +327,7 @@ def test_the_model_has_every_step_of_a_simulated_run(seed: int) -> None:
     check(lines)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "path",
     [
@@ -346,6 +349,7 @@ def test_a_state_that_no_step_leads_to_is_refused(text: list[str], path: tuple[s
             check(damaged(text, at, *path, to=other))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("field", ["term", "index", "entries", "logTerm", "commit"])
 def test_a_message_that_nobody_can_send_is_refused(text: list[str], field: str) -> None:
     """An append says what is in the log of its sender, and comes as it was sent."""
@@ -355,6 +359,7 @@ def test_a_message_that_nobody_can_send_is_refused(text: list[str], field: str) 
             check(damaged(text, at, "msg", field))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["Replicate", "BecomeCandidate", "BecomeLeader"])
 def test_a_step_that_is_left_out_is_missed(text: list[str], name: str) -> None:
     """What follows is not possible without it."""
@@ -363,6 +368,7 @@ def test_a_step_that_is_left_out_is_missed(text: list[str], name: str) -> None:
             check([*text[:at], *text[at + 1 :]])
 
 
+@pytest.mark.long
 def test_a_message_comes_after_it_was_sent_and_once(text: list[str]) -> None:
     """One that was never sent is refused, and so is one that comes again."""
     comes = "ReceiveAppendEntriesRequest", "ReceiveRequestVoteRequest"

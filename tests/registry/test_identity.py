@@ -108,6 +108,7 @@ def define(tmp_path: Path) -> Iterator[Callable[..., Definition]]:
         sys.modules.pop(name.removesuffix(".py"), None)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "edits",
     [
@@ -134,6 +135,7 @@ def test_what_changes_no_run_is_the_same_code(
     assert define(*edits).meaning_hash == define().meaning_hash
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("old", "new", "piece"),
     [

@@ -146,6 +146,7 @@ def define(tmp_path):
         sys.modules.pop(name, None)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("expression", "mark", "piece"),
     [
@@ -193,6 +194,7 @@ def test_a_new_override_or_special_method_is_a_change(place, method, piece, defi
     assert describe_changes(define(expression), define(expression, place, method)) == f"`{piece}`"
 
 
+@pytest.mark.long
 def test_what_the_workflow_cannot_run_stays_free(define):
     """Unused methods, other classes, validators, limits, defaults of its input, and activities."""
     expression = "shop.total(order.lines) + order.lines[0].count + len(order.payment.number)"
@@ -208,6 +210,7 @@ def test_what_the_workflow_cannot_run_stays_free(define):
         )
 
 
+@pytest.mark.long
 def test_a_long_chain_of_classes_is_followed_to_its_end(define):
     """Deeper than Python's recursion limit would allow."""
     chain = "".join(f'class C{n}:\n    then: "C{n + 1}"\n' for n in range(1_500))

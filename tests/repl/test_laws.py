@@ -56,6 +56,7 @@ def by_chance(seed: int) -> Session:
     return opened("w.rhx")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_expression_sees_the_variables_that_a_stop_shows(seed: int) -> None:
     """The second replay finds each statement of the first, wherever it begins to listen."""
@@ -81,6 +82,7 @@ def test_a_fork_without_a_change_is_the_history(seed: int) -> None:
         assert fork.times[: len(recorded.times)] == recorded.times
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:
     """Whatever is typed gets an answer or a typed error, and every fork replays."""
@@ -99,6 +101,7 @@ def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:
     assert session.run.histories[0].trace.history == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "file", sorted(Path(DEMO).parent.glob("*.rwf")), ids=lambda path: path.stem
 )

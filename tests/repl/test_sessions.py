@@ -32,6 +32,7 @@ SCRIPTS = sorted((ROOT / "repl" / "transcripts").glob("*.rdb"))
 PAID = "paid.rhx --app shop.py"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
 def test_transcript(script: Path, raftoral: Raftoral, rewrite: bool) -> None:
     """Each session prints what stands beside it."""
@@ -48,6 +49,7 @@ def test_the_documents_quote_the_tour_and_name_every_command() -> None:
     assert not [name for name in COMMANDS if f"`{name.removeprefix('reverse-')}" not in page]
 
 
+@pytest.mark.long
 def test_a_script_has_an_exit_code_for_each_outcome(raftoral: Raftoral) -> None:
     """A saved session is a script; a divergence fails it unless it is expected."""
     raftoral(
@@ -105,6 +107,7 @@ def test_a_failed_test_block_leaves_its_history(raftoral: Raftoral) -> None:
     assert "0.99" in raftoral(command, "p score")
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_pytest_runs_recorded_tests_and_keeps_the_history_of_a_failed_one(
     raftoral: Raftoral,
@@ -119,6 +122,7 @@ def test_pytest_runs_recorded_tests_and_keeps_the_history_of_a_failed_one(
     assert "raises NotApproved" in raftoral(re.findall(r"raftoral (repl .*)", shown)[0])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("typed", "first"),
     [

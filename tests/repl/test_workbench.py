@@ -44,6 +44,7 @@ def literal(code, value, wait):
     return "".join(code.inspector.literal(Typed(value, code.result_type(wait))))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("file", ["order.rwf", "order.py"])
 def test_the_sample(file, capsys, rewrite):
     """The session in the documents, with a save before its `reload`."""
@@ -68,6 +69,7 @@ def test_the_sample(file, capsys, rewrite):
         assert shown in (ROOT / "docs" / "tutorial" / "tutorial.md").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("file", sorted(PATTERNS.glob("*.*")), ids=lambda path: path.name)
 def test_each_pattern_is_driven_from_new_to_its_end(file):
     """Answers are those that the tests of the `.rwf` twin give."""

@@ -50,6 +50,7 @@ def state(replay: Replay) -> Any:
     )
 
 
+@pytest.mark.sampled
 @trees
 def test_replay_is_a_fixed_point(flow: Workflow[Any, Any]) -> None:
     """Replaying a whole history yields nothing new, and ends as it ended."""
@@ -59,6 +60,7 @@ def test_replay_is_a_fixed_point(flow: Workflow[Any, Any]) -> None:
         assert isinstance(decode(history[-1]), RunEnded | ContinuedAsNew)
 
 
+@pytest.mark.sampled
 @trees
 def test_at_each_prefix_it_stands_where_one_by_one_has_led(flow: Workflow[Any, Any]) -> None:
     """After each event the replay stands where one stands that was fed the prefix at once."""
@@ -73,6 +75,7 @@ def test_at_each_prefix_it_stands_where_one_by_one_has_led(flow: Workflow[Any, A
         single.close()
 
 
+@pytest.mark.sampled
 @trees
 def test_lockstep_goes_the_same_way(flow: Workflow[Any, Any]) -> None:
     """A replay that stands at every yielded event takes each history to the same end."""

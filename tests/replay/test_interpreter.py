@@ -264,6 +264,7 @@ def test_a_value_above_its_bound_is_refused_at_the_yield() -> None:
 
 
 # ------------------------------------------------------------------ closing
+@pytest.mark.long
 def test_closing_runs_finally_blocks_once_and_ignores_their_effects() -> None:
     """A parked generator's `finally` blocks run once each; effects in them are ignored."""
     ran: list[str] = []
@@ -288,6 +289,7 @@ def test_closing_runs_finally_blocks_once_and_ignores_their_effects() -> None:
     assert ran == ["inner", "outer"]
 
 
+@pytest.mark.long
 def test_closing_reaches_the_helpers_that_a_generator_stands_in() -> None:
     """Each `finally` on the way out runs once, the innermost first; none is left to the collector."""
     ran: list[str] = []

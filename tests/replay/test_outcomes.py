@@ -108,6 +108,7 @@ def _http_error(client, how):
         )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "client", [_by_httpx, _by_async_httpx, _by_urllib, _by_requests, _by_aiohttp]
 )

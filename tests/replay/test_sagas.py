@@ -255,6 +255,7 @@ def test_only_a_compensation_that_is_due_can_be_skipped() -> None:
     one.close()
 
 
+@pytest.mark.long
 def test_a_test_whose_compensation_never_succeeds_says_so() -> None:
     """A world gives up, with what to do, and does not go on for ever."""
     one = world(Gateway(), order, work=NO_STOCK, refund=LOST)

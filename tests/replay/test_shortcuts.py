@@ -45,6 +45,7 @@ def general_take(data):
         return history.decode_untrusted(data)
 
 
+@pytest.mark.long
 @given(MAPS)
 @example({"b": 1, "a": 1.0})
 @example({"a": math.nan})
@@ -69,6 +70,7 @@ def test_the_usual_result_takes_the_short_way():
     assert type(stored) is type(codec._unpack_flat(data)) is TaggedMap
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(MAPS, st.randoms(use_true_random=False))
 def test_damaged_results_are_refused_as_before(value, random):
@@ -109,6 +111,7 @@ def test_a_result_that_is_not_canonical_is_refused(value):
         history.decode_untrusted(history.encode_result("step", b"call", value, 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "rules", [CURRENT, EARLIER, for_language(CURRENT)], ids=["new", "old", "rwf"]
 )

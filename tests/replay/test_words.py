@@ -54,6 +54,7 @@ def recorded(body: Callable[[], Flow[Any]]) -> list[bytes]:
     return histories[0]
 
 
+@pytest.mark.long
 def test_each_change_is_named_with_its_table(rewrite: bool) -> None:
     """What was changed is told by its cause, the values that differ, and both sides with the line."""
 
@@ -80,6 +81,7 @@ def doing(action: Any) -> Callable[[], Flow[Any]]:
     return body
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after", "words"),
     [
@@ -141,6 +143,7 @@ CORPUS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("flow", "run", "history"), CORPUS, ids=lambda part: getattr(part, "name", "")
 )
@@ -153,6 +156,7 @@ def test_code_that_fits_is_never_said_to_diverge(
         assert explain(run, start_of(flow), whole[:length]) is None, length
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("flow", "run", "history"), CORPUS, ids=lambda part: getattr(part, "name", "")
 )

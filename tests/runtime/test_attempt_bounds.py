@@ -38,6 +38,7 @@ def crash_after_each(world, kind):
     world.settled = lambda _run, event: isinstance(event, kind) and world.crash_soon()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stable", [0, 2])
 @pytest.mark.parametrize("period", [1, 2])
 @pytest.mark.parametrize("crashes", [False, True])

@@ -83,6 +83,7 @@ async def test_a_stop_after_a_part_settles_no_partial_result(shape):
         assert counts == [2] * (shape == "gathered")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_crash_in_the_test_world_settles_no_partial_result(shape):
     """It is an exception there, which the activity can catch."""

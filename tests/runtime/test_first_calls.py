@@ -7,6 +7,8 @@ import pytest
 
 from raftoral.security.keys import create_ring
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.processes
 @pytest.mark.parametrize("is_encrypted", [False, pytest.param(True, marks=pytest.mark.long)])

@@ -175,6 +175,7 @@ def test_only_the_policy_starts_a_failed_id_again():
     play(story)
 
 
+@pytest.mark.long
 def test_the_node_sets_both_times_and_a_python_workflow_its_own(monkeypatch):
     """A `.rwf` workflow has the node's."""
     times = {"retention": timedelta(seconds=30), "id_retention": timedelta(seconds=150)}
@@ -254,6 +255,7 @@ def test_a_waiting_run_needs_no_permit_to_be_resumed_or_to_clean_up():
     play(story)
 
 
+@pytest.mark.long
 def test_owners_that_freeze_count_towards_parking():
     """Each loses its attempt, as if it had crashed."""
     nodes = Service()
@@ -269,6 +271,7 @@ def test_owners_that_freeze_count_towards_parking():
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["stop", "removal"])
 @pytest.mark.parametrize(("seconds", "result"), [(6, "done"), (30, "Interrupted")])
 def test_an_at_most_once_step_is_interrupted_only_after_the_grace(how, seconds, result):
@@ -287,6 +290,7 @@ def test_an_at_most_once_step_is_interrupted_only_after_the_grace(how, seconds, 
     assert [each.cancelled for each in nodes.attempts] == [result == "Interrupted"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("size", "status"), [(2, "running"), (3, "completed")])
 def test_one_failure_stops_two_nodes_but_not_three(size, status):
     """The node that fails does not own the run."""

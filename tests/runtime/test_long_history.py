@@ -73,6 +73,7 @@ def world_of(*workflows):
     return worlds.World(Registry(workflows=workflows, activities=[read]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_run_stores_more_parts_than_one_history_holds(crashes):
     """A new owner agrees with the old one."""
@@ -83,6 +84,7 @@ def test_a_run_stores_more_parts_than_one_history_holds(crashes):
     assert world.result() == [9, 9, 9, 9, 4]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("lines", "expected"), [(4_999, False), (5_000, True)])
 def test_it_is_true_after_5000_events(lines, expected):
     """The first of them is the start."""
@@ -178,6 +180,7 @@ def test_a_run_with_the_rules_of_0_4_records_a_kind_that_0_4_accepts(monkeypatch
     assert [each[1:] for each in recorded] == [*[("random", False)] * 8, ("random", True)]
 
 
+@pytest.mark.long
 @executors.run
 async def test_only_a_run_that_does_not_check_is_warned_about(caplog):
     """The warning says what to do."""
@@ -189,6 +192,7 @@ async def test_only_a_run_that_does_not_check_is_warned_about(caplog):
     assert "as soon as `HistoryIsLong`" in warning
 
 
+@pytest.mark.long
 def test_a_refused_part_advises_it():
     """Parts are refused before the history is full."""
     world = world_of(careless)
@@ -198,6 +202,7 @@ def test_a_refused_part_advises_it():
         world.result()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("chosen", [rules.CURRENT, rules.RELEASE_0_4])
 def test_a_full_history_advises_it(monkeypatch, chosen):
     """Code can read the message, so under earlier rules only its display changes."""

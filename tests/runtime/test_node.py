@@ -119,6 +119,7 @@ def test_a_node_without_a_folder_runs_workflows_and_tells_failures(address: str)
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_node_that_crashed_while_joining_joins_again_under_the_same_id(
     address: str, tmp_path: Path
 ) -> None:
@@ -172,6 +173,7 @@ def test_a_workflow_that_is_registered_late_goes_on_with_its_parked_runs(
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_edited_code_under_a_deployed_version_is_refused_where_a_run_is_started(
     address: str, tmp_path: Path
 ) -> None:
@@ -215,6 +217,7 @@ def test_a_founder_stopped_before_its_first_words_founds_its_cluster_at_the_next
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_somebody_who_asks_to_join_and_does_not_come_stops_nobody(address: str) -> None:
     """A node that never answers stays a learner, so that the others keep their majority."""
 
@@ -239,6 +242,7 @@ def test_somebody_who_asks_to_join_and_does_not_come_stops_nobody(address: str) 
     asyncio.run(main())
 
 
+@pytest.mark.long
 @without_seats()
 def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: Path) -> None:
     """The fourth node passes requests on: results, lists and histories are those of a member."""
@@ -271,6 +275,7 @@ def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: 
     asyncio.run(main())
 
 
+@pytest.mark.long
 @without_seats()
 def test_a_node_that_is_no_member_hears_of_a_run_though_the_member_that_told_it_is_stopped(
     tmp_path: Path,
@@ -307,6 +312,7 @@ def test_a_node_that_is_no_member_hears_of_a_run_though_the_member_that_told_it_
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_node_leaves_and_a_new_one_can_come_in_its_folder_s_place(tmp_path: Path) -> None:
     """`leave` returns once the others go on alone; the old folder is refused, a new one joins."""
 
@@ -377,6 +383,7 @@ def test_all_groups_of_a_node_share_its_generators(
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_nobody_answers_a_dead_seed(
     address: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -248,6 +248,7 @@ def _intercept(
     return responses
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -319,6 +320,7 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
     assert EXTEND.keys() - responses.keys() <= {"cluster.names", "log.remembered"}
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 def test_a_node_filters_by_the_format_of_its_cluster_and_refuses_unknown_requests(

@@ -95,6 +95,7 @@ def test_killing_all_three_in_mid_run_and_starting_them_again_goes_on(tmp_path: 
             assert len(_digests(cluster, f"r-{number}")) == 1
 
 
+@pytest.mark.long
 def test_the_same_id_started_at_once_on_three_nodes_is_one_run(tmp_path: Path) -> None:
     """The same id, workflow and input started from everywhere is one run; another input is refused."""
     from concurrent.futures import ThreadPoolExecutor
@@ -264,6 +265,7 @@ def _cli(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.long
 def test_a_history_is_the_bytes_that_its_digest_says(tmp_path: Path) -> None:
     """The canonical bytes that the API gives hash to the digest that it gives."""
     import base64

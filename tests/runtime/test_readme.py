@@ -21,7 +21,7 @@ from raftoral.cli.demo.cluster import _is_free
 README = Path(__file__).parents[2] / "README.md"
 DOCS = README.with_name("docs")
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
 
 def free_hundreds(*ends: int) -> tuple[str, str]:
@@ -57,7 +57,6 @@ def test_the_application_in_the_readme_runs_as_it_stands(tmp_path: Path) -> None
     assert run() == "sent to Ann\n"
 
 
-@pytest.mark.long
 def test_three_equal_commands_are_one_cluster_after_every_start(tmp_path: Path) -> None:
     """Started together, one by one after a full stop, and elsewhere: three nodes, and all runs."""
     (text,) = re.findall(

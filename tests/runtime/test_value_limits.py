@@ -71,6 +71,7 @@ def listen() -> Flow[Any]:
 REGISTRY = Registry(workflows=[load, listen], activities=[deep])
 
 
+@pytest.mark.long
 def test_each_way_in_is_stored_or_refused_and_a_client_reads_the_deepest(tmp_path):
     limit = VALUE_DEPTH_MAX
     expected = {

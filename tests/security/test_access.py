@@ -143,6 +143,7 @@ def declared() -> dict[str, set[str]]:
     }
 
 
+@pytest.mark.long
 def test_every_operation_with_every_kind_of_caller(site: Secured) -> None:
     """No token, a made-up, revoked or expired one, each scope alone, and all but each."""
     node, needs = site.node, declared()
@@ -188,6 +189,7 @@ def test_every_operation_with_every_kind_of_caller(site: Secured) -> None:
                 assert status == wanted[each.name], (method, has)
 
 
+@pytest.mark.long
 def test_a_certificate_has_its_scopes_until_it_is_revoked(site: Secured) -> None:
     """One of another authority does not even connect."""
     with (
@@ -259,6 +261,7 @@ def test_trusting_the_whole_network_has_to_be_meant() -> None:
         pass
 
 
+@pytest.mark.long
 def test_without_the_scope_values_no_answer_has_one(site: Secured) -> None:
     """With the scope each of these answers has the secret; and no filter can guess it."""
     node = site.node
@@ -289,6 +292,7 @@ def test_without_the_scope_values_no_answer_has_one(site: Secured) -> None:
             ) == (403, 200)
 
 
+@pytest.mark.long
 def test_ping_pong_by_grpc_http_and_the_command_line(
     site: Secured,
     caplog: pytest.LogCaptureFixture,
@@ -404,6 +408,7 @@ def test_connections_that_never_shake_hands_are_bounded(
             assert second.recv(1) == b""
 
 
+@pytest.mark.long
 def test_a_node_that_is_cut_off_is_named_and_refuses_tokens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

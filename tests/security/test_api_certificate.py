@@ -37,6 +37,7 @@ def deploy(source, target, names=("node.crt", "node.key")):
         shutil.copy(source / name, target / name)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("of_node", "name", "days_left", "names", "says"),
     [
@@ -97,6 +98,7 @@ def test_a_node_serves_the_certificate_that_it_says_it_keeps(certs, tmp_path):
     asyncio.run(story())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("days_left", "severity"), [(10, "warning"), (-1, "error")])
 def test_an_expiring_certificate_of_the_api_is_reported_until_it_is_renewed(
     certs, tmp_path, days_left, severity

@@ -20,6 +20,7 @@ class _OwnCodec(KeyRing):
     """Counts as the codec of an application, which may wait."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("codec", [KeyRing, _OwnCodec])
 def test_steps_share_entries_and_are_not_decrypted_by_their_owner(tmp_path, monkeypatch, codec):
     """Twenty runs of ten steps. Only the start of each is opened."""

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+@pytest.mark.long
 def test_three_nodes_run_a_workflow_over_mutual_tls(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -56,6 +57,7 @@ def test_three_nodes_run_a_workflow_over_mutual_tls(
     assert "PRIVATE KEY" not in caplog.text
 
 
+@pytest.mark.long
 def test_a_certificate_joins_under_its_own_name_only(tmp_path: Path) -> None:
     """Neither another name nor the nonce of another node makes a certificate somebody else's."""
 
@@ -83,6 +85,7 @@ def test_a_certificate_joins_under_its_own_name_only(tmp_path: Path) -> None:
     on(tmp_path, test)
 
 
+@pytest.mark.long
 def test_who_cannot_join_is_told_at_once(tmp_path: Path) -> None:
     """Another CA, or no TLS, is a message for the joiner, and the cluster stays as it was."""
 
@@ -99,6 +102,7 @@ def test_who_cannot_join_is_told_at_once(tmp_path: Path) -> None:
     on(tmp_path, test)
 
 
+@pytest.mark.long
 def test_one_name_for_certificate_folder_and_option(tmp_path: Path) -> None:
     """A node starts neither under another name than its certificate's nor on another's folder."""
 

@@ -156,6 +156,7 @@ def _stored(folder: Path) -> bytes:
     return b"".join(found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encrypted", [True, False])
 def test_a_known_payload_is_found_nowhere_and_without_keys_everywhere(
     encrypted: bool,
@@ -196,6 +197,7 @@ def test_a_known_payload_is_found_nowhere_and_without_keys_everywhere(
             assert [one for one in kinds if f"{SECRET}-{one}".encode() not in places[place]] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encrypted", [True, False])
 def test_each_member_says_what_a_new_run_waits_for(
     encrypted: bool, keys: Path, tmp_path: Path
@@ -219,6 +221,7 @@ def test_each_member_says_what_a_new_run_waits_for(
     asyncio.run(story())
 
 
+@pytest.mark.long
 def test_without_its_keys_a_run_waits_and_nothing_plain_is_written(
     keys: Path, tmp_path: Path
 ) -> None:
@@ -306,6 +309,7 @@ class _Store:
         return self.objects[name]
 
 
+@pytest.mark.long
 def test_the_codec_of_the_documents_moves_large_values(keys: Path, tmp_path: Path) -> None:
     """Histories stay small, and runs outlast a store that fails."""
     page = (Path(__file__).parents[2] / "docs" / "operate" / "encryption.md").read_text()

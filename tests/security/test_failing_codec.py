@@ -10,6 +10,8 @@ from raftoral.runtime.operations.runs import Show
 from raftoral.security.keys import KeyRing, create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
 
+pytestmark = pytest.mark.long
+
 
 @activity("shout")
 async def shout(text: str) -> str:

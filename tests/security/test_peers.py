@@ -37,6 +37,7 @@ def foreign(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 # ------------------------------------------------------------------ those who may
+@pytest.mark.long
 def test_frames_travel_sealed(authority: Authority) -> None:
     """Between two nodes with certificates frames arrive both ways, whole and in order."""
 
@@ -55,6 +56,7 @@ def test_frames_travel_sealed(authority: Authority) -> None:
     on(authority, test)
 
 
+@pytest.mark.long
 def test_snapshots_travel_sealed_on_a_connection_that_is_checked_as_well(
     authority: Authority,
 ) -> None:
@@ -80,6 +82,7 @@ def test_snapshots_travel_sealed_on_a_connection_that_is_checked_as_well(
     on(authority, test)
 
 
+@pytest.mark.long
 def test_a_joiner_calls_under_the_name_of_its_certificate(authority: Authority) -> None:
     """A handler learns which node the certificate of a stranger names."""
 
@@ -139,6 +142,7 @@ def test_an_id_that_stays_unknown_is_refused(
 
 
 # ------------------------------------------------------------------ those who may not
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("claims", "calls_itself", "reason"),
     [
@@ -209,6 +213,7 @@ def test_a_seed_is_the_host_that_was_dialled(authority: Authority) -> None:
     on(authority, test)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sort", "dialler_says", "listener_says"),
     [

@@ -201,6 +201,7 @@ def pay_otherwise(card: str) -> Flow[str]:
     return (yield from ReceiveSignal(card, str))
 
 
+@pytest.mark.long
 def test_a_reader_sees_names_and_states_whole() -> None:
     """In a run, a list, a stream and the errors of requests."""
     registry = Registry(workflows=[pay, pay_otherwise], activities=[charge])
@@ -243,6 +244,7 @@ def book() -> Flow[int]:
     return (yield from Update("choose", int, refuse))
 
 
+@pytest.mark.long
 def test_a_refused_update_reaches_a_client_with_its_fields() -> None:
     """The name may have a colon, and details keep their types."""
     anywhere = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0"}

@@ -79,6 +79,7 @@ async def key_of_new_run(node: Node) -> str:
     return decode((await node.history(run.id)).stored[0]).input.data[:ID_BYTES].hex()
 
 
+@pytest.mark.long
 def test_a_new_key_waits_for_every_node(tmp_path: Path) -> None:
     """The warning names the key and the nodes, until the last one has merged it."""
     files = [tmp_path / f"{n}.keys" for n in range(3)]
@@ -118,6 +119,7 @@ def test_a_new_key_waits_for_every_node(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.long
 def test_a_missing_key_is_in_doctor_attention_and_metrics(tmp_path, monkeypatch) -> None:
     """The node starts, and the run continues once the key is back."""
     monkeypatch.setattr(vault, "RETRY_DELAY_S", 0.05)

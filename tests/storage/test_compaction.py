@@ -23,6 +23,7 @@ def fill(disk):
     return pairs
 
 
+@pytest.mark.long
 def test_it_frees_deleted_keys_and_ranges_in_every_file(tmp_path):
     """Small files make it take many ranges."""
     with closing(RocksDisk(str(tmp_path))) as disk:
@@ -60,6 +61,7 @@ def test_a_compaction_that_rewrites_nothing_is_reported(tmp_path):
             disk.compact()
 
 
+@pytest.mark.long
 def test_closing_during_a_compaction_loses_nothing(tmp_path):
     """The compaction either finishes first or fails, and the folder opens again."""
     disk = RocksDisk(str(tmp_path))

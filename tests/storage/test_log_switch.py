@@ -57,6 +57,7 @@ class Switch:
         disk.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tail", [0, 1_000_000], ids=["cut", "preallocated"])
 @pytest.mark.parametrize("kept", [1, 2, 3, 4])
 def test_a_new_log_counts_only_if_the_old_one_is_whole(tmp_path, kept, tail):

@@ -104,6 +104,7 @@ def _imported(group: GroupStore, meta: SnapshotMeta, chunks: list[bytes], digest
     assert incoming.finish(digest)
 
 
+@pytest.mark.long
 def test_an_import_is_all_or_nothing_at_every_crash() -> None:
     """Wherever a crash or a failing write hits an import, the group is the old one or the new."""
     source = MemoryNodeStore()

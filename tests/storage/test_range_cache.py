@@ -45,6 +45,7 @@ class _Tombstones:
         return self.fronts.scan(self, prefix, start, reverse=reverse)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("backlog", [0, 5, 500])
 @pytest.mark.parametrize("priorities", [1, 3])
@@ -61,6 +62,7 @@ def test_a_queue_steps_over_no_more_tombstones_than_it_has_calls(reverse, backlo
     assert disk.stepped <= 2_000
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_scans_yield_the_same_with_fronts(seed, monkeypatch):
     """Whatever is written, dropped and paused in between."""

@@ -28,6 +28,7 @@ def cluster_of(folder):
         return store.identity().cluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_old_store", [True, False])
 def test_a_committed_store_is_put_in_place_after_a_crash_at_any_step(
     tmp_path, monkeypatch, has_old_store

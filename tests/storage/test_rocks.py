@@ -136,6 +136,7 @@ def in_memory(tmp_path: Path) -> Iterator[Path]:
         yield Path(path)
 
 
+@pytest.mark.long
 def test_no_flipped_bit_in_the_log_passes_unnoticed(in_memory: Path) -> None:
     """A bit flipped in any other byte of the write-ahead log costs at most what was never synced.
 
@@ -166,6 +167,7 @@ def test_no_flipped_bit_in_the_log_passes_unnoticed(in_memory: Path) -> None:
             assert state(copy) in (3, 4), f"bit {bit} of byte {at}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tail", ["cut", "zeros", "garbage", "recycled", "more"])
 def test_a_torn_tail_is_accepted(tmp_path: Path, tail: str) -> None:
     """Whatever a crash leaves of the writes after the last sync, the store opens without them."""
@@ -193,6 +195,7 @@ def test_a_torn_tail_is_accepted(tmp_path: Path, tail: str) -> None:
     assert state(image) == (4 if tail == "more" else 3)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("lost", ["cut", "empty", "gone"])
 def test_a_lost_synced_tail_is_refused_every_time(tmp_path: Path, lost: str) -> None:
     """A log that lost a synced record is refused, at the second attempt as at the first."""
@@ -214,6 +217,7 @@ def test_a_lost_synced_tail_is_refused_every_time(tmp_path: Path, lost: str) -> 
             RocksNodeStore(image)
 
 
+@pytest.mark.long
 def test_a_sound_log_is_not_cut(tmp_path: Path) -> None:
     """Whatever the sizes of records are, a log ends where RocksDB stopped writing, room or not."""
     chance = Random(4)
@@ -234,6 +238,7 @@ def test_a_sound_log_is_not_cut(tmp_path: Path) -> None:
     store.close()
 
 
+@pytest.mark.long
 def test_a_log_gets_room_and_keeps_what_it_holds(tmp_path: Path) -> None:
     """The log that is written is made longer once, each later one too, and nothing is lost by it."""
     store = RocksNodeStore(tmp_path / "data")
@@ -291,6 +296,7 @@ def test_nothing_behind_a_hole_comes_back(tmp_path: Path) -> None:
     disk.close()
 
 
+@pytest.mark.long
 def test_a_damaged_table_is_refused(tmp_path: Path) -> None:
     """A flipped bit in a table file is found by opening or by reading, never passed on."""
     path = tmp_path / "data"
@@ -310,6 +316,7 @@ def test_a_damaged_table_is_refused(tmp_path: Path) -> None:
             assert state(copy) == 49
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST", "*.sst"])
 def test_a_missing_file_is_refused(tmp_path: Path, name: str) -> None:
     """A database that lost a file is never taken for a new one."""
@@ -369,6 +376,7 @@ def test_the_mark_itself_is_synced_once_a_second(
 
 
 # ------------------------------------------------------------------ memory
+@pytest.mark.long
 def test_what_is_on_the_disk_takes_no_memory(tmp_path: Path) -> None:
     """A node keeps millions of runs that have ended."""
     disk = RocksDisk(str(tmp_path / "data"))
@@ -384,6 +392,7 @@ def test_what_is_on_the_disk_takes_no_memory(tmp_path: Path) -> None:
 
 
 # ------------------------------------------------------------------ the folder
+@pytest.mark.long
 def test_a_folder_in_use_is_refused_with_its_pid(tmp_path: Path) -> None:
     """A second process, and a second store of the same process, learn who uses the folder."""
     path = tmp_path / "data"
@@ -420,6 +429,7 @@ Claim(sys.argv[1]).close()
 """
 
 
+@pytest.mark.long
 def test_a_forked_process_neither_keeps_nor_unlocks_the_folder_of_its_parent(
     tmp_path: Path,
 ) -> None:
@@ -545,6 +555,7 @@ for n in range(group.last_index() + 1, 1_000_000):
 )
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_what_a_killed_process_acknowledged_is_there(tmp_path: Path) -> None:
     """Killed in the middle of writing, five times over, a store loses nothing it had synced."""
@@ -602,6 +613,7 @@ def acknowledged_are_there(done: subprocess.CompletedProcess[str], path: Path) -
     store.close()
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_file_that_may_not_grow_stops_the_store(tmp_path: Path) -> None:
     """At the limit of a file's size the store stops, and what it acknowledged is there."""
@@ -617,6 +629,7 @@ def test_a_file_that_may_not_grow_stops_the_store(tmp_path: Path) -> None:
     acknowledged_are_there(done, path)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_full_disk_stops_the_store(tmp_path: Path) -> None:
     """On a full disk the store stops; with room again, what it acknowledged is there."""
@@ -635,6 +648,7 @@ def test_a_full_disk_stops_the_store(tmp_path: Path) -> None:
         subprocess.run(["umount", str(disk)], check=True)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_failed_sync_stops_the_store(tmp_path: Path) -> None:
     """One sync that fails is the last, though the kernel would say yes to the next."""

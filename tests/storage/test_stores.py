@@ -169,6 +169,7 @@ def test_entries_are_cut_by_size_but_never_to_nothing(bench: Bench) -> None:
     assert len(group.entries(Index(1), Index(6), NO_LIMIT)) == 5
 
 
+@pytest.mark.sampled
 def test_old_entries_are_read_from_the_disk(bench: Bench) -> None:
     """A log of which one entry stays in memory reads the same everywhere, across the border too."""
     store = bench.open()
@@ -232,6 +233,7 @@ def test_a_log_compacted_to_its_end_goes_on(bench: Bench) -> None:
     assert everything(bench.open().group(G)) == entries(4, 4, term=5)
 
 
+@pytest.mark.long
 def test_a_store_agrees_with_a_list(bench: Bench) -> None:
     """Random appends, truncations, compactions, flushes and reopenings equal a plain list."""
     chance = Random(20)
@@ -479,6 +481,7 @@ PAIRS = {
 } | {b"run/%05d" % number: b"v" * (number % 700) for number in range(3000)}
 
 
+@pytest.mark.sampled
 def test_a_snapshot_makes_an_equal_group(bench: Bench) -> None:
     """Machine, applied index and members arrive; log and old keys go; it survives a reopening."""
     source = filled(MemoryNodeStore(), PAIRS)
@@ -524,6 +527,7 @@ def test_equal_machines_export_equal_chunks(bench: Bench) -> None:
     assert one.digest == other.digest == sha256(b"".join(one)).digest()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("begun", [0, 1])
 def test_an_export_does_not_see_later_writes(bench: Bench, begun: int) -> None:
     """Chunks and meta data are of one moment while the group goes on, also before the first is read."""
@@ -549,6 +553,7 @@ def test_an_export_does_not_see_later_writes(bench: Bench, begun: int) -> None:
     assert target.applied == 10
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("damage", ["flip", "lost", "twice", "digest", "short", "format"])
 def test_a_stream_that_is_not_what_was_sent_changes_nothing(bench: Bench, damage: str) -> None:
     """With another digest or an unreadable stream the group stays as it was."""
@@ -618,6 +623,7 @@ def test_an_import_is_over_once(bench: Bench) -> None:
     assert group.last_index() == 0
 
 
+@pytest.mark.long
 def test_nothing_of_an_unfinished_import_stays(bench: Bench) -> None:
     """What came of a snapshot goes with an abort, a crash, a refusal and the whole group."""
     export = filled(MemoryNodeStore(), PAIRS).export()
@@ -650,6 +656,7 @@ def test_nothing_of_an_unfinished_import_stays(bench: Bench) -> None:
         store = bench.open()
 
 
+@pytest.mark.sampled
 def test_the_two_ranges_take_turns(bench: Bench) -> None:
     """Each snapshot replaces the one before, the group goes on meanwhile, and one range is left."""
     store = bench.open()
@@ -709,6 +716,7 @@ def test_installing_takes_one_write_whatever_the_size() -> None:
 
 
 # ------------------------------------------------------------------ damage
+@pytest.mark.sampled
 @pytest.mark.parametrize("what", ["flip", "missing", "moved", "last"])
 def test_a_log_that_is_not_what_was_written_is_refused(bench: Bench, what: str) -> None:
     """A flipped, missing, misplaced or lost last entry is found at the opening, and named."""
@@ -736,6 +744,7 @@ def test_a_log_that_is_not_what_was_written_is_refused(bench: Bench, what: str) 
         store.group(G)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("letter", [b"A", b"B", b"C", b"H", b"R", b"T"])
 def test_a_damaged_state_is_refused(bench: Bench, letter: bytes) -> None:
     """A flipped bit in any small record of a group is found when the group is opened."""

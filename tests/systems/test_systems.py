@@ -42,12 +42,14 @@ def imitated(name, folder, *arguments):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_node_works_on_macos(tmp_path):
     """It serves, restarts and is backed up; key files are flushed to the drive."""
     imitated("macos", tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_all_but_a_node_works_on_windows(tmp_path):
     """Clients, commands, the debugger and tests work, and a node is refused with the reason."""
@@ -68,6 +70,7 @@ def names_in(file):
             yield from (f"{node.module}.{each.name}" for each in node.names)
 
 
+@pytest.mark.long
 def test_names_that_a_system_lacks_stay_in_one_module():
     """This also covers the code that the imitations do not run."""
     linux, unix = (

@@ -54,6 +54,7 @@ def kitchen(before: str = ""):
     return before + dish
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("outcome", "result"),
     [

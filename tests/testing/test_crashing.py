@@ -22,6 +22,7 @@ EVERYTHING = {
 }
 
 
+@pytest.mark.long
 def test_a_sound_workflow_survives_a_crash_anywhere() -> None:
     """Behind each event and in each attempt, the run goes on to the same history."""
     mocks = {**MOCKS, flows.charge: InTurn(WorkflowFailed("Busy"), "p-1")}
@@ -45,6 +46,7 @@ def test_a_crash_beside_what_may_be_attempted_once_is_no_difference() -> None:
     assert crash_at_every_event(once, mocks={flows.plain: Takes("1h", "X")}).result == 1
 
 
+@pytest.mark.long
 def test_branches_keep_their_order_after_a_crash() -> None:
     """An attempt that a crash has lost ends when it would have, so what follows it comes no later."""
 
@@ -69,6 +71,7 @@ def test_a_failing_run_fails_in_the_same_way_after_any_crash() -> None:
         tested.result  # noqa: B018
 
 
+@pytest.mark.long
 def test_a_lost_attempt_before_a_failure_is_no_difference():
     """Not in the failures of step, child and run, and not in a saga."""
 
@@ -143,6 +146,7 @@ def test_state_that_changes_between_replays_is_found() -> None:
     assert "step-" in str(found.value)
 
 
+@pytest.mark.long
 def test_the_order_of_sets_is_found_in_other_processes() -> None:
     """A workflow that goes through a set does not repeat its history under another hash seed."""
     names = ["ann", "bob", "cid", "dee", "eve", "fay"]
@@ -151,6 +155,7 @@ def test_the_order_of_sets_is_found_in_other_processes() -> None:
     assert "flows.py:" in str(found.value)
 
 
+@pytest.mark.long
 def test_a_sound_workflow_repeats_itself_everywhere() -> None:
     """Other hash seeds and other latencies change nothing."""
     assert run_twice(flows.everything, ["a", "b"], **EVERYTHING).status == "completed"

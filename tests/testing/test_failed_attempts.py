@@ -78,6 +78,7 @@ def of_a_child() -> Flow[None]:
     yield from CallWorkflow("child", child)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "attempts"),
     [

@@ -11,6 +11,7 @@ from raftoral.replay import history, pending_events
 from raftoral.testing.world import World
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("items", "retries"), [(40, 1), (70, 2), (100, None)])
 def test_each_retry_doubles_a_full_history(monkeypatch, items, retries):
     """No finished step is repeated, and the history grows to four times its limit at most."""

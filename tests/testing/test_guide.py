@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
     from raftoral import Registry
 
+pytestmark = pytest.mark.long
+
+
 PAGES = (
     "python", "errors", "messages", "parallel", "sagas", "outcomes", "children", "long-running",
     "python-versions",

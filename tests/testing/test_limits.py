@@ -79,6 +79,7 @@ def test_a_real_activity_is_cancelled_at_its_limit(function, limit, failure):
     assert outcome(getattr(Compute("step", function), limit)("30ms"))[0] == failure
 
 
+@pytest.mark.long
 def test_heartbeats_keep_a_real_activity_alive():
     """Then its timeout is what ends it."""
     assert outcome(Compute("step", beat).heartbeat("1s").timeout("1200ms")) == ("Timeout", 1.2)

@@ -59,6 +59,7 @@ def refuse(_to):
     raise ConnectionError
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("mock", "outcome"),
     [
@@ -152,6 +153,7 @@ def test_an_interrupted_step_of_a_child_or_an_earlier_generation_is_expected() -
     assert crash_at_every_event(parent, children=[once], real=True).result == "done"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("second", ["a", "b"])
 @pytest.mark.parametrize("span", ["0s", "1m"])
 def test_a_lost_attempt_does_not_use_up_an_outcome(second: str, span: str) -> None:

@@ -87,6 +87,7 @@ class InPython(_TrialRunner):
 NAMES = sorted(path.stem for path in FOLDER.glob("*.rwf"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
 def test_a_pattern_in_python_passes_the_tests_of_its_rwf_file(name: str) -> None:
     """Same input, same mocks, same signals at the same times: what is expected there holds here."""

@@ -50,6 +50,7 @@ def test_the_keys_of_steps_take_turns(fair, order):
     assert in_order(step, "aaabbc") == (order, 60)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("queue", "seconds"),
     [(Queue("q", concurrency=2), 20), (Queue("q", rate=2, per="1m"), 70), ("q", 40), ("other", 10)],

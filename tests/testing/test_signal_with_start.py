@@ -38,6 +38,7 @@ def test_signals_during_and_after_the_end_are_received():
     assert tested.result == [3]
 
 
+@pytest.mark.long
 def test_crashes_change_nothing():
     """The generations are the same after a crash at any event."""
     crash_at_every_event(digest, "ann", **OPTIONS)

@@ -2,10 +2,13 @@
 
 from inspect import signature
 
+import pytest
+
 from raftoral.registry.apps import load_file
 from tests.docs.check import ROOT, blocks_of
 
 
+@pytest.mark.long
 def test_the_tests_of_the_page_pass(tmp_path, monkeypatch):
     """The page's blocks are one module, and each of its test functions is called."""
     monkeypatch.syspath_prepend(tmp_path)

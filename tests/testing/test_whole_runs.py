@@ -51,6 +51,7 @@ def parent():
     yield from CallWorkflow("child", "counter", 2)
 
 
+@pytest.mark.long
 def test_a_child_that_cannot_be_loaded_is_left_out_with_a_warning(monkeypatch):
     """Tests define stand-ins for children inside their functions."""
     monkeypatch.setattr(hash_seeds, "HASH_SEEDS", ("1",))
@@ -86,6 +87,7 @@ if {}:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("condition", "report"),
     [

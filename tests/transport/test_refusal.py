@@ -11,6 +11,7 @@ from tests.transport.sockets import tcp_transport
 from tests.waiting import until_async
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 @pytest.mark.parametrize(("stays", "ends"), [(1, 2), (2, 1)])
 def test_either_end_learns_that_the_other_has_ended(monkeypatch, host, stays, ends):

@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).parents[2]
 SAMPLE = Path(__file__).with_name("sample.txt").read_text()
 WRONG = {number for number, line in enumerate(SAMPLE.splitlines(), 1) if "# wrong:" in line}
@@ -32,7 +35,6 @@ def tool(*command: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 def test_mypy_reports_the_planted_mistakes_and_nothing_else(sample: Path) -> None:
     """Mypy --strict infers every answer, and finds each marked line and no other."""
     out = tool(
@@ -42,7 +44,6 @@ def test_mypy_reports_the_planted_mistakes_and_nothing_else(sample: Path) -> Non
     assert lines == WRONG, out
 
 
-@pytest.mark.slow
 def test_pyright_reports_the_planted_mistakes_and_nothing_else(sample: Path) -> None:
     """Pyright infers every answer too, and finds each marked line and no other."""
     python = f"--pythonpath={sys.executable}"

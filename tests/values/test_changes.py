@@ -134,6 +134,7 @@ def history(shop, rules, monkeypatch):
     return world.history()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rules", "name"),
     [*itertools.product([CURRENT], SAFE), *itertools.product([EARLIER], ADDED)],
@@ -153,6 +154,7 @@ def test_old_code_follows_a_run_whose_new_field_has_its_default(app, monkeypatch
     assert advance("run", begin_of(app().order), events).ended.status == "completed"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rules", [CURRENT, EARLIER], ids=["current", "earlier"])
 @pytest.mark.parametrize(
     "edit", [('"hello"', '"hi"'), ('send, Mail("ann")', 'send, Mail("ann", "x")')]
@@ -164,6 +166,7 @@ def test_other_arguments_still_diverge(app, monkeypatch, rules, edit):
         advance("run", begin_of(app(*edit).order), events)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("field", UNSAFE)
 def test_an_unsafe_change_is_named_by_the_replay_and_by_the_comparison(app, monkeypatch, field):
     """The run does not fail: the replay stops, so the run is parked until the code is corrected."""
@@ -176,6 +179,7 @@ def test_an_unsafe_change_is_named_by_the_replay_and_by_the_comparison(app, monk
     assert [each.field for each in found if not each.safe] == [field]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*SAFE, "made limit"])
 def test_a_safe_change_is_the_same_version(app, name):
     """Also of a class that the workflow makes."""
@@ -185,6 +189,7 @@ def test_a_safe_change_is_the_same_version(app, name):
     assert all(each.safe for each in changed_models(old, new))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("edit", "piece"),
     [
@@ -207,6 +212,7 @@ def test_what_changes_the_objects_of_a_workflow_is_another_version(app, edit, pi
     )
 
 
+@pytest.mark.long
 def test_deploy_says_which_changes_are_safe(app, monkeypatch, capsys):
     """It refuses one that is not, unless it is meant; the next deploy compares with that."""
 

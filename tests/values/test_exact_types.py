@@ -138,6 +138,7 @@ def test_floats_only_where_they_are_allowed() -> None:
             pack(bad, floats=True)
 
 
+@pytest.mark.long
 def test_any_bytes_are_a_value_or_damage() -> None:
     """Random and damaged bytes end as a value or as `CorruptionError`, nothing else."""
     chance = Random(11)

@@ -177,6 +177,7 @@ def published(kind):
     return resolve(schemas.input["properties"]["v"]), resolve(schemas.result)
 
 
+@pytest.mark.long
 def test_classes_of_one_name_keep_their_schemas():
     """Also if they differ only in the classes that they contain."""
     inner = [create_model("Scan", a=(int, ...)), create_model("Scan", b=(int, ...))]

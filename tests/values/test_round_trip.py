@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 import attrs
 import msgspec
 import pydantic
+import pytest
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from typing_extensions import TypedDict
@@ -138,6 +139,7 @@ def relayed(kind, value):
     return seen | {"answer": world.answer("run", asked, kind), "end": world.result("run", kind)}
 
 
+@pytest.mark.long
 def test_a_value_comes_back_equal_or_is_refused():
     """And most are accepted: what is refused is a subclass, or an object where no class is declared."""
     counts = Counter()

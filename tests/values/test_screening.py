@@ -57,6 +57,7 @@ class Options(TypedDict):
     seats: NotRequired[int]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "raw", "found"),
     [
@@ -160,6 +161,7 @@ def bill(plan: Plan, refund: Refund | None = None) -> Flow[int]:
     return plan.seats
 
 
+@pytest.mark.long
 def test_callers_of_a_node(caplog):
     """A program is warned, a person is stopped, and a token does not get past a limit."""
     loose = make_dataclass("Refund", ["cents"])

@@ -32,6 +32,8 @@ from tests.values.samples import (
 
 register_type(Vector, list[int], lambda vector: [*vector.parts], lambda parts: Vector(*parts))
 
+pytestmark = pytest.mark.long
+
 
 def same(one: object, other: object) -> bool:
     """Return whether two values are equal and of one type."""

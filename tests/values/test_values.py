@@ -151,6 +151,7 @@ def test_what_a_constructor_set_is_there_again():
     assert hash(back(Doubled(2), Doubled)) == hash(Doubled(2))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "raw", "value"),
     [

@@ -21,6 +21,7 @@ def echo(value: Any):
     return value
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "value",
     [NAME, "\\udce9", 2**70, {"a": [NAME, 1]}, {NAME: NAME}, {"\\n": 1, NAME: 2}],

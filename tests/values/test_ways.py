@@ -55,6 +55,7 @@ def served(request, tmp_path):
         yield stack.enter_context(Client([node.node.url])) if remote else node, node.node.url, seen
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_value_is_the_same_by_every_way(served):
     """And a start or a completion that is repeated is the same one."""
@@ -91,6 +92,7 @@ def test_a_value_is_the_same_by_every_way(served):
     assert same(seen["anew"], PARCEL), run
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("served", ["node"], indirect=True)
 def test_json_is_validated_once_and_keeps_its_numbers_and_times(served):
     """A client of an earlier release gets the result without tags."""
@@ -126,6 +128,7 @@ def stages(order: dict[str, int], account: models.Account, rounds: int) -> Flow[
     return [*order, account.number, *(yield from ReceiveSignal("last", dict[str, int]))]
 
 
+@pytest.mark.long
 def test_a_run_keeps_the_rules_of_its_start_until_it_continues_as_new(monkeypatch):
     """Before the upgrade is finished nothing has a tag, whoever sends it. A start from then is joined afterwards."""
     order, account = {"b": 1, "a": 2}, models.Account(number="123456")

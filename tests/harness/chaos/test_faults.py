@@ -24,15 +24,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
 ELECTED_SECONDS_MAX = 5.0
 STOPPED_SECONDS = 5.0
 
 
 # ------------------------------------------------------------------ one node
-@pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.skipif(tracer() is None, reason="needs strace to kill a node at a chosen call")
 def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(tmp_path: Path) -> None:
     """Whichever write, sync or rename a kill -9 hits, the node starts again with all it answered."""
@@ -253,7 +251,6 @@ def test_a_stopped_leader_follows_when_it_wakes(cluster: Cluster) -> None:
     assert len(set(histories)) == 1
 
 
-@pytest.mark.long
 def test_a_leader_on_a_full_disk_makes_way_and_catches_up_once_there_is_room(
     tmp_path: Path,
 ) -> None:
@@ -293,16 +290,12 @@ def test_a_leader_on_a_full_disk_makes_way_and_catches_up_once_there_is_room(
             assert len({str(end["result"]) for end in ends}) == 1
 
 
-@pytest.mark.long
-@pytest.mark.slow
 def test_a_short_chaos_keeps_every_promise(tmp_path: Path) -> None:
     """Six seconds of kills and stops under eight clients lose nothing and stay linearizable."""
     findings = run(6, 7, tmp_path)
     assert findings.holds, findings
 
 
-@pytest.mark.long
-@pytest.mark.slow
 def test_a_short_chaos_over_workflows_keeps_every_promise(tmp_path: Path) -> None:
     """Sagas, fan-outs, timers, signals and children survive eight seconds of kills and stops."""
     findings = run(8, 7, tmp_path, "workflows")

@@ -18,7 +18,6 @@ REFUSAL = refusal()
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.slow,
     pytest.mark.xdist_group("processes"),
     pytest.mark.skipif(REFUSAL is not None, reason=str(REFUSAL)),
 ]
@@ -78,7 +77,6 @@ def test_the_lines_are_as_bad_as_they_are_told_to_be() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(240)
 def test_partitions_loss_and_killed_leaders_lose_nothing_acknowledged(tmp_path: Path) -> None:
     """Cut one way and both, lossy, slow, killed and stopped: nothing lost, and linearizable."""
     storm, record, findings = weather(10, 3, tmp_path)

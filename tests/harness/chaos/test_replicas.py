@@ -15,7 +15,6 @@ from tests.harness.drill.nodes import NodeProcess, command
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(330)
 def test_five_nodes_grow_to_five_replicas_and_survive_two_kills(tmp_path):
     """With default settings and under load. Then they shrink to three, which are the nodes that live."""
     ledger = Ledger(tmp_path / "ledger")

@@ -23,6 +23,7 @@ PATHS = folder(Path(ROOT)) if ROOT else []
 ENDS: Final = ("ExecutionSucceeded", "ExecutionFailed")
 
 
+@pytest.mark.sampled
 @pytest.mark.skipif(not PATHS, reason="set RAFTORAL_CORPORA to a folder with such requirements")
 @pytest.mark.parametrize("language", ["python", "rwf"])
 @pytest.mark.parametrize("path", PATHS, ids=lambda path: path.stem)
@@ -36,6 +37,7 @@ def test_a_requirement_is_met_also_with_a_crash_at_every_event(path: Path, langu
     assert verdict(one, cases[one.id]) == ""
 
 
+@pytest.mark.sampled
 @pytest.mark.skipif(not PATHS, reason="set RAFTORAL_CORPORA to a folder with such requirements")
 @pytest.mark.parametrize("path", PATHS, ids=lambda path: path.stem)
 def test_a_history_that_lacks_an_event_or_a_detail_meets_nothing(path: Path) -> None:
@@ -70,6 +72,7 @@ def test_what_is_not_expressible_has_a_reason_and_no_workflow(language: str) -> 
     assert cases.keys() | reasons.keys() == CASES.keys() | NOT_EXPRESSIBLE.keys()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_a_program_has_its_layout(path: Path) -> None:
     """`raftoral fmt` would change nothing; that `raftoral check` finds nothing, loading it shows."""

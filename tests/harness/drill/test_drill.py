@@ -10,7 +10,6 @@ from tests.harness.drill.routine import SHORT, drill
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(480)
 def test_routine_operations_cost_no_run(tmp_path):
     """Moves, restarts, a key rotation, a burst, backups and a restore, under load."""
     verdict = asyncio.run(drill(SHORT, tmp_path, print))

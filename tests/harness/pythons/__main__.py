@@ -79,7 +79,7 @@ def report(name: str, *results: tuple[bool, str]) -> bool:
 
 def main(arguments: list[str]) -> int:
     """Print a line for each Python; return the exit code."""
-    quick = ["pytest", "-q", "-m", "not processes and not slow", *arguments]
+    quick = ["pytest", "-q", "-m", "not processes and not long", *arguments]
     quick += [f"tests/{name}" for name in QUICK]
     fine, before, first = True, "-", Path(sys.executable)
     with TemporaryDirectory() as folder:

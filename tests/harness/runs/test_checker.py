@@ -53,7 +53,7 @@ def totals():
 
 def on_fixed_seeds(test):
     """Mark a test that uses `totals`, so that one process runs all of them."""
-    for mark in (pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.xdist_group("runs")):
+    for mark in (pytest.mark.long, pytest.mark.timeout(900), pytest.mark.xdist_group("runs")):
         test = mark(test)
     return test
 

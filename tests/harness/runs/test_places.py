@@ -51,8 +51,7 @@ def check(record):
     assert {*record.laws} <= known, "\n".join(transcript(record))
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.long
 @pytest.mark.parametrize("place", SEEDS)
 def test_fixed_seeds_keep_the_laws_and_agree(place):
     """Most comparisons reach the end of their runs, so the law of agreement has something to judge."""
@@ -66,7 +65,6 @@ def test_fixed_seeds_keep_the_laws_and_agree(place):
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
-@pytest.mark.timeout(600)
 def test_a_real_node_keeps_the_laws_and_agrees():
     """The first stories that are short in real time, and have steps in worker processes."""
 
@@ -150,6 +148,7 @@ def _kinds_in(node):
         yield from _kinds_in(part)
 
 
+@pytest.mark.long
 def test_every_statement_of_the_language_is_printed():
     """Each statement, and each clause of `compute`, is in a story of the fixed seeds or exempt, and not both."""
     language = {*f"{ast.Stmt} | {ast.Clause}".split(" | ")}

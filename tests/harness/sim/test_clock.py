@@ -154,6 +154,7 @@ def test_a_timer_is_never_early_on_a_machine_that_slept() -> None:
     assert min(late) >= 0
 
 
+@pytest.mark.long
 def test_a_process_that_spins_is_an_error() -> None:
     """Virtual time would stand still, and the simulation would never end."""
     events = Events()

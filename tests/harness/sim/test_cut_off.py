@@ -16,6 +16,9 @@ from tests.harness.sim.faults import CALM
 from tests.harness.sim.soak import quiet
 from tests.harness.sim.stack.cluster import StackCluster
 
+pytestmark = pytest.mark.long
+
+
 STREAMS = {
     "stream": streams.ReadStream("r"),
     "watch": runs.Watch("r"),

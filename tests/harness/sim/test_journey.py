@@ -14,6 +14,8 @@ from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
 from raftoral.api.app import application
 from raftoral.groups.host import Host
@@ -36,8 +38,6 @@ from tests.harness.sim.stack.cluster import StackCluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    import pytest
 
     from raftoral.runtime.engine import Engine
     from tests.transcript import Block
@@ -224,6 +224,7 @@ def probe(monkeypatch: pytest.MonkeyPatch, journey: list[Journey]) -> None:
     before(Subscriptions, "_wake", woken)
 
 
+@pytest.mark.long
 def test_a_signal_an_activity_and_the_end_of_a_run(
     monkeypatch: pytest.MonkeyPatch, rewrite: bool
 ) -> None:

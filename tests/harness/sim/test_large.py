@@ -12,7 +12,6 @@ NODES = 50
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_each_of_fifty_nodes_owns_and_completes_runs():
     """All are up in a group within a minute, and a checkpoint still reaches only a few of them."""
     with quiet(), closing(LargeCluster(NODES)) as cluster:

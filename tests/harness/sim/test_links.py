@@ -9,6 +9,7 @@ from tests.harness.sim.stack.links import SCENARIOS, THIN_LOG, THIN_SNAPSHOT, Sl
 THIN = (THIN_LOG, THIN_SNAPSHOT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "scenario",
     [pytest.param(each, marks=pytest.mark.long) if each in THIN else each for each in SCENARIOS],

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+@pytest.mark.long
 def test_a_trace_holds_the_steps_of_one_group_as_lines_of_json(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

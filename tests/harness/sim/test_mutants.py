@@ -18,6 +18,7 @@ QUICK = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", QUICK)
 def test_a_planted_bug_is_caught(name: str) -> None:
     """The bug breaks the sentence that it is about, within a few seeds."""

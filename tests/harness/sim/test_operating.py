@@ -9,6 +9,7 @@ from tests.harness.sim.soak import quiet
 from tests.harness.sim.stack.operating import Holding, Rotating
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "seen"),
     [(Holding, ["waiting runs paused", "restored runs parked"]), (Rotating, ["keys activated"])],

@@ -97,6 +97,7 @@ class Queued(MovingCluster):
         self.events.after(3.0, again)
 
 
+@pytest.mark.long
 def test_runs_never_make_more_calls_at_once_than_their_queue_allows() -> None:
     """Also while owners are killed, cut off or frozen; all runs end."""
     for seed in range(1, 9):

@@ -12,6 +12,8 @@ from tests.harness.sim.stack.mutants import ROUTINE_MUTANTS
 from tests.harness.sim.stack.routine import RoutineCluster
 from tests.harness.sim.stack.service import Service
 
+pytestmark = pytest.mark.long
+
 
 def busy(seconds, **options):
     """Return a cluster with a step of so many seconds under way, and the node that runs it."""
@@ -96,7 +98,6 @@ def test_only_crashes_park_a_run(clean):
     assert cluster.find("r").status == ("running" if clean else "parked")
 
 
-@pytest.mark.long
 def test_an_operators_routine_keeps_the_promises():
     """Seeds of the layer `routine`, up to the first that has both a removal and a snapshot."""
     for seed in range(1, 9):
@@ -108,7 +109,6 @@ def test_an_operators_routine_keeps_the_promises():
     pytest.fail("no seed has a removal and a snapshot")
 
 
-@pytest.mark.long
 def test_a_takeover_from_a_busy_node_is_caught():
     """The first planted bug of the layer."""
     assert "loses its runs" in hunt(ROUTINE_MUTANTS[0], range(1, 9), layer=ROUTINE).violation

@@ -16,6 +16,7 @@ from tests.harness.sim.soak import Soak, quiet
 SHORT = Options(seconds=12.0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(1, 13))
 def test_a_seed_holds(seed: int) -> None:
     """Under this seed's faults nothing that must hold breaks, and afterwards all comes right."""
@@ -71,6 +72,7 @@ def test_an_exception_names_its_seed(monkeypatch):
     assert lines[1] == "seed 7: make sim SEED=7"
 
 
+@pytest.mark.long
 def test_a_checker_reads_an_entry_as_it_was_before_its_bit_flipped():
     """The check neither fails nor passes because of the flip, and other damage still raises."""
     cluster = Cluster(1, Options(nodes=3, groups=1))

@@ -13,6 +13,9 @@ from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.operations.runs import Show
 from tests.harness.runs.cluster_stage import ClusterStage
 
+pytestmark = pytest.mark.long
+
+
 SENDERS = 2
 
 

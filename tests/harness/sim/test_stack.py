@@ -34,6 +34,7 @@ OPTIONS = Options(seconds=15.0)
 RUN_ID = re.compile(r"\bc\d+-\d+\b")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", [0, 1])
 def test_the_whole_stack_keeps_its_promises(seed: int) -> None:
     """Nothing acknowledged is lost, nothing settled twice, and every run ends after the faults."""
@@ -86,6 +87,7 @@ def texts(engine: Engine) -> Iterator[str]:
                 queue += each  # The collector does not look at texts that are keys.
 
 
+@pytest.mark.long
 def test_a_node_holds_nothing_of_runs_that_were_removed() -> None:
     """Else its memory grows with each run, for years."""
     with quiet():
@@ -107,6 +109,7 @@ def test_groups_move_under_all_faults() -> None:
     assert report.count["groups left"] > 0
 
 
+@pytest.mark.long
 def test_a_cluster_without_runs_writes_nothing() -> None:
     """No log grows while there is nothing to do, so that 32 groups cost little more than one."""
     cluster = StackCluster(0, Options(nodes=3, faults=CALM))

@@ -5,15 +5,17 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.cluster import management
 from raftoral.replay.history import RunEnded
 from tests.harness.sim.stack.service import Attempt, Service
 
 if TYPE_CHECKING:
-    import pytest
-
     from raftoral.runtime.engine import Engine
+
+pytestmark = pytest.mark.long
 
 
 def check_never_twice_at_once(attempts: list[Attempt]) -> None:

@@ -77,6 +77,7 @@ async def order(node, run_id, name):
     return (await node.wait(run_id, 30)).status
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", ["anew", "skip"])
 def test_later_generations_of_a_live_run_park_too(tmp_path, first):
     """After `ContinueAsNew`, and after an unread signal has started the run again."""
@@ -102,6 +103,7 @@ def test_later_generations_of_a_live_run_park_too(tmp_path, first):
     across_a_restore(tmp_path, before, lost, after)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["failed", "cancelled", "terminated"])
 def test_a_retry_that_was_lost_parks_when_it_is_repeated(tmp_path, end):
     """The backup has the run as it ended, and the lost cluster has paid for it since."""
@@ -136,6 +138,7 @@ def test_a_retry_that_was_lost_parks_when_it_is_repeated(tmp_path, end):
     across_a_restore(tmp_path, before, lost, after)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["retry_failed", "fork"])
 def test_other_ways_to_continue_a_failed_run_park_too(tmp_path, way):
     """So does a run that is paused once it has parked, and then resumed."""

@@ -69,6 +69,7 @@ async def parked(node: Node):
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_after_a_restore_a_child_parks_before_its_payment(tmp_path, encrypted: bool) -> None:
     """Ordinary steps are repeated; a pause and its resume confirm nothing; new runs are not marked."""

@@ -132,6 +132,7 @@ class FakeRouting:
         return answer
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(100))
 def test_everybody_who_waits_is_answered(seed: int) -> None:
     """With lost calls and broken connections, who waits for a change that comes is told of it."""

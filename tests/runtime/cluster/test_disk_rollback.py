@@ -46,6 +46,7 @@ def _has_leaders(*nodes):
     )
 
 
+@pytest.mark.long
 def test_a_node_on_an_older_copy_of_its_disk_stops_and_says_what_to_do(tmp_path: Path) -> None:
     """Peers remember over their own restarts what it had acknowledged; the same folder, not set back, goes on."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
@@ -127,6 +128,7 @@ def test_the_advice_depends_on_what_the_other_nodes_can_do(tmp_path, error, vote
         check_store(store)
 
 
+@pytest.mark.long
 def test_a_member_with_another_state_is_an_error_that_every_node_shows() -> None:
     """Equal members compare as equal; then one value on one disk changes, and the odd node is named."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]

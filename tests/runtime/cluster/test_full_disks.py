@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
+pytestmark = pytest.mark.long
+
+
 ROOM = {
     level: DiskSpace(free, 100 * GIB)
     for level, free in zip(Level, (GIB * 50, GIB * 5, GIB // 2, 0), strict=True)

@@ -147,6 +147,7 @@ def test_whatever_waits_keeps_its_remaining_time(by):
     run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("age", ["from before", "from between", "restarted", "new"])
 def test_later_waits_are_right_in_runs_of_any_age(age):
     """A run may have started before the clock went wrong, while it was wrong, or after the correction."""

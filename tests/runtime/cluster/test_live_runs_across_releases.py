@@ -16,7 +16,6 @@ JOBS = 10
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("old_format", [2, 3], ids=lambda number: RELEASES[number])
 def test_live_and_hanging_runs_continue_before_and_after_the_upgrade_is_finished(
     tmp_path, old_format

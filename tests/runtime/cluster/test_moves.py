@@ -104,6 +104,7 @@ def test_a_node_comes_back_to_a_group_that_it_left() -> None:
     assert count_runs(cluster) == 6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [201, 203])
 def test_moves_go_on_whoever_dies_in_the_middle(seed: int) -> None:
     """Nodes die and come back, groups go to and fro: in the end all is even and nothing is lost."""

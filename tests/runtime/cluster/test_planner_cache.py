@@ -3,12 +3,15 @@
 import asyncio
 from unittest.mock import patch
 
+import pytest
+
 from raftoral import Registry
 from raftoral.machines.cluster import planner
 from raftoral.runtime.cluster.members import PLAN_EVERY_S, Members
 from tests.harness.runs.cluster_stage import ClusterStage
 
 
+@pytest.mark.long
 def test_the_planner_is_asked_once_for_each_change_of_its_inputs():
     """A node that stops responding changes them without a log entry."""
     stage = ClusterStage(1)

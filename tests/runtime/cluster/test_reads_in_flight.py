@@ -10,6 +10,9 @@ from raftoral import InvalidInput, Registry, activity
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
 
+pytestmark = pytest.mark.long
+
+
 SOURCE = """
 activity math.divide(by: int) -> int
 workflow job version 1 () -> int {

@@ -148,7 +148,6 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("old_format", EARLIER, ids=lambda number: RELEASES[number])
 def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_finished(
     tmp_path: Path, old_format: int

@@ -44,6 +44,7 @@ def test_a_seat_does_not_make_a_quorum(cluster):
     assert cluster.propose(GROUP, TakeOver(3, [1], 100).encode())[0] == "ok"
 
 
+@pytest.mark.long
 def test_a_seat_replaces_a_removed_voter_without_a_snapshot(cluster):
     """The other seat stays one."""
     cluster.grow(5)
@@ -57,6 +58,7 @@ def test_a_seat_replaces_a_removed_voter_without_a_snapshot(cluster):
     assert count_runs(cluster) == 20
 
 
+@pytest.mark.long
 def test_a_lost_seat_loses_its_runs_and_then_its_seat_and_gets_one_when_it_returns(
     cluster, monkeypatch
 ):
@@ -74,6 +76,7 @@ def test_a_lost_seat_loses_its_runs_and_then_its_seat_and_gets_one_when_it_retur
     cluster.check_equal()
 
 
+@pytest.mark.long
 def test_a_seat_that_a_stale_leader_promotes_stops_voting(cluster):
     """It leaves the group and takes a new seat."""
     leader = cluster.leader(GROUP)
@@ -84,6 +87,7 @@ def test_a_seat_that_a_stale_leader_promotes_stops_voting(cluster):
     assert (sorted(cluster.newest_conf(GROUP).voters), count_runs(cluster)) == ([1, 2, 3], 20)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("removes", "voters"), [(False, [1, 2, 3]), (True, [1, 2, 5])])
 def test_a_live_node_replaces_one_that_is_lost_before_its_promotion(cluster, removes, voters):
     """The move is reverted. If its source has been removed meanwhile, the other seat gets the replica."""

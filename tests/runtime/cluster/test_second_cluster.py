@@ -33,6 +33,7 @@ async def dialling(address):
         await peer.close()
 
 
+@pytest.mark.long
 def test_a_named_node_that_is_dialled_creates_no_cluster(tmp_path, monkeypatch):
     """Its folder stays empty enough to join."""
     monkeypatch.setattr(second_cluster, "LISTEN_ON_LOOPBACK_S", 60)
@@ -51,6 +52,7 @@ def test_a_named_node_that_is_dialled_creates_no_cluster(tmp_path, monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_founder_stops_when_it_is_dialled_and_serves_again_only_once_that_has_ended(
     tmp_path, monkeypatch
 ):
@@ -72,6 +74,7 @@ def test_a_founder_stops_when_it_is_dialled_and_serves_again_only_once_that_has_
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("established_by", ["a second node", "a move"])
 def test_an_established_cluster_only_refuses_a_stranger(tmp_path, established_by):
     """Its address may once have been that of another cluster's member."""
@@ -97,6 +100,7 @@ def test_an_established_cluster_only_refuses_a_stranger(tmp_path, established_by
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_member_whose_seed_has_created_a_second_cluster_stops_that_seed(tmp_path):
     """All were down when the first node lost its disk."""
     first, second = addresses(2)

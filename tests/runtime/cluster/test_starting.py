@@ -57,6 +57,7 @@ async def _until_waits(node: Node, words: str) -> None:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 def test_equal_processes_found_one_cluster_that_outlives_new_addresses_and_a_lost_disk(
     tmp_path: Path,
 ) -> None:
@@ -100,6 +101,7 @@ def test_equal_processes_found_one_cluster_that_outlives_new_addresses_and_a_los
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_node_that_joined_and_died_at_once_holds_up_no_other(tmp_path: Path) -> None:
     """It is meant to vote and never will; a node that joins after it serves nevertheless."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
@@ -113,6 +115,7 @@ def test_a_node_that_joined_and_died_at_once_holds_up_no_other(tmp_path: Path) -
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_cluster_that_shrank_takes_a_node_with_the_settings_of_its_founding(
     tmp_path: Path,
 ) -> None:
@@ -162,6 +165,7 @@ def test_a_start_names_the_step_that_it_is_in(
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_stopped_cluster_starts_one_by_one(tmp_path: Path) -> None:
     """The first node waits for a majority, shows its copy meanwhile, and can be stopped at once."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]

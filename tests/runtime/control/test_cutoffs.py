@@ -83,6 +83,7 @@ def after_failure(test, code, *arguments):
     virtual.run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limit", ["until", "later"])
 @pytest.mark.parametrize("wait", ["poll", "signal", "child"])
 def test_a_retry_after_a_cutoff_is_refused(wait, limit):

@@ -108,6 +108,7 @@ async def ended_tree(node, run_id="r", text=SECRET):
     await asyncio.sleep(3)
 
 
+@pytest.mark.long
 def test_a_family_goes_from_all_groups_and_after_a_compaction_from_all_disks():
     """Every reader says that it was deleted, and another family stays."""
 
@@ -165,6 +166,7 @@ def test_refusals_say_what_to_do_and_delete_nothing():
     on_cluster(test)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("retried", ["r", "r/0/kid"])
 def test_either_a_retry_or_a_deletion_wins(retried):
     """However close they are, the family is either whole and live, or gone."""
@@ -201,6 +203,7 @@ def test_either_a_retry_or_a_deletion_wins(retried):
     on_cluster(test)
 
 
+@pytest.mark.long
 def test_a_deletion_that_was_decided_finishes_after_all_nodes_crash():
     """The request need not be repeated."""
 
@@ -220,6 +223,7 @@ def test_a_deletion_that_was_decided_finishes_after_all_nodes_crash():
     on_cluster(test)
 
 
+@pytest.mark.long
 def test_the_locks_of_a_proposer_that_died_expire():
     """A retry of the parent is delayed, and then reaches the child."""
 
@@ -249,6 +253,7 @@ def test_the_locks_of_a_proposer_that_died_expire():
     on_cluster(test)
 
 
+@pytest.mark.long
 def test_descendants_that_have_outlived_their_top_level_run_are_deleted_by_its_id():
     """Retention has removed the parent and its tombstone."""
 
@@ -264,6 +269,7 @@ def test_descendants_that_have_outlived_their_top_level_run_are_deleted_by_its_i
     on_cluster(test, retention=timedelta(seconds=20), id_retention=timedelta(seconds=20))
 
 
+@pytest.mark.long
 def test_a_fork_keeps_its_copy_and_a_schedule_does_not_repeat_a_deleted_run():
     """Both have ids of their own."""
 
@@ -287,6 +293,7 @@ def test_a_fork_keeps_its_copy_and_a_schedule_does_not_repeat_a_deleted_run():
     on_cluster(test)
 
 
+@pytest.mark.long
 def test_a_signal_starts_a_failed_run_anew_once_it_is_deleted():
     """The new run has the next generation and an empty stream."""
 

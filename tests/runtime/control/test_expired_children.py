@@ -129,6 +129,7 @@ async def expire(node, child):
         await node.show(child)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "child", "upgraded"),
     [
@@ -181,6 +182,7 @@ def test_a_child_whose_start_was_refused_starts_with_the_retry():
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("detached", "result"), [(False, "file"), (True, "r/0/c")])
 def test_a_completed_or_detached_child_is_not_needed(detached, result):
     """Neither retry starts it again."""
@@ -201,6 +203,7 @@ def test_a_completed_or_detached_child_is_not_needed(detached, result):
     run(main())
 
 
+@pytest.mark.long
 def test_a_child_that_expires_after_the_retry_fails_its_step():
     """The parent is paused until then."""
 
@@ -221,6 +224,7 @@ def test_a_child_that_expires_after_the_retry_fails_its_step():
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("parent", [tidy, rebook])
 def test_a_child_that_replaces_an_expired_one_has_new_keys(parent):
     """It cleans up again, or has another input. The earlier child still exists at one of the retries."""

@@ -43,6 +43,7 @@ async def fork_at_end(node, source, new_id, status):
     return await node.reaches(new_id, status)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("status", ["failed", "cancelled"])
 @run
 async def test_a_retried_fork_starts_a_child_of_its_own(status):

@@ -38,6 +38,7 @@ def approved() -> Flow[list[str]]:
     return (yield from approving())
 
 
+@pytest.mark.long
 def test_what_does_not_fit_is_refused_when_it_is_sent() -> None:
     """The sender hears what was expected, on a node without the workflow's code too; the run goes on."""
     wrong: list[tuple[str, object, str]] = [

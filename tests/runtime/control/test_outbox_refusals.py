@@ -49,6 +49,7 @@ async def with_backlog(count, size):
     return world
 
 
+@pytest.mark.sampled
 @BACKLOGS
 def test_a_new_message_is_delivered_at_once(count, size):
     """The refused ones cost one entry per delay, and each arrives once when the group accepts it."""
@@ -69,6 +70,7 @@ def test_a_new_message_is_delivered_at_once(count, size):
     run(main())
 
 
+@pytest.mark.sampled
 @BACKLOGS
 @pytest.mark.parametrize("position", [0, 0.5, 0.99])
 def test_an_earlier_message_to_the_same_run_is_sent_first(count, size, position):

@@ -54,6 +54,7 @@ class Failing(Refusing):
         return await super().command(run_id, *args, **options)
 
 
+@pytest.mark.long
 @CAUSES
 @COUNTS
 def test_other_messages_pass_and_later_ones_to_its_run_wait(seconds, error, count, caplog):
@@ -85,6 +86,7 @@ def test_other_messages_pass_and_later_ones_to_its_run_wait(seconds, error, coun
     assert len(logged) == (type(error) is not Unavailable)
 
 
+@pytest.mark.long
 def test_slow_starts_are_delivered_while_more_keep_coming():
     """Each takes longer than a batch waits, and they arrive faster than batches are sent."""
 
@@ -121,6 +123,7 @@ def test_a_dropped_start_releases_its_run_and_a_former_leader_stops(seconds, err
     run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(30))
 def test_each_run_gets_its_messages_once_and_in_order(seed):
     """Starts fail, are slow and recover at random."""

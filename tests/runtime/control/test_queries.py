@@ -109,6 +109,7 @@ async def _settled(node: Node, number: int) -> None:
     assert progress == {"done": number, "page": "first"}
 
 
+@pytest.mark.long
 def test_what_is_wrong_with_a_query_is_told() -> None:
     """No such query or run, an error, an endless loop and an answer of no stored kind are told."""
 
@@ -134,6 +135,7 @@ def test_what_is_wrong_with_a_query_is_told() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_query_is_answered_by_a_member_that_has_the_code() -> None:
     """A node without the workflow, or without the group, passes the query on to one with both."""
 

@@ -45,6 +45,7 @@ def test_a_refused_child_is_a_failed_run(node, name, to, cause):
         node.fork(child, 1, new_id="copy")
 
 
+@pytest.mark.long
 def test_a_schedule_says_why_it_starts_nothing(node):
     """Once the cause is corrected, the refused time can be started after all."""
     node.deploy('workflow sum version 1 (a: int) { log "1" }')

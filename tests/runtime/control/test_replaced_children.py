@@ -106,6 +106,7 @@ def _guests():
     return [each for each in LEDGER if "vm" in each]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["call", "cancel", "abandon"])
 def test_a_live_child_ends_before_it_is_replaced(how, caplog):
     """It is cleaning up after its parent's end, or is cancelled now. One warning says so."""
@@ -125,6 +126,7 @@ def test_a_live_child_ends_before_it_is_replaced(how, caplog):
     assert caplog.text.count("starts from the beginning") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["call", "abandon"])
 def test_the_last_of_several_retries_gets_its_child(how):
     """The request of the first retry is still waiting for the earlier child."""

@@ -298,6 +298,7 @@ async def gone(look: Callable[[], Awaitable[object]]) -> ResultExpired:
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.long
 def test_the_id_of_a_removed_run_stays_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever looks at it or starts it again is told that its result is gone, on every node."""
     monkeypatch.setattr(manager, "FORGET_EVERY_TICKS", 1)
@@ -325,6 +326,7 @@ def test_the_id_of_a_removed_run_stays_taken(monkeypatch: pytest.MonkeyPatch) ->
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_earlier_generations_are_read_on_any_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """A history is that of the newest generation, or of one that is named, for its time."""
     monkeypatch.setattr(manager, "FORGET_EVERY_TICKS", 1)
@@ -438,6 +440,7 @@ async def _until_resumed(node: Node, run_id: str) -> AsyncIterator[object]:
             await node.resume(run_id)
 
 
+@pytest.mark.long
 def test_an_update_is_answered_refused_and_asked_for_again() -> None:
     """The same id is one request with one answer, from any node, also after the run has ended."""
 
@@ -659,6 +662,7 @@ def test_a_fork_goes_on_from_the_steps_that_it_was_given() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("policy", "running", "completed", "failed"),
     [
@@ -702,6 +706,7 @@ def test_what_a_start_does_if_the_id_is_taken(
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_runs_are_listed_by_what_they_are() -> None:
     """Status, name, version, time and attributes select, over all groups, page by page, anywhere."""
 

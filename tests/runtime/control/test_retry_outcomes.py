@@ -141,6 +141,7 @@ async def test_timers_win_the_races_that_they_won_also_after_a_second_retry():
         assert await t.events(h.TimerFired) == await t.events(h.TimerFired, 0)
 
 
+@pytest.mark.long
 @run
 async def test_each_message_reaches_the_same_wait():
     """Neither a wait that timed out nor a faster branch takes it."""
@@ -306,6 +307,7 @@ async def test_sleeps_keep_their_ends_and_time_limits_start_again():
         assert [each in before for each in after] == [True, True, False]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("until", [False, True])
 @run
 async def test_a_timer_that_a_new_result_changes_is_a_new_timer(until):
@@ -412,6 +414,7 @@ async def test_a_reopened_callback_accepts_no_other_result_before_its_request_is
         assert (await t.node.reaches("r", "completed")).result == "ROOM-7"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("holds", [True, False], ids=["changed", "compensated"])
 @run
 async def test_a_holder_can_respond_before_its_request_has_ended(holds):
@@ -430,6 +433,7 @@ async def test_a_holder_can_respond_before_its_request_has_ended(holds):
         assert (await t.node.reaches("r", "completed")).result == "ROOM-8"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "send",
     [

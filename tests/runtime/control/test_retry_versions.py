@@ -125,6 +125,7 @@ async def test_a_saga_continues_on_the_fix_under_its_id():
         assert [(each.version, each.status, each.runs) for each in counts] == [(2, "completed", 1)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("first", "second", "reason"),
     [
@@ -318,6 +319,7 @@ return 1""",
 """Bodies whose step ``paid`` a retry drops from the history, and reuses."""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "is_late"), [("saga", False), ("saga", True), ("parallel", False)]
 )
@@ -378,6 +380,7 @@ def fixed():
     yield from Saga(fixed_steps())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_a_retry_is_refused_if_amended_python_code_would_repeat_a_step(tmp_path, is_encrypted):
     """No process has the previous code."""

@@ -140,6 +140,7 @@ async def test_without_a_counter_a_child_is_refused_visibly(node):
     assert [(await node.show(f"{each}/0/leaf")).status for each in "ab"] == ["running"] * 2
 
 
+@pytest.mark.long
 @on_node
 async def test_a_deletion_drops_the_counter(node):
     """It holds the id."""

@@ -77,6 +77,7 @@ async def started(*arguments):
         yield node
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_after_retry", [True, False])
 @pytest.mark.parametrize(
     ("name", "child", "stop"),

@@ -52,6 +52,7 @@ async def test_waiting_runs_count_as_not_failed():
         assert verdict_line(view).endswith(f"; {view.canary.live} are running")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["on newest", "migrate"])
 @run
 async def test_runs_that_move_to_the_canary_count(how):

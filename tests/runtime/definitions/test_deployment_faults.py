@@ -66,6 +66,7 @@ async def parked(made) -> str:
     return made.find("r").reason
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_each_step_finds_the_one_member_that_has_its_activity(seed):
     async def story():
@@ -86,6 +87,7 @@ def test_each_step_finds_the_one_member_that_has_its_activity(seed):
     virtual.run(story())
 
 
+@pytest.mark.long
 @run
 async def test_an_attempt_beside_the_missing_activity_ends_before_the_run_parks():
     calls = []
@@ -151,6 +153,7 @@ def retrying() -> Flow[Any]:
     return (yield from Parallel("all", *branches))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("failures", [1, 13])
 @pytest.mark.parametrize("seed", range(2))
 def test_steps_that_fail_on_different_members_are_retried_there(seed, failures):
@@ -194,6 +197,7 @@ def polling(polls: int) -> Flow[str]:
     return (yield from Race("first", poll=poll(), offer=offer())).name
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("others", "polls", "winner"), [("bc", 40, "offer"), ("cc", 5, "poll"), ("", 5, "poll")]
 )

@@ -6,6 +6,8 @@ import asyncio
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from raftoral import Compute, Flow, Node, Registry, activity, workflow
 from tests.harness.bench.processes import free_port
 
@@ -36,6 +38,7 @@ OLD: Any = {"workflows": [greet_1], "activities": [shout]}
 NEW: Any = {"workflows": [greet_1, greet_2], "activities": [shout]}
 
 
+@pytest.mark.long
 def test_new_runs_take_new_code_once_a_second_node_has_it(tmp_path: Path) -> None:
     """Three nodes are restarted with version 2, one after the other, as a deployment does it."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]

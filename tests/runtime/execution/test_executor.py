@@ -137,6 +137,7 @@ async def test_an_answer_that_comes_after_the_group_was_closed_is_dropped() -> N
                 tell(ProposalUnknown("no answer came in time"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(8))
 def test_lost_proposals_and_answers_settle_each_step_once(seed: int) -> None:
     """With a third of the proposals or their answers lost, each step has one `ActivityEnded` all the same."""
@@ -160,6 +161,7 @@ def test_lost_proposals_and_answers_settle_each_step_once(seed: int) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(6))
 def test_a_lost_owner_is_replaced(seed: int) -> None:
     """When an owner disappears in the middle, its runs end elsewhere with the same results."""
@@ -270,6 +272,7 @@ async def test_timers_follow_a_clock_that_jumps() -> None:
             assert made.clock() - began <= (50 if run_id == "r" else 1_050)
 
 
+@pytest.mark.long
 @run
 async def test_timers_of_ended_runs_are_dropped() -> None:
     """What runs that ended would still have waited for takes no memory."""
@@ -921,6 +924,7 @@ async def test_input_that_does_not_fit_the_code_fails_the_run() -> None:
         made.check_same()
 
 
+@pytest.mark.long
 @run
 async def test_a_history_that_grows_too_long_ends_the_run() -> None:
     """A run that does not stop at the bound of events ends as failed with ``HistoryTooLong``."""
@@ -1214,6 +1218,7 @@ async def test_a_definition_that_is_behind_is_waited_for() -> None:
         assert end(made, "r") == RunEnded("completed", 32)
 
 
+@pytest.mark.long
 @run
 async def test_a_member_that_is_to_leave_hands_over_what_rests_and_begins_nothing() -> None:
     """Its resting runs go to the others; an attempt under way ends, is settled, and is the last."""

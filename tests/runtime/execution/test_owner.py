@@ -146,6 +146,7 @@ def mixed(number: int) -> Flow[list[Any]]:
     return [*done, won.name]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(6))
 def test_branches_are_settled_once_though_proposals_are_lost_and_owners_change(seed: int) -> None:
     """With losses, hand-overs and a lost node, every step of every branch has one `ActivityEnded`."""
@@ -689,6 +690,7 @@ async def test_an_update_is_refused_for_an_answer_that_no_history_holds() -> Non
         made.check_same()
 
 
+@pytest.mark.long
 @run
 async def test_a_handler_that_raises_what_no_code_should_parks_its_run() -> None:
     """Even a `KeyboardInterrupt` of a handler stops its run only, and no node."""

@@ -79,6 +79,7 @@ async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
         assert [e[1] if isinstance(e, AttemptFailed) else e.attempts for e in done] == [4, 5]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("when", "numbers"),
     [("queued", [1]), ("between", [1]), ("during", [1, 2]), ("twice", [1, 2, 3])],
@@ -196,6 +197,7 @@ async def test_an_attempt_counts_if_its_workflow_gets_stuck_on_that_node() -> No
         assert begun == [1, 2]
 
 
+@pytest.mark.long
 @run
 async def test_a_replaced_owner_that_lags_begins_no_attempt_after_a_pause() -> None:
     """A partition has just ended: it hears the leader again, but has not applied the takeover yet."""
@@ -254,6 +256,7 @@ async def test_a_step_that_loses_five_owners_in_a_row_parks_its_run() -> None:
 
 
 # ------------------------------------------------------------------ failures
+@pytest.mark.long
 def test_a_step_can_be_attempted_a_thousand_times_without_filling_its_history() -> None:
     """Failures are events up to the tenth, then those whose number is a power of two."""
     count = 0
@@ -414,6 +417,7 @@ async def test_a_generation_that_has_just_begun_says_that_its_cells_are_to_come(
 
 
 # ------------------------------------------------------------------ what is shown
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 def test_any_node_shows_how_a_step_stands() -> None:

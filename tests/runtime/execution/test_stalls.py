@@ -109,6 +109,7 @@ async def test_a_callback_fails_if_both_limits_expire_during_a_pause():
         assert (await node.reaches("r", "failed")).error.name == "Timeout"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("action", ["resume", "cancel", "terminate"])
 @pytest.mark.parametrize("hang", HANGS)
 def test_a_hanging_run_parks_with_its_reason_and_obeys_the_operator(hang, action):
@@ -139,6 +140,7 @@ def test_a_hanging_run_parks_with_its_reason_and_obeys_the_operator(hang, action
     run_virtually(main())
 
 
+@pytest.mark.long
 @run
 async def test_a_run_that_is_resumed_while_the_cause_remains_parks_again():
     """It does not go back to hanging in silence."""
@@ -191,6 +193,7 @@ async def test_long_steps_sleeps_waits_and_pauses_park_nothing():
         assert [(await node.show(each)).status for each in ("r", "paused")] == ["running", "paused"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", ["election", "lagging replica", "full disk"])
 def test_trouble_of_the_group_parks_nothing(trouble, monkeypatch):
     """The run continues by itself afterwards."""
@@ -249,6 +252,7 @@ FAMILY = Registry(workflows=[parent, patient, elsewhere], activities=[echo])
 PARENT_PARKS_WITHIN_S = 2 * OVERDUE_MS // 1000 + PARKS_WITHIN_S
 
 
+@pytest.mark.long
 @run
 async def test_a_parent_parks_only_if_the_end_of_its_child_was_lost():
     """The documented way out completes it."""
@@ -272,6 +276,7 @@ async def test_a_parent_parks_only_if_the_end_of_its_child_was_lost():
         assert (await node.reaches("r", "completed")).result == "before after"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("refused", "flow", "reason"),
     [(Migrate, counter, "its change of code"), (HandOver, patient, "its handover")],

@@ -77,6 +77,7 @@ def waits_for(made):
     return live_runs.waits_for(made.members[0].executor, "r", "step")
 
 
+@pytest.mark.sampled
 @pools
 @pytest.mark.parametrize("once", [False, True])
 def test_a_pause_holds_a_step_that_has_not_started(tmp_path, pool, once):
@@ -96,6 +97,7 @@ def test_a_pause_holds_a_step_that_has_not_started(tmp_path, pool, once):
     on_real_loop(story)
 
 
+@pytest.mark.sampled
 @pools
 @pytest.mark.parametrize("once", [False, True])
 def test_a_cancellation_drops_a_step_with_a_compensation_that_has_not_started(tmp_path, pool, once):
@@ -257,6 +259,7 @@ async def running_step(folder, where, then, *, undo=False, rules=CURRENT):
         yield made, received
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("where", "undo", "then"),
     [("task", False, "raise"), *product(["thread", "process"], [False, True], ["return", "raise"])],

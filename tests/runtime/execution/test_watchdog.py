@@ -149,6 +149,7 @@ def test_no_handler_of_a_workflow_swallows_it(watchdog: Watchdog) -> None:
         step()
 
 
+@pytest.mark.long
 def test_a_step_that_ends_as_it_is_stopped_leaves_nothing_behind(watchdog: Watchdog) -> None:
     """Steps about as long as the limit either end or are left; nothing is raised afterwards."""
     for _ in range(40):

@@ -90,6 +90,7 @@ def gated(tmp_path, monkeypatch):
     del sys.modules[name]
 
 
+@pytest.mark.long
 def test_programs_end_with_a_cancelled_or_dead_worker_before_its_exit_is_reported(tmp_path):
     """So a permit returns only when they are gone."""
     first, second = tmp_path / "first", tmp_path / "second"
@@ -159,6 +160,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_a_worker_that_holds_the_gil_and_its_programs_end_when_the_node_dies(tmp_path):
     """The worker itself cannot notice that."""
     file = tmp_path / "pids"
@@ -232,6 +234,7 @@ def test_a_worker_that_cannot_be_started_fails_only_its_attempt(monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_the_size_of_the_pool_is_a_setting(tmp_path, monkeypatch):
     """A third call waits until one of two workers is free."""
     monkeypatch.setenv("RAFTORAL_ACTIVITY_PROCESSES", "2")
@@ -252,6 +255,7 @@ def test_the_size_of_the_pool_is_a_setting(tmp_path, monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("then", ["fail", "return"])
 def test_programs_end_with_a_call_that_fails_or_heeds_its_cancellation(tmp_path, then):
     """They are gone before its permit returns. A worker without programs survives a failure."""

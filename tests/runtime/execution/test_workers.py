@@ -77,6 +77,7 @@ def test_a_process_is_another_one_is_kept_and_knows_its_attempt() -> None:
     assert not is_alive(pid), "it ends with its node"
 
 
+@pytest.mark.long
 def test_a_computation_ends_with_its_attempt(tmp_path: Path) -> None:
     """A timeout ends the process, whatever it computes; the next attempt has another one."""
     mark = tmp_path / "pids"
@@ -116,6 +117,7 @@ def test_a_process_is_told_that_nobody_waits_and_beats_across() -> None:
     asyncio.run(story())
 
 
+@pytest.mark.long
 def test_a_process_that_dies_fails_its_attempt_alone() -> None:
     """``ProcessDied`` names the signal; a retry finds another process and the last heartbeat."""
 
@@ -155,6 +157,7 @@ def test_whatever_ends_a_call_in_a_process_is_a_failure_of_that_name() -> None:
     assert run_alone(w).value == ["ValueError", "SystemExit", "BadResult"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("once", [False, True])
 def test_a_function_that_no_worker_can_import_parks_its_run(
     once: bool, monkeypatch: pytest.MonkeyPatch

@@ -10,6 +10,7 @@ from raftoral.errors import NotLeader, Unavailable
 from raftoral.runtime.monitoring.replica_check import ReplicaChecker
 
 
+@pytest.mark.long
 def test_a_deposed_leader_leaves_no_failed_calls_behind(caplog):
     """Otherwise asyncio logs an error with a traceback for each member."""
 

@@ -197,6 +197,7 @@ async def test_an_outbox_that_is_full_of_queued_children_drains(monkeypatch):
         assert await counts(node) == (1, 1)
 
 
+@pytest.mark.long
 @run
 async def test_a_parent_waits_for_the_upgrade_and_delays_no_other_run(monkeypatch):
     """It says why, and then continues by itself."""

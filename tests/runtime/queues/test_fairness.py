@@ -49,12 +49,13 @@ async def until(condition):
             await asyncio.sleep(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("backlog", "concurrency"),
     [
         (200, 1),
         (200, 10),
-        pytest.param(20_000, 4, marks=[pytest.mark.long, pytest.mark.timeout(600)]),
+        pytest.param(20_000, 4, marks=[pytest.mark.long]),
     ],
 )
 @run
@@ -71,6 +72,7 @@ async def test_a_third_customer_does_not_wait_for_the_backlog_of_two(backlog, co
         assert STARTED[:20].count("eve") == 5
 
 
+@pytest.mark.long
 @run
 async def test_whole_runs_take_turns_in_a_queue_that_their_start_declares():
     """An operator can switch that off."""

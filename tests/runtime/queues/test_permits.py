@@ -86,6 +86,7 @@ class Limited(Service):
         return Registry(workflows=[limited], activities=super().registry().activities.values())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("takeover_after_s", [10, 25])
 def test_a_pause_that_costs_no_run_costs_no_permit(takeover_after_s):
     """The call that waits for the permit does not start meanwhile."""

@@ -56,6 +56,7 @@ def june(day):
     return datetime(2020, 6, day, tzinfo=UTC)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("overlap", ["skip", "allow"])
 def test_a_time_whose_id_is_free_gets_a_new_lineage(overlap):
     """Also if the id retention has been raised, and the schedule was dropped meanwhile."""

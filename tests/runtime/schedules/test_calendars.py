@@ -72,6 +72,7 @@ def test_times(when: str, zone: str, start: str, expected: list[str]) -> None:
     assert times(when, zone, start, len(expected)) == expected
 
 
+@pytest.mark.long
 def test_a_time_is_never_given_twice_and_none_is_left_out() -> None:
     """Stepping from time to time gives what looking at each minute gives."""
     chance = Random(7)
@@ -140,6 +141,7 @@ def test_what_is_no_calendar_is_told(when: str, zone: str, message: str) -> None
         Calendar(when, zone)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "when", ["every 7m", "*/5 * * * *", "30 2 * * *", "0 0 1 * *", "*/7 * * * * *"]
 )
@@ -178,6 +180,7 @@ def test_a_daily_time_comes_once_when_the_clock_changes(zone, change, seconds):
             assert calendar.after(moment) == min(each for each in found if each > moment)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("zone", "change"), CHANGES)
 @pytest.mark.parametrize("when", ["*/15 * * * *", "0 0 */2 * * *", "*/15 1,2 * * *"])
 def test_a_wildcard_matches_whatever_the_clock_shows(zone, change, when):

@@ -293,6 +293,7 @@ def test_three_missed_nights(overlap: str, turns: list[list[int]]) -> None:
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("when", "second"), [("every 1s", 1), ("*/10 * * * * *", 10), ("* * * * *", 60)]
 )
@@ -338,6 +339,7 @@ def test_a_window_in_which_no_time_is_leaves_all_out_and_goes_on() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_each_time_fires_once_or_is_left_out_once(seed: int) -> None:
     """With lost commands, standstills and new leaders, every time of the calendar counts once."""

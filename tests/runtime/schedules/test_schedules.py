@@ -36,6 +36,7 @@ def waited() -> Flow[None]:
     yield from ReceiveSignal("go")
 
 
+@pytest.mark.long
 def test_a_schedule_starts_runs_until_it_is_paused_and_whenever_it_is_told(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -155,6 +156,7 @@ def test_what_cannot_be_a_schedule_is_refused_when_it_is_stored() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_schedule_waits_for_its_run_and_its_end_is_told_to_it() -> None:
     """The next run begins when the one before has ended, in whatever group that is."""
 

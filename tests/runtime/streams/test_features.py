@@ -246,6 +246,7 @@ async def test_a_retried_attempt_starts_only_its_unfinished_part_again(stage):
     assert "".join(texts(items).values()) == (await node.show("r")).result
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["killed", "frozen"])
 @staged(lambda: ClusterStage(1))
 async def test_the_text_is_exact_after_the_owner_is_lost(stage, fault):
@@ -451,6 +452,7 @@ async def test_an_attempt_keeps_emitting_while_its_run_is_paused(stage):
     assert values(await reader) == [*"abcd!"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("id_retention", [5, 500])
 @staged()
 async def test_a_stream_expires_with_its_run(stage, id_retention):
@@ -502,6 +504,7 @@ async def test_reading_starts_over_when_an_id_is_used_again(stage):
 
 
 # ------------------------------------------------------------------ limits
+@pytest.mark.long
 @staged()
 async def test_100_mb_pass_a_stalled_reader(stage):
     """The run completes, at most 8 MiB are stored, and `missed` counts the dropped items."""

@@ -146,6 +146,7 @@ def test_grpc_streams_the_items(node, token):
     assert [json.loads(item.value_json) for item in items] == AS_JSON[1:]
 
 
+@pytest.mark.long
 def test_reading_needs_the_scope_values(node):
     """The console offers the stream only to such a token."""
     for scopes in (["read"], ["values"], ["read", "values"]):
@@ -195,6 +196,7 @@ def test_an_export_has_no_items(node):
     assert b"lo\x1b[2J" not in b"".join(node.history("exported").events)
 
 
+@pytest.mark.long
 def test_a_backup_has_the_stream_and_old_ids_read_from_its_start(tmp_path):
     """The lost cluster gave the next number to another item, so its reader must not skip the new one."""
     with member(tmp_path / "old") as old:

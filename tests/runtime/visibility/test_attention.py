@@ -45,6 +45,7 @@ async def listed_signals(node):
     return listed
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("text", "listed"),
     [

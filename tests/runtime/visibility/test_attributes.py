@@ -47,6 +47,7 @@ def noted(value: Any) -> Flow[None]:
     yield from Checkpoint("value", value)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_a_run_is_found_by_the_json_of_its_attributes(tmp_path, is_encrypted):
     """Alone or with another attribute, and no other run is."""

@@ -51,6 +51,7 @@ def selects(where, *value):
     return Where(where).matches(run, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("literal", LITERALS)
 def test_a_checkpoint_is_compared_only_with_a_literal_of_its_type(literal):
     """Otherwise neither the comparison nor its negation matches."""
@@ -96,6 +97,7 @@ def test_none_signs_currencies_enum_cases_and_quoted_times(form, value, expected
     assert selects(f"checkpoints.x {form}", *value) == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("literal", [*LITERALS, "none"])
 def test_a_field_accepts_only_literals_of_its_type(literal):
     """Those that it accepts can be planned and evaluated."""

@@ -73,6 +73,7 @@ def noted(value: Any) -> Flow[None]:
         raise WorkflowFailed("Bad", "as asked for")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_a_filter_reads_only_the_runs_that_it_finds(tmp_path, monkeypatch, is_encrypted):
     """In whichever form a number is stored, and page by page."""

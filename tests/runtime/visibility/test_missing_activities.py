@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from raftoral import Registry
 from raftoral.machines.cluster import planner
 from tests.harness.sim.stack.service import Service, work
@@ -28,6 +30,7 @@ class Specialized(Service):
         return Registry(workflows=[work] if self.booting < 5 else [], activities=activities)
 
 
+@pytest.mark.long
 def test_the_reason_says_why_each_node_with_the_activity_cannot_run_it(monkeypatch):
     """On a member and on any other node."""
     monkeypatch.setattr(planner, "next_move", lambda *_: SimpleNamespace(move=None))

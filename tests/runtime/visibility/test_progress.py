@@ -105,6 +105,7 @@ async def test_an_item_runs_until_its_child_ends():
         assert await progress(node) == [("kids", 2, 1, 0, 1, 0)]
 
 
+@pytest.mark.long
 @executors.run
 async def test_a_retried_attempt_is_running_and_a_retried_run_forgets_the_failure():
     """Items that the failure stopped are cancelled, and run again after the retry."""
@@ -157,6 +158,7 @@ class Flat(Service):
         return Registry(workflows=[flat])
 
 
+@pytest.mark.long
 def test_every_node_shows_the_same_counts_also_after_a_takeover(monkeypatch):
     """Two of the five nodes are not members of the run's group."""
     monkeypatch.setattr(planner, "next_move", lambda *_: SimpleNamespace(move=None))
@@ -177,6 +179,7 @@ def test_every_node_shows_the_same_counts_also_after_a_takeover(monkeypatch):
     check({*range(1, 6)} - {owner}, ("items", 6, 2, 1, 2, 0))
 
 
+@pytest.mark.long
 def test_a_member_without_the_code_asks_the_owner(monkeypatch):
     """It still responds while the owner is frozen."""
     cluster = Flat()
