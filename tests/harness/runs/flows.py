@@ -84,13 +84,16 @@ def _step(name, activity, options):
     return _with_limits(step, options, "timeout", "deadline", "heartbeat")
 
 
-def _work(name, options, _parts, _version):
+def _work(name, options, _parts, version):
     """A step without a compensation."""
+    if booked := (yield from _book_input(name, options, version)):
+        options = {**options, "booked": booked}
     if options.get("own_key"):
         key = yield from Uuid()
         yield from _step(name, "work", {**options, "own_key": key}).idempotency_key(key)
     else:
         yield from _step(name, "work", options)
+    return booked
 
 
 def _book(name, options, _parts, _version):
@@ -231,7 +234,7 @@ def _child(effect, name, options, parts, booked):
 
 
 def _book_input(name, options, version):
-    """Book something for the input of a ``booked`` child, which a retry then changes. Only written stories have one."""
+    """Book something for the input of a ``booked`` step or child, which a retry then changes."""
     return (yield from _book(f"{name}-input", {}, [], version)) if options.get("booked") else []
 
 
@@ -269,6 +272,33 @@ def _try(name, options, parts, version):
         if failure.name == "CompensationFailed":
             raise
         return (yield from _steps(name, options, parts[1:], version))
+
+
+def _save(name, options, parts, version):
+    """Execute each part as a saga, and only then raise the first error."""
+    kept, errors = [], []
+    for part in parts:
+        try:
+            kept += yield from Saga(follow(part, version))
+        except WorkflowFailed as failure:
+            if failure.name == "CompensationFailed":
+                raise
+            errors.append(failure)
+    if errors and options.get("wraps"):
+        raise WorkflowFailed("Chosen", name) from errors[0]
+    if errors:
+        raise errors[0]
+    return kept
+
+
+def _wrap(name, options, parts, version):
+    """Replace an error of the parts by one of the workflow's own, which names its cause unless it ``hides`` it."""
+    try:
+        return (yield from _steps(name, options, parts, version))
+    except WorkflowFailed as failure:
+        if failure.name == "CompensationFailed":
+            raise
+        raise WorkflowFailed("Chosen", name) from (None if options.get("hides") else failure)
 
 
 def _regret(name, options, parts, version):
@@ -345,7 +375,8 @@ KINDS = {
     for function in (
         *(_work, _book, _lease, _nap, _until, _value, _long, _log, _cell, _fail, _bug),
         *(_signal, _update, _tally, _either, _callback, _call, _start),
-        *(_steps, _scope, _try, _regret, _race, _parallel, _each, _tolerate, _enough),
+        *(_steps, _scope, _try, _save, _wrap, _regret),
+        *(_race, _parallel, _each, _tolerate, _enough),
     )
 }
 

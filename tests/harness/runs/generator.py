@@ -11,6 +11,7 @@ from random import Random
 from typing import get_args
 
 from raftoral.runtime.views import Overlap, Policy
+from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
 
 LEAVES = (
@@ -121,6 +122,7 @@ def generate(seed, without=()):
     story = _Generator(Random(f"story {seed}"), {*without}).story()
     _add_expiring_child(story, Random(f"expiry {seed}"))
     _add_failing_sagas(story, Random(f"sagas {seed}"))
+    add_outage(story, Random(f"outage {seed}"))
     _add_items(story, Random(f"items {seed}"))
     _add_slow_losers(story, Random(f"losers {seed}"))
     _add_reuse(story)

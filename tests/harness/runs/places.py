@@ -73,7 +73,11 @@ def in_world(story):
 def as_rwf(story):
     """Play a story as `.rwf` on one node; see `tests.harness.runs.rwf_printer.UNSAYABLE`."""
     story = _without_bugs(story)
-    for kind, _, options, *_ in trees(story):
+    for tree in trees(story):
+        kind, _, options, *_ = tree
+        if kind == "save":
+            tree[:2] = "steps", tree[1].replace("save", "steps")
+        options.pop("booked", None)
         options.pop("priority", None)
         options.get("undo", {}).pop("priority", None)
         if kind == "race":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from raftoral.replay.history import ContinuedAsNew, RunEnded
@@ -162,6 +163,17 @@ class Record:
             if history.events
             and history.events[0].generation == n
             and not histories[n - 1].continued
+        ]
+
+    def replacements(self, run):
+        """Return the times at which a retry has replaced a child, because its input had changed."""
+        return [
+            new.times[0]
+            for old, new in pairwise(self.histories[run] if "/" in run else ())
+            if old.events
+            and new.events
+            and not old.continued
+            and old.events[0].input != new.events[0].input
         ]
 
     def was_purged(self, run):

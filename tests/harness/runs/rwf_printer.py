@@ -16,6 +16,8 @@ UNSAYABLE = {
     "tally": "a response is a pure expression, so it is printed without the handler's state",
     "value": "the language has no random values, so it is printed with the current time",
     "unattended": "it belongs to the declaration of a signal, not to one wait, so it is left out",
+    "save": "an error cannot outlive its `catch`, so the parts are printed as plain steps",
+    "booked": "a service gets its options as constant text, so no result is added to them",
     "priority": "`limit` has no priority",
     "race.limit": "all arms of a `race` start together",
 }
@@ -280,6 +282,15 @@ class _Printer:
             *_block("try", f"var {name}: list<string> = []", *saga, f"{kept} = {kept} + {name}"),
             f"catch CompensationFailed as {name}_error {{ fail {name}_error }}",
             *_block("catch", *self.all(parts[1:], kept)),
+        ]
+
+    _save = _steps
+
+    def _wrap(self, name, _options, parts, kept):
+        return [
+            *_block("try", *self.all(parts, kept)),
+            f"catch CompensationFailed as {name}_error {{ fail {name}_error }}",
+            f'catch {{ fail Chosen(message: "{name}") }}',
         ]
 
     def _regret(self, name, _options, parts, _kept):

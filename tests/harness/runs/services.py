@@ -63,6 +63,7 @@ class Call:
     behavior: str
     started: int
     ended: int | None = None
+    has_worked: bool = False
     returned: bool = False
     index: int = 0
     """Its position among all calls."""
@@ -214,6 +215,7 @@ class Services:
             current_attempt().heartbeat(call.number)
         if call.behavior in ("no", "busy", "limited"):
             return
+        call.has_worked = True
         match call.service:
             case "book":
                 self.booked.setdefault(call.key, call.run)

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.runs import checks
+from raftoral import errors
+from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
 from tests.harness.runs.mutants import MUTANTS
 from tests.harness.runs.player import play
@@ -135,3 +136,16 @@ def test_every_bug_can_be_planted():
         right = getattr(mutant.owner, mutant.attribute)
         with planted(mutant):
             assert getattr(mutant.owner, mutant.attribute) is not right
+
+
+def test_laws_import_nothing_that_they_judge():
+    """Of the product, they know only its errors and the classes of its events."""
+    allowed = {"raftoral.replay.history", *(f"raftoral.{name}" for name in vars(errors))}
+    for module in (reading, *dict(inspect.getmembers(checks, inspect.ismodule)).values()):
+        imported = {
+            f"{node.module}.{each.name}" if isinstance(node, ast.ImportFrom) else each.name
+            for node in ast.walk(ast.parse(inspect.getsource(module)))
+            if isinstance(node, ast.Import | ast.ImportFrom)
+            for each in node.names
+        }
+        assert {name for name in imported if name.startswith("raftoral")} <= allowed, module

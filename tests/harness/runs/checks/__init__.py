@@ -19,6 +19,7 @@ from tests.harness.runs.checks import (
     retries,
     streams,
     traces,
+    work,
 )
 
 FAMILIES = ("liveness", "accounting", "resources", "limits", "agreement", "advice", "errors")
@@ -41,6 +42,7 @@ def check_record(player):
         accounting,
         restarts,
         retries,
+        work,
         obedience,
         outcomes,
         resources,

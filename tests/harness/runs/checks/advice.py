@@ -5,7 +5,7 @@ from __future__ import annotations
 from shlex import quote
 
 from raftoral import ResultExpired, RunConflict, RunEnded, UnknownRun
-from raftoral.cli.runs import _suggested_commands
+from tests.harness.runs.outputs import suggested_commands
 
 
 def check_offer(player, request):
@@ -20,6 +20,6 @@ def check_offer(player, request):
     command, version = f"`raftoral {request.do} {quote(request.run)}", request.action.get("version")
     if request.do == "retry" and version not in (None, request.before.version):
         command += f" --version {version}"
-    offered = any(f"{command}`" in line for line in _suggested_commands(request.before))
+    offered = any(f"{command}`" in line for line in suggested_commands(request.before))
     if offered and not isinstance(request.value, RunEnded):
         player.report(f"advice/{request.do} is offered and refused", request.value)

@@ -6,14 +6,12 @@ import asyncio
 from collections import Counter
 from contextlib import aclosing
 from datetime import UTC, datetime
-from typing import get_args
 
 from raftoral import QueryFailed, RaftoralError, ResultExpired, UnknownRun
-from raftoral.cli.compatibility import Sample, replay_by_shape
 from raftoral.replay import history as h
-from raftoral.runtime.views import Status
-from raftoral.runtime.visibility.lookup import is_unstarted
 from tests.harness.runs.flows import FLOW
+from tests.harness.runs.outputs import divergence_of
+from tests.harness.runs.reading import STATUSES, is_unstarted
 from tests.harness.runs.record import arguments, is_scheduled
 
 STALE_S = 1.5
@@ -152,7 +150,7 @@ async def check_readers(player):
 
 async def _filters(player, views):
     node = player.node
-    for status in get_args(Status):
+    for status in STATUSES:
         expected = _ids(view for view in views if view.status == status)
         if _ids(await node.list(status, limit=1000)) != expected:
             yield "agreement/list by status differs from list", status
@@ -319,9 +317,8 @@ def _check_exported(player, view):
     """The history that was exported before its run expired replays on the code."""
     if view.name == FLOW and view.version in player.workflows and not is_unstarted(view):
         history = player.archive.exports[view.id, view.generation]
-        (shape,) = replay_by_shape([Sample(history)], player.code(player.workflows[view.version]))
-        if shape.divergence:
-            player.report("agreement/an exported history diverges", f"{view.id} {shape.divergence}")
+        if divergence := divergence_of(history, player.code(player.workflows[view.version])):
+            player.report("agreement/an exported history diverges", f"{view.id} {divergence}")
 
 
 async def check_replay(player):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import msgpack
+
 from raftoral import RunConflict
-from raftoral.codec import pack
 from tests.harness.runs.record import is_within
 
 
@@ -52,7 +53,7 @@ def check_erased(player, run):
         return  # A node that was down is not compacted.
     for request in record.requests:
         if request.payload and is_within(request.run, run):
-            packed = pack(request.payload)
+            packed = msgpack.packb(request.payload)
             # One stage has the bytes, and another their `repr`.
             if packed in stored or any(
                 repr(packed)[2:-1].encode() + end in stored for end in (b"\\", b"'")

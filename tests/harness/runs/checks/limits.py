@@ -7,9 +7,8 @@ from collections import Counter, defaultdict
 from itertools import combinations, pairwise
 from typing import NamedTuple
 
-from raftoral.machines.queues import queued_runs
-from raftoral.owner.capacity import FAILURE_EVENTS_MAX
 from raftoral.replay import history as h
+from tests.harness.runs.reading import FAILURE_EVENTS_MAX, QUEUED
 from tests.harness.runs.record import NEVER, is_scheduled
 from tests.harness.runs.services import RETRY_AFTER_S, LimitedError
 from tests.harness.runs.story import trees
@@ -292,7 +291,7 @@ def _waits(record, queue):
         for history in [each for each in histories if each.events][is_fork:]:
             match [(at, event) for at, event in history.timed() if isinstance(event, ends)]:
                 case [(since, h.Paused(reason)), (until, end), *rest] if (
-                    reason == f"{queued_runs.REASON}{queue}"
+                    reason == f"{QUEUED}{queue}"
                 ):
                     is_cancelled = any(
                         at == until and isinstance(each, h.CancelRequested) for at, each in rest

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from raftoral.owner import stalls
-from raftoral.owner.protocol import WITHHELD
+from tests.harness.runs.reading import STALLED, WITHHELD
 from tests.harness.runs.story import trees
 
 
 def parked_for(record, view):
     """Return the cause of parking that the story accounts for, or None."""
-    if view.status != "parked" or stalls.REASON in view.reason:
+    if view.status != "parked" or STALLED in view.reason:
         return None
     if "owners in a row" in view.reason and record.outages:
         return "lost owners"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftoral.replay import history as h
-from raftoral.replay.failures import outcome_unknown
+from tests.harness.runs.reading import outcome_unknown
 from tests.harness.runs.record import NEVER, is_within
 
 CLEANUP = ("unbook", "close")

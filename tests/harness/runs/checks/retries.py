@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from itertools import pairwise
 
-from raftoral.machines.retry.causes import lanes_of
 from raftoral.replay import history as h
+from tests.harness.runs.reading import branches_of
 from tests.harness.runs.story import trees, walk
 
-CHOICES = ("try", "race", "parallel", "each", "tolerate", "enough")
+CHOICES = ("try", "save", "race", "parallel", "each", "tolerate", "enough")
 """The kinds of tree that can continue although a part has failed or is stopped by a bug."""
 
 
@@ -85,9 +84,8 @@ def _unseen_groups(story, events):
     failing = {tree[1] for tree in trees(story) if any(each[0] == "fail" for each in walk(tree))}
     orders = {each.path: each.order for each in events if isinstance(each, h.BranchesClosed)}
     branches, last_at = [], {}
-    for at, (event, lane) in enumerate(zip(events, lanes_of(events), strict=True)):
-        indexes = [int(re.findall(r"\d+", branch)[-1]) for branch in lane[1::2]]
-        branches.append([*zip(lane[::2], indexes, strict=True)])
+    for at, event in enumerate(events):
+        branches.append(branches_of(getattr(event, "path", "")))
         if isinstance(event, h.StepEnd | h.TimerFired | h.MailReceived | h.ValueRecorded):
             last_at |= dict.fromkeys(branches[at], at)
 
@@ -107,7 +105,7 @@ def _unseen_groups(story, events):
     }
 
 
-def _has_other_code(record, run, old):
+def has_other_code(record, run, old):
     """Return whether a run may have moved to code that makes another choice, whatever its waits do."""
     has_moved = record.views[run].version != old[0].version or any(
         record.accepted(target, action) for target, action in ((run, "migrate"), (None, "amend"))
@@ -125,12 +123,16 @@ def retries_take_the_same_path(record):
     for run, old, new in _retries(record):
         if run.startswith("f"):
             continue  # A retried fork starts children of its own.
-        if _has_other_code(record, run, old):
+        if has_other_code(record, run, old):
             continue
         before = _decisions(_settled(old), _unseen_groups(record.story, old))
         after = _decisions(_untroubled(new), _unseen_groups(record.story, new))
         for event in filter(_is_failure, old):
             before.pop(f"the token of {event.path}", None)  # A failed callback is requested again.
+        inputs = {each.path: each.input for each in old if isinstance(each, h.ChildRequested)}
+        for event in new:
+            if isinstance(event, h.ChildRequested) and inputs.get(event.path) != event.input:
+                before.pop(event.path, None)  # A child with another input is replaced.
         for path in sorted(before.keys() & after.keys()):
             if before[path] != after[path]:
                 detail = f"{run} {path}: {before[path]}, then {after[path]}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftoral.replay import history as h
-from raftoral.runtime.operations.streams import split_item_id
+from tests.harness.runs.reading import split_item_id
 from tests.harness.runs.services import Word
 
 

@@ -3,42 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import cache
 
-from opentelemetry.sdk.trace import SpanProcessor
-
-from raftoral.otel import Tracing
-from raftoral.replay import history as h
-from raftoral.runtime.views import HistoryView
 from tests.harness.runs.checks.accounting import whole_runs
-
-
-class _Collector(SpanProcessor):
-    def __init__(self):
-        self.spans = []
-
-    def on_end(self, span):
-        self.spans.append(span)
-
-
-@cache
-def _tracing():
-    collector = _Collector()
-    return Tracing(collector), collector
-
-
-def _spans(view, history):
-    tracing, collector = _tracing()
-    collector.spans = []
-    events = [h.encode(event, floats=True) for event in history.events]
-    tracing.ended(HistoryView(view.id, view.name, view.version, "", 1, events, history.times, ""))
-    return collector.spans
+from tests.harness.runs.outputs import spans_of
 
 
 def spans_form_a_tree(record):
     """A span has an exported parent, does not end before it starts, and shares its id only across a retry."""
     exports = [
-        (view, history.events[0].generation, _spans(view, history))
+        (view, history.events[0].generation, spans_of(view, history))
         for run, view in whole_runs(record)
         if view.ended
         for history in record.histories[run]

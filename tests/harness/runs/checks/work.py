@@ -1,0 +1,49 @@
+"""Accounting for work: a run that completes after a retry has not bypassed anything that a service did for it."""
+
+from __future__ import annotations
+
+from raftoral.replay import history as h
+from tests.harness.runs.checks.accounting import whole_runs
+from tests.harness.runs.checks.retries import has_other_code
+from tests.harness.runs.record import is_within
+
+
+def _lasting_work(record):
+    """Return the calls whose work a service did, and that nobody compensated."""
+    return [
+        call
+        for call in record.services.calls
+        if call.service in ("work", "book")
+        and call.has_worked
+        and call.key not in record.services.released
+    ]
+
+
+def _was_led_elsewhere(record, run):
+    """Return whether a run may take another path for a documented reason: other code, or a repeated step that fails."""
+    succeeded = set()
+    for history in record.histories[run]:
+        for end in history.of(h.ActivityEnded | h.ChildEnded):
+            if end.ok:
+                succeeded.add(end.path)
+            elif end.path in succeeded and end.value[0] != "Cancelled":
+                return True
+    return has_other_code(record, run, record.histories[run][0].events)
+
+
+def work_belongs_to_the_last_history(record):
+    """Lasting work is in a completed run's last history, in one that it continued from, or in a child of these."""
+    work = _lasting_work(record)
+    for run, view in whole_runs(record):
+        is_new_run = record.restarts(run) or record.replacements(run)
+        if view.status != "completed" or is_new_run or _was_led_elsewhere(record, run):
+            continue
+        steps = {each.path for each in record.events(run, h.ActivityEnded)}
+        children = [each.id for each in record.events(run, h.ChildRequested)]
+        for call in (each for each in work if is_within(each.run, run)):
+            is_own = call.run == run and call.path in steps
+            if not (is_own or any(is_within(call.run, child) for child in children)):
+                yield "accounting/a completed run has bypassed work", f"{call.key} in {run}"
+
+
+LAWS = (work_belongs_to_the_last_history,)

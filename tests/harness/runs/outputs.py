@@ -1,0 +1,47 @@
+"""What the product's tools make of a run, for the laws to judge."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from opentelemetry.sdk.trace import SpanProcessor
+
+from raftoral.cli.compatibility import Sample, replay_by_shape
+from raftoral.cli.runs import _suggested_commands
+from raftoral.otel import Tracing
+from raftoral.replay import history as h
+from raftoral.runtime.views import HistoryView
+
+
+def suggested_commands(view):
+    """Return the lines in which `raftoral show` offers commands."""
+    return _suggested_commands(view)
+
+
+def divergence_of(history, code):
+    """Return the divergence that a deploy would report for an exported history, if any."""
+    (shape,) = replay_by_shape([Sample(history)], code)
+    return shape.divergence
+
+
+class _Collector(SpanProcessor):
+    def __init__(self):
+        self.spans = []
+
+    def on_end(self, span):
+        self.spans.append(span)
+
+
+@cache
+def _tracing():
+    collector = _Collector()
+    return Tracing(collector), collector
+
+
+def spans_of(view, history):
+    """Return the spans that are exported for a generation."""
+    tracing, collector = _tracing()
+    collector.spans = []
+    events = [h.encode(event, floats=True) for event in history.events]
+    tracing.ended(HistoryView(view.id, view.name, view.version, "", 1, events, history.times, ""))
+    return collector.spans

@@ -1,0 +1,45 @@
+"""How the laws read histories and views. It repeats what the product knows, so that no bug is shared with it."""
+
+from __future__ import annotations
+
+import re
+
+CLOSED = "its parent ended, or waits for it no longer"
+QUEUED = "it waits in queue "
+STALLED = "it has stalled: "
+WITHHELD = "the reason is not stored, since the run is encrypted"
+FAILURE_EVENTS_MAX = 500
+STATUSES = ("running", "paused", "parked", "completed", "failed", "cancelled", "terminated")
+
+_NO_RESPONSE = (
+    "BadResult",
+    "HeartbeatTimeout",
+    "Interrupted",
+    "ProcessDied",
+    "Timeout",
+    "TimeoutError",
+)
+_BRANCH = re.compile(r"(?:race|either|tally|parallel|each|tolerate|enough)\d+(\[i?|/b)(\d+)\]?/")
+
+
+def outcome_unknown(failure):
+    """Return whether a failure says that its step may have taken effect."""
+    name, _, details, *_ = failure
+    return name in _NO_RESPONSE or details.get("outcome") == "unknown"
+
+
+def is_unstarted(view):
+    """Return whether a run only records that its start was refused."""
+    return not view.epoch and view.error is not None and view.error.name == "StartRefused"
+
+
+def split_item_id(item_id):
+    """Return the mark of an item's stream, and the item's number."""
+    mark, number = item_id.split("-")
+    return mark, int(number)
+
+
+def branches_of(path):
+    """Return the path of each group around a step, with the index of its branch. A compensation is in none."""
+    found = () if path.startswith("undo/") else _BRANCH.finditer(path)
+    return [(path[: each.start(1)], int(each[2])) for each in found]
