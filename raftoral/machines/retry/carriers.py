@@ -10,7 +10,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import unpack_trusted
-from raftoral.machines.retry import causes
+from raftoral.machines.retry import lanes
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     ActivityEnded,
@@ -53,9 +53,9 @@ def find_carriers(events: Sequence[Event]) -> dict[str, list[int]]:
     if not any(isinstance(each, CallbackOpened) for each in events):
         return carriers
     by_prefix: dict[bytes, str] = {}
-    in_lane = defaultdict[causes.Lane, list[str]](list)
+    in_lane = defaultdict[lanes.Lane, list[str]](list)
     ended: set[str] = set()
-    for at, (event, lane) in enumerate(zip(events, causes.lanes_of(events), strict=True)):
+    for at, (event, lane) in enumerate(zip(events, lanes.lanes_of(events), strict=True)):
         found: set[str] = set()
         if isinstance(event, CallbackOpened):
             by_prefix.update(dict.fromkeys(_TOKEN_PREFIX.findall(event.token.encode()), event.path))
@@ -73,7 +73,7 @@ def find_carriers(events: Sequence[Event]) -> dict[str, list[int]]:
     return carriers
 
 
-def _enclosing(lane: causes.Lane) -> Iterator[causes.Lane]:
+def _enclosing(lane: lanes.Lane) -> Iterator[lanes.Lane]:
     return (lane[:length] for length in range(0, len(lane) + 1, 2))
 
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import normalize_packed, pack, pack_record, unpack_record
 from raftoral.machines import keyspace
-from raftoral.machines.retry import causes
 from raftoral.machines.retry.carriers import find_carriers
+from raftoral.machines.retry.steps import is_cancellation, path_of
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     EVENT_BYTES_MAX,
@@ -133,6 +133,21 @@ def record(
     return cut
 
 
+def record_pinned_children(
+    txn: Transaction, run: Run, events: Sequence[Event], times: Sequence[int], cut: Cut
+) -> None:
+    """Store only the failures of pinned children, for a run whose rules keep no other outcomes."""
+    ends = [
+        at
+        for at in cut.dropped
+        if isinstance(end := events[at], ChildEnded) and end.path in cut.pinned
+    ]
+    for at in cut.causes:
+        txn.delete(keyspace.outcome_key(run.id, path_of(events[at])))
+    if ends:
+        _Recorder(txn, run, events, times, cut._replace(dropped=ends)).record()
+
+
 def _put(txn: Transaction, run: Run, path: str, outcome: Outcome) -> None:
     txn.put(keyspace.outcome_key(run.id, path), pack_record(outcome))
 
@@ -144,7 +159,7 @@ class _Recorder:
         self, txn: Transaction, run: Run, events: Sequence[Event], times: Sequence[int], cut: Cut
     ) -> None:
         self._txn, self._run, self._events, self._times, self._cut = txn, run, events, times, cut
-        self._ordinary = causes.ordinary_events(events, cut.undone, cut.causes, cut.origin)
+        self._ordinary = cut.ordinary
         self._starts = {
             event.path: at
             for at, event in enumerate(events)
@@ -191,7 +206,7 @@ class _Recorder:
                 case _ if at not in self._ordinary:
                     pass
                 case ActivityEnded(path):
-                    kind = STOPPED if causes.is_cancellation(event) else ACTIVITY
+                    kind = STOPPED if is_cancellation(event) else ACTIVITY
                     self._put(path, Outcome(kind, self._turn(at)))
                 case StepSkipped(path):
                     self._put(UNDO + path.removeprefix(UNDO), Outcome(ACTIVITY, self._turn(at)))

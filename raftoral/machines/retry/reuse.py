@@ -3,6 +3,7 @@
 Invariants:
 
 - A completed step that was not compensated is never repeated, unless it cleaned up after the run's end.
+- A *pinned* step, such as a failure with a fallback, ends as it did even if its call changes.
 - A repeated attempt keeps its idempotency key.
 - A different call never reuses an idempotency key, unless the code has chosen that key.
 
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.codec import normalize_packed, pack_record, trim_defaults, unpack_record
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
+from raftoral.machines.retry.steps import path_of
 from raftoral.replay.attempt_outcomes import has_whole_result, is_in_doubt, step_outcomes
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import outcome_of_failure
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
+    from raftoral.machines.retry.truncation import Cut
     from raftoral.replay.history import Event
     from raftoral.replay.rules import Rules
 
@@ -129,11 +132,34 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     if run.keys == run.generation:
         return b""
     record = _find(reader, run.id, path)
-    return (
-        record.answer
-        if record is not None and normalize_packed(record.call) == normalize_packed(call)
-        else b""
-    )
+    if record is None or not record.answer:
+        return b""
+    is_same_call = normalize_packed(record.call) == normalize_packed(call)
+    return record.answer if is_same_call or is_pinned(reader, run, path) else b""
+
+
+def is_pinned(reader: Reader, run: Run, path: str) -> bool:
+    """Return whether a retry has pinned a step."""
+    return reader.get(keyspace.pinned_step_key(run.id, path)) is not None
+
+
+def pinned_steps(reader: Reader, run: Run) -> set[str]:
+    """Return the steps that retries have pinned."""
+    prefix = keyspace.pinned_step_key(run.id, "")
+    return {key[len(prefix) :].decode() for key, _ in reader.scan(prefix)}
+
+
+def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut: Cut) -> None:
+    """Store the pins of a cut, and lift those of the steps that it repeats. Call it before `record_dropped`."""
+    txn = context.txn
+    for path in sorted({*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}):
+        txn.delete(keyspace.pinned_step_key(run.id, path))
+        for resolution in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
+            if is_pinned(txn, run, resolution):
+                txn.delete(keyspace.pinned_step_key(run.id, resolution))
+                txn.delete(keyspace.dropped_step_key(run.id, resolution))
+    for path in sorted(cut.pinned):
+        txn.put(keyspace.pinned_step_key(run.id, path), b"")
 
 
 def earlier_outcome(reader: Reader, run: Run, path: str, call: bytes) -> AttemptOutcome:
@@ -231,7 +257,7 @@ def record_dropped(
         _put(context, run, f"{UNDO}{path}", new_key)
     for event in dropped:
         match event:
-            case ActivityEnded(path) if path.startswith(UNDO):
+            case ActivityEnded(path) if path.startswith(UNDO) and path not in handled:
                 continue  # The loop above has stored a record for each compensation whose step will be repeated.
             case ActivityEnded(path, call, ok):
                 is_reusable = has_whole_result(event) if ok else path in handled

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.machines.retry import causes
+from raftoral.machines.retry.steps import cleanup_steps
 from raftoral.owner import mailboxes
 from raftoral.replay.history import StepEnd, TimerFired
 from raftoral.replay.waits import SignalWait, TimerWait, UpdateWait
@@ -26,7 +26,7 @@ def may_be_cutoff(events: Sequence[Event], cut: Cut) -> bool:
     """Return whether only timers caused a run's end, and no later result could beat them in a retry."""
     if not cut.causes or not all(isinstance(events[at], TimerFired) for at in cut.causes):
         return False
-    later, cleanup = events[min(cut.causes) :], causes.cleanup_steps(events)
+    later, cleanup = events[min(cut.causes) :], cleanup_steps(events)
     return not any(
         isinstance(each, StepEnd) and each.ok and each.path not in cleanup for each in later
     )

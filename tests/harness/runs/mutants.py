@@ -40,6 +40,7 @@ from raftoral.replay.scheduler import Scheduler
 from raftoral.replay.streams import Buffer
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import compaction
+from raftoral.runtime.control.cuts import Cuts
 from raftoral.runtime.control.deletion import Deletions
 from raftoral.runtime.control.family import Family
 from raftoral.runtime.control.forking import ForkService
@@ -401,6 +402,8 @@ MUTANTS = (
          outcomes, "record", lambda _: lambda *arguments: arguments[-1], "book0"),
     _bug("accounting/an outcome denies a step's work", "take an interrupted attempt for one that never started",
          endings, "outcome_of_interruption", _returning(AttemptOutcome.NOT_STARTED), "work takes race"),
+    _bug("accounting/a completed run has bypassed work", "retry: guess the causes, as without a cut",
+         Cuts, "plan", lambda _: lambda *_: asyncio.sleep(0, b""), "try1"),
     _handling("accounting/work starts after terminate", "ignore terminate",
               runs.Terminate, _ignore, 'work :"terminate"'),
     _handling("accounting/a cancelled run continues as new", "ignore cancel", runs.Cancel, _ignore, '"do":"cancel"'),

@@ -31,6 +31,15 @@ def _was_led_elsewhere(record, run):
     return has_other_code(record, run, record.histories[run][0].events)
 
 
+def _is_the_operators(record, run, call):
+    """Return whether a descendant worked because a caller retried it directly, after a retry of ``run`` had left it."""
+    retried = [
+        each.run for each in record.inherited(call.run, "retry") if each.calls_before <= call.index
+    ]
+    of_run = [is_within(run, each) for each in retried]
+    return any(of_run) and not of_run[-1]
+
+
 def work_belongs_to_the_last_history(record):
     """Lasting work is in a completed run's last history, in one that it continued from, or in a child of these."""
     work = _lasting_work(record)
@@ -42,7 +51,8 @@ def work_belongs_to_the_last_history(record):
         children = [each.id for each in record.events(run, h.ChildRequested)]
         for call in (each for each in work if is_within(each.run, run)):
             is_own = call.run == run and call.path in steps
-            if not (is_own or any(is_within(call.run, child) for child in children)):
+            is_of_child = any(is_within(call.run, child) for child in children)
+            if not (is_own or is_of_child or _is_the_operators(record, run, call)):
                 yield "accounting/a completed run has bypassed work", f"{call.key} in {run}"
 
 

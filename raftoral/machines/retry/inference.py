@@ -1,0 +1,357 @@
+"""The cut of a retry whose command carries none, as releases up to 0.5 inferred it. Frozen: never correct it.
+
+Their logs must give the same state here. It can repeat work; `raftoral.machines.retry.causes` has the current rules.
+
+The causes of a run's end are inferred from the order of events. A failure is
+*handled* if the run made progress after it, in the same branch or after the branch's group. Retrying it could
+duplicate the work of its fallback. Whatever follows the failure that ended the run is cleanup, not progress.
+
+``at`` is always a position in the history. ``compensated`` holds the paths of undone steps.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from raftoral.codec import normalize_packed, pack
+from raftoral.machines.retry import truncation
+from raftoral.machines.retry.lanes import LaterEvents, are_concurrent, lanes_of
+from raftoral.machines.retry.steps import (
+    cleanup_steps,
+    failure_name,
+    is_cancellation,
+    is_failure,
+    path_of,
+)
+from raftoral.machines.retry.truncation import Blame, Cut, Options
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.failures import outcome_unknown
+from raftoral.replay.history import (
+    EVENT_BYTES_MAX,
+    ActivityEnded,
+    AttemptClaimed,
+    BranchesOpened,
+    BranchProgress,
+    CallbackEnded,
+    CallbackOpened,
+    ChildEnded,
+    ChildRequested,
+    RunEnded,
+    RunStarted,
+    SignalReceived,
+    StepEnd,
+    TimerFired,
+    UpdateAnswered,
+    sealed_in,
+)
+from raftoral.replay.origins import Evidence
+from raftoral.replay.rules import rules_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from raftoral.replay.history import Event
+    from raftoral.values import Value
+
+
+def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cut:
+    """Return the cut for a command without one. Raises `UsageError` as `truncation.cut_before_causes` does.
+
+    Unless it is ``thorough``, as every retry is since cluster format 3, only the last failure is attempted again.
+    """
+    last = truncation.end_of(events)
+    if cut := truncation.cut_for_compensations(events):
+        return cut
+    if not thorough:
+        repeated, cut_at = _failed_step(events, last)
+        if cut_at == len(events) - 1 and last.status == "failed":
+            cut_at = truncation.start_of_compensations(events)
+        return truncation.cut_at_position(
+            events, truncation.move_before_compensated(events, cut_at), {repeated}
+        )
+    undone = truncation.compensated_steps(events)
+
+    def blame(stopped_at: int | None) -> Blame:
+        if stopped_at is None:
+            return blame_failure(events, undone, _equals_end(last))
+        return blame_stop(events, undone, stopped_at)
+
+    cut = truncation.cut_before_causes(events, blame, options)
+    return cut._replace(ordinary=ordinary_events(events, cut.undone, cut.causes, cut.origin))
+
+
+def evidence_of(events: Sequence[Event]) -> Evidence:
+    """Return the evidence in a history that has recorded none, for a run that cannot be replayed.
+
+    A failure is a cause only if no other one equals the run's error.
+    """
+    is_end = _equals_end(truncation.end_of(events))
+    if matching := [each.path for each in events if is_failure(each) and is_end(each.value)]:
+        return Evidence(matching if len(matching) == 1 else ())
+    history = _History(events, ())
+    return Evidence((), [path_of(each) for at, each in enumerate(events) if history.is_timeout(at)])
+
+
+def failed_steps(events: Sequence[Event]) -> list[str]:
+    """Return the steps that seem to have ended a failed run with their own failure."""
+    is_end = _equals_end(truncation.end_of(events))
+    causes = blame_failure(events, truncation.compensated_steps(events), is_end).causes
+    return [each.path for at in causes if is_failure(each := events[at]) and is_end(each.value)]
+
+
+def _equals_end(last: RunEnded) -> Callable[[Value], bool]:
+    failure = _comparable_bytes(last.value)
+    return lambda value: (
+        _comparable_bytes(value) == failure or _matches_encrypted(value, last.value)
+    )
+
+
+def blame_failure(
+    events: Sequence[Event], compensated: Collection[str], is_end: Callable[[Value], bool]
+) -> Blame:
+    """Return the blame for a failed run. ``is_end`` tests whether a failure is the one that the run ended with."""
+    history = _History(events, compensated)
+    matching = [at for at, each in enumerate(events) if is_failure(each) and is_end(each.value)]
+    last = history.deciding_failure(matching) if matching else history.last_failure_or_timeout()
+    if last is None:
+        return history.blame(len(events), None, (), lambda _at: False)
+
+    def is_related(at: int) -> bool:
+        if are_concurrent(history.lanes[at], history.lanes[last]):
+            return is_failure(events[at]) or (not matching and history.is_timeout(at))
+        has_same_name = not matching or failure_name(events[at]) == failure_name(events[last])
+        return at < last and is_failure(events[at]) and has_same_name
+
+    return history.blame(len(events), last, {*matching}, is_related)
+
+
+def blame_stop(events: Sequence[Event], compensated: Collection[str], stopped_at: int) -> Blame:
+    """Return the blame for a run that was cancelled or terminated at ``stopped_at``. No step is a cause."""
+    return _History(events, compensated).blame(stopped_at, None, (), lambda _at: False)
+
+
+def ordinary_events(
+    events: Sequence[Event], compensated: Collection[str], causes: Collection[int], stopped_at: int
+) -> set[int]:
+    """Return the positions of the events that are neither ``causes`` of the run's end nor its consequences.
+
+    Without causes, those are the events before ``stopped_at``. Otherwise they are the ones that follow no cause in
+    their branch, and precede the last cause or some progress of their branch.
+    """
+    if not causes:
+        return {*range(stopped_at)}
+    history, last = _History(events, compensated), max(causes)
+    earlier_causes, unaffected = LaterEvents(), []
+    for at, lane in enumerate(history.lanes):
+        if at in causes:
+            earlier_causes.add(lane)
+        elif not earlier_causes.has_event_after(lane):  # This scan runs forwards.
+            unaffected.append(at)
+    progress, ordinary = LaterEvents(), set[int]()
+    for at in reversed(unaffected):
+        if history.has_effect(events[at]):
+            progress.add(history.lanes[at])
+        if at < last or progress.has_event_after(history.lanes[at]):
+            ordinary.add(at)
+    return ordinary
+
+
+class _History:
+    """The events of a run, each with its lane."""
+
+    def __init__(self, events: Sequence[Event], compensated: Collection[str]) -> None:
+        self._events = events
+        self._compensated = compensated
+        self._sizes = {each.path: each.n for each in events if isinstance(each, BranchesOpened)}
+        self._claimed = {
+            each.path: each.attempt for each in events if isinstance(each, AttemptClaimed)
+        }
+        self._cleanup = cleanup_steps(events)
+        self.lanes = lanes_of(events)
+        self._races = self._find_races()
+
+    def _find_races(self) -> set[str]:
+        """Return the groups that ended before all their branches had finished."""
+        active: defaultdict[str, set[str]] = defaultdict(set)
+        races: set[str] = set()
+        for event, lane in zip(self._events, self.lanes, strict=True):
+            if is_cancellation(event):
+                races.update(lane[::2])
+            elif isinstance(event, BranchProgress):
+                for group, branch in zip(lane[::2], lane[1::2], strict=True):
+                    active[group].add(branch)
+        return races | {group for group, size in self._sizes.items() if len(active[group]) < size}
+
+    @cached_property
+    def _lone_steps(self) -> set[int]:
+        """The positions of the events that are the only progress of their branches; none under earlier rules.
+
+        Such a sleep may have won a race that `_find_races` misses: a loser leaves no event if it is cancelled in a
+        sleep or a wait for a message, or if its step returns all the same.
+        """
+        started = self._events[0]
+        if not (isinstance(started, RunStarted) and rules_of(started.rules).finds_race_limits):
+            return set()
+        progress = [at for at, each in enumerate(self._events) if isinstance(each, BranchProgress)]
+        counts = Counter(
+            self.lanes[at][:length]
+            for at in progress
+            for length in range(2, len(self.lanes[at]) + 1, 2)
+        )
+        return {at for at in progress if counts[self.lanes[at]] == 1}
+
+    def is_timeout(self, at: int) -> bool:
+        """Return whether the event at ``at`` may be a timeout: that of a signal, or a sleep in a race."""
+        event = self._events[at]
+        if not isinstance(event, TimerFired):
+            return False
+        is_sleep = event.path.rpartition("/")[2].startswith("sleep#")
+        is_in_race = not self._races.isdisjoint(self.lanes[at][::2])
+        return not is_sleep or is_in_race or at in self._lone_steps
+
+    def has_effect(self, event: Event) -> bool:
+        """Return whether an event is progress that is visible outside the run and was not compensated."""
+        match event:
+            case ActivityEnded(path) | ChildEnded(path) | ChildRequested(path) if (
+                path in self._cleanup
+            ):
+                return False
+            case ActivityEnded(path, ok=True):
+                return not path.startswith(UNDO) and path not in self._compensated
+            case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
+                return True
+            case _:
+                return isinstance(event, SignalReceived) or (
+                    isinstance(event, ChildRequested) and event.detached
+                )
+
+    def _must_not_repeat(self, event: Event) -> bool:
+        """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
+        return (
+            isinstance(event, ActivityEnded)
+            and event.path in self._claimed
+            and (
+                event.attempts <= 1
+                or failure_name(event) == "Interrupted"
+                or self._is_last_attempt_claimed(event)
+            )
+            and _is_in_doubt(event)
+        )
+
+    def _is_last_attempt_claimed(self, event: ActivityEnded) -> bool:
+        """Return whether the last attempt of a step has a claim; False under earlier rules."""
+        started = self._events[0]
+        applies = isinstance(started, RunStarted) and rules_of(started.rules).counts_later_claims
+        return applies and self._claimed[event.path] == event.attempts
+
+    def deciding_failure(self, matching: Sequence[int]) -> int:
+        """Return which of several equal failures ended the run: the last one whose branch was not cancelled."""
+        wanted, cancellations = {*matching}, LaterEvents()
+        for at in reversed(range(len(self._events))):
+            if at in wanted and not cancellations.has_event_after(self.lanes[at]):
+                return at
+            if is_cancellation(self._events[at]):
+                cancellations.add(self.lanes[at])
+        return matching[-1]
+
+    def last_failure_or_timeout(self) -> int | None:
+        """Return the position of the last failure or timeout after which nothing took effect, or None."""
+        effects = LaterEvents()
+        for at in reversed(range(len(self._events))):
+            event, lane = self._events[at], self.lanes[at]
+            if self.has_effect(event) or self._must_not_repeat(event):
+                effects.add(lane)
+            elif (is_failure(event) or self.is_timeout(at)) and not effects.has_event_after(lane):
+                return at
+        return None
+
+    def blame(
+        self,
+        until: int,
+        last: int | None,
+        matching: Collection[int],
+        is_related: Callable[[int], bool],
+    ) -> Blame:
+        """Classify failures and timeouts as causes of the end, as handled, or as neither.
+
+        Only progress before position ``until`` counts. ``last`` is the position of the event that ended the run, and
+        ``matching`` those of the failures equal to the run's own. ``is_related`` tests whether the event at a
+        position may be a further cause.
+        """
+        causes, handled = set[int](), set[int]()
+        progress, in_doubt = LaterEvents(), LaterEvents()
+        for at in reversed(range(len(self._events))):
+            event, lane = self._events[at], self.lanes[at]
+            if at == last:
+                causes.add(at)
+            elif is_failure(event):
+                # A later step with an unknown outcome is also a fallback, unless this outcome is unknown too.
+                is_superseded = progress.has_event_after(lane) or (
+                    in_doubt.has_event_after(lane) and not _is_in_doubt(event)
+                )
+                if at in matching and last is not None and at > last:
+                    causes.add(at)
+                elif at not in matching and (is_superseded or self._must_not_repeat(event)):
+                    handled.add(at)
+                elif not is_superseded and is_related(at):
+                    causes.add(at)
+            elif (
+                isinstance(event, TimerFired)
+                and not progress.has_event_after(lane)
+                and is_related(at)
+            ):
+                causes.add(at)
+            is_cleanup = (
+                last is not None and at > last and not are_concurrent(lane, self.lanes[last])
+            )
+            if at >= until or is_cleanup:
+                continue
+            if self.has_effect(event) or (isinstance(event, TimerFired) and at not in causes):
+                progress.add(lane)
+            elif is_failure(event) and _is_in_doubt(event) and event.path not in self._cleanup:
+                in_doubt.add(lane)
+        return Blame(frozenset(causes), frozenset(handled))
+
+
+def _is_in_doubt(event: StepEnd) -> bool:
+    """Return whether a step failed in a way that leaves open whether it took effect."""
+    return not event.ok and outcome_unknown(event.value)
+
+
+def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
+    """Return the path of the step to repeat (empty if none), and the position to cut at."""
+    end = len(events) - 1
+    if last.status != "failed":
+        return "", truncation.stop_position(events)
+    failure = _comparable_bytes(last.value)
+    for position in range(end - 1, -1, -1):
+        event = events[position]
+        if not isinstance(event, StepEnd) or event.ok:
+            continue
+        if _comparable_bytes(event.value) != failure and not _matches_encrypted(
+            event.value, last.value
+        ):
+            continue
+        if isinstance(event, CallbackEnded):
+            # Its token has been used and its deadline may have passed, so it must be opened again.
+            opened = (
+                position
+                for position, other in enumerate(events)
+                if isinstance(other, CallbackOpened) and other.path == event.path
+            )
+            return event.path, next(opened, position)
+        return event.path, position
+    return "", end
+
+
+def _matches_encrypted(failure: Value, end: Value) -> bool:
+    """Return whether an unencrypted failure, which a group wrote, has the same name as the encrypted ``end``."""
+    if not (isinstance(failure, list) and isinstance(end, list)):
+        return False
+    return bool(sealed_in(end)) and not sealed_in(failure) and failure[0] == end[0]
+
+
+def _comparable_bytes(value: Value) -> bytes:
+    return normalize_packed(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))

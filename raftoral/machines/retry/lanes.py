@@ -1,0 +1,90 @@
+"""Which events of a history follow each other in the code, and which are concurrent. Pure functions of events.
+
+Here a *group* is a set of concurrent branches, such as a race or a fan-out, and a *lane* says which branches
+enclose a step. `apply` uses these functions, so changing their results requires a new cluster format.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import pairwise
+from typing import TYPE_CHECKING, TypeAlias
+
+from raftoral.replay.history import (
+    BranchesOpened,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+
+    from raftoral.replay.history import Event
+
+Lane: TypeAlias = tuple[str, ...]
+"""The position of a step among branches: (group, branch) for each enclosing group, flattened, outermost first."""
+
+
+def lanes_of(events: Sequence[Event]) -> list[Lane]:
+    """Return the lane of each event."""
+    groups = {each.path for each in events if isinstance(each, BranchesOpened)}
+    return [_lane(getattr(each, "path", ""), groups) for each in events]
+
+
+def _lane(path: str, groups: Collection[str]) -> Lane:
+    """Parse a path into its lane. A branch is written ``group/branch``, or ``group[key]`` in a fan-out."""
+    lane: list[str] = []
+    scopes, prefix = path.split("/"), ""
+    for scope, inner in pairwise(scopes):
+        keys = (prefix + scope[:at] for at, char in enumerate(scope) if char == "[")
+        if prefix + scope in groups:
+            lane += prefix + scope, inner
+        elif group := next((each for each in keys if each in groups), None):
+            lane += group, scope
+        prefix += f"{scope}/"
+    return tuple(lane)
+
+
+def are_concurrent(one: Lane, other: Lane) -> bool:
+    """Return whether two lanes are in different branches of one group."""
+    # Lanes alternate between group and branch, so a first difference at an odd index is a different branch.
+    differing = (at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1])
+    return next(differing, 0) % 2 == 1
+
+
+def preceding(lanes: Sequence[Lane], positions: Collection[int]) -> set[int]:
+    """Return the positions that one of ``positions`` follows in their branch, or after their group."""
+    return _reached(lanes, positions, reversed(range(len(lanes))))
+
+
+def following(lanes: Sequence[Lane], positions: Collection[int]) -> set[int]:
+    """Return the positions that follow one of ``positions`` in its branch, or after its group."""
+    return _reached(lanes, positions, range(len(lanes)))
+
+
+def _reached(lanes: Sequence[Lane], positions: Collection[int], order: Iterable[int]) -> set[int]:
+    passed, found = LaterEvents(), set[int]()
+    for at in order if positions else ():
+        if passed.has_event_after(lanes[at]):
+            found.add(at)
+        if at in positions:
+            passed.add(lanes[at])
+    return found
+
+
+class LaterEvents:
+    """Counts, by lane, the events of one kind that a backward scan of a history has passed."""
+
+    def __init__(self) -> None:
+        self._inside: Counter[Lane] = Counter()
+
+    def add(self, lane: Lane) -> None:
+        """Count an event in ``lane``."""
+        self._inside.update(lane[:length] for length in range(len(lane) + 1))
+
+    def has_event_after(self, lane: Lane) -> bool:
+        """Return whether any of these events follows ``lane`` sequentially, rather than in a concurrent branch."""
+        inside = self._inside
+        # For each enclosing group: the events inside the group, minus those inside our own branch of it.
+        concurrent = sum(
+            inside[lane[: at + 1]] - inside[lane[: at + 2]] for at in range(0, len(lane), 2)
+        )
+        return inside[()] > concurrent

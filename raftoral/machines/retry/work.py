@@ -1,0 +1,99 @@
+"""Find a run's *lasting work*: what may have had an effect outside it, was not compensated, and is not clean-up."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.machines.retry.steps import (
+    cleanup_steps,
+    path_of,
+)
+from raftoral.machines.retry.truncation import compensated_steps
+from raftoral.replay.attempt_outcomes import step_outcomes
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.history import (
+    CallbackEnded,
+    ChildEnded,
+    ChildRequested,
+    GenerationEnd,
+    RunEnded,
+    SignalReceived,
+    UpdateAnswered,
+    decode,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Sequence
+
+    from raftoral.replay.history import Event
+
+
+class Read(NamedTuple):
+    """A request for one generation of a run; None means its newest."""
+
+    run_id: str
+    generation: int | None = None
+
+
+class Generation(NamedTuple):
+    """The response to a `Read`. It is None instead if that history is gone."""
+
+    number: int
+    events: Sequence[bytes]
+
+
+def lasting_work(events: Sequence[Event]) -> set[int]:
+    """Return the positions of the lasting work in a history, except for the `unfinished_children`."""
+    outcomes, unfinished = step_outcomes(events), unfinished_children(events)
+    withdrawn = compensated_steps(events) | cleanup_steps(events)
+    last_of_step = {path_of(event): at for at, event in enumerate(events)}
+
+    def is_work(at: int, event: Event) -> bool:
+        path = path_of(event)
+        if path in withdrawn or path.startswith(UNDO):
+            return False
+        if path in outcomes:
+            return at == last_of_step[path] and outcomes[path].may_have_effect
+        if isinstance(event, CallbackEnded | ChildEnded | UpdateAnswered):
+            return event.ok
+        return isinstance(event, SignalReceived | ChildRequested) and at not in unfinished
+
+    return {at for at, event in enumerate(events) if is_work(at, event)}
+
+
+def unfinished_children(events: Sequence[Event]) -> dict[int, str]:
+    """Return the ids of the awaited children that did not complete, by the positions of their requests.
+
+    Only their own histories show whether they did lasting work.
+    """
+    completed = {each.path for each in events if isinstance(each, ChildEnded) and each.ok}
+    return {
+        at: event.id
+        for at, event in enumerate(events)
+        if isinstance(event, ChildRequested)
+        and not (event.detached or event.cleanup or event.path in completed)
+    }
+
+
+def may_have_worked(run_id: str) -> Generator[Read, Generation | None, bool]:
+    """Return False if a run and its descendants have ended, and none of their generations did lasting work."""
+    pending, seen = [Read(run_id)], {run_id}
+    while pending:
+        request = pending.pop()
+        if (generation := (yield request)) is None:
+            return True
+        events = [*map(decode, generation.events)]
+        # An attempt in flight has no event, in a run that is live or was terminated.
+        match events[-1]:
+            case RunEnded("terminated"):
+                return True
+            case last if not isinstance(last, GenerationEnd) or lasting_work(events):
+                return True
+            case _:
+                pass
+        children = {*unfinished_children(events).values()} - seen
+        seen |= children
+        pending += map(Read, sorted(children))
+        if generation.number:
+            pending.append(Read(request.run_id, generation.number - 1))
+    return False

@@ -1,0 +1,42 @@
+"""Replays a stored history on the run's own code, to learn what its events do not show."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeVar
+
+from raftoral.errors import RunConflict, UnknownDefinition
+from raftoral.runtime.execution.replays import trial_inputs
+from raftoral.runtime.execution.replays.trials import CannotTell, Trials
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftoral.machines.records import runs
+    from raftoral.replay.interpreter import Replay
+    from raftoral.runtime.control.starts import Starts
+
+T = TypeVar("T")
+
+
+async def inspect_run(
+    starts: Starts,
+    trials: Trials,
+    run: runs.Run,
+    stored: Sequence[bytes],
+    read: Callable[[Replay], T],
+) -> T:
+    """Replay events on a run's own code, and ``read`` the replay.
+
+    Raises `UnknownDefinition` if this node lacks that code, and `RunConflict` if the trial cannot tell.
+    """
+    await starts.definitions.find(run.name, run.version)  # This node's catalog may lag.
+    code = starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
+    if code is None or trials.why_missing(code):
+        raise UnknownDefinition(f"this node lacks the code of run {run.id}")
+    sealer = starts.routing.encryption.sealer() if run.encrypted else None
+    events = await trial_inputs.plain_events(sealer, stored)
+    try:
+        return await trials.inspect(run.id, code, events, read)
+    except CannotTell:
+        # The reason may quote values, and the peer methods that call this are not encrypted.
+        raise RunConflict(f"run {run.id} does not replay on {code}").quoting("") from None

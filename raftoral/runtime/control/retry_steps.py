@@ -1,0 +1,68 @@
+"""Lists the steps that a retry executes again, for `RunView.retry_steps`. A pure function of events."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.machines.retry import truncation
+from raftoral.machines.retry.steps import is_cancellation, is_failure, path_of
+from raftoral.replay.attempt_outcomes import recorded_outcome
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptClaimed,
+    AttemptFailed,
+    AttemptOutcome,
+    ChildRequested,
+    Event,
+    Remembered,
+    TimerFired,
+)
+from raftoral.runtime.views import RetryReason, RetryStepView
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetryStepView]:
+    """Return the steps of a history that run again if the code reaches them, in the order of their first events."""
+    if cut.retries_compensations:
+        results = truncation.compensation_results(events)
+        return [RetryStepView(UNDO + path, "failed") for path, ok in results.items() if not ok]
+    children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
+    last_of_step, kept = {path_of(event): at for at, event in enumerate(events)}, {*cut.kept}
+    return [
+        RetryStepView(path, reason, children.get(path, ""))
+        for path, at in last_of_step.items()
+        if (
+            reason := _why_open(events[at])
+            or (None if at in kept else _why_repeated(events[at], at, cut))
+        )
+        and (at in kept or not path.startswith(UNDO))
+    ]
+
+
+def _why_open(last: Event) -> RetryReason | None:
+    """Return a reason if a step's ``last`` event shows that the end of the run has interrupted it."""
+    if isinstance(last, ChildRequested):
+        if last.detached and last.cleanup:
+            return None
+        return None if last.detached and last.close == "abandon" else "interrupted"
+    return "interrupted" if isinstance(last, AttemptFailed | AttemptClaimed | Remembered) else None
+
+
+def _why_repeated(last: Event, at: int, cut: truncation.Cut) -> RetryReason | None:
+    """Return why a step whose ``last`` event is dropped runs again; None if it ends as it did."""
+    path = path_of(last)
+    if path in cut.undone:
+        return "compensated"
+    if path in cut.cleanup:
+        return "cleanup"
+    if isinstance(last, TimerFired):
+        return "timeout" if at in cut.causes else None
+    if is_failure(last):
+        return None if path in cut.handled else "failed"
+    is_partial = (
+        isinstance(last, ActivityEnded) and recorded_outcome(last) is AttemptOutcome.PARTIAL
+    )
+    return "interrupted" if is_partial or is_cancellation(last) else None

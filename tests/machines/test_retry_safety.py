@@ -1,0 +1,297 @@
+"""A retry attempts the recorded causes again, and no failure whose fallback may have done the work."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+from raftoral import (
+    CallWorkflow,
+    Compute,
+    ForEach,
+    Parallel,
+    Race,
+    Registry,
+    Saga,
+    Sleep,
+    UsageError,
+    WorkflowFailed,
+    workflow,
+)
+from raftoral.codec import VALUE_BYTES_MAX, pack_record
+from raftoral.machines.commands import RetryRun
+from raftoral.machines.records import runs
+from raftoral.machines.retry import plans
+from raftoral.replay.history import decode, decode_untrusted
+from raftoral.replay.origins import Evidence
+from raftoral.replay.packing import encode_failure
+from raftoral.replay.rules import CURRENT
+from raftoral.testing import Takes, World
+
+
+def step(name, *arguments):
+    """Return a call of the service ``name``."""
+    return Compute(name, "serve", name, *arguments)
+
+
+def steps(*names):
+    """Call services in order."""
+    for name in names:
+        yield from step(name)
+
+
+@workflow("errand", version=1)
+def errand(names: list[str], depth: int = 0):
+    """Call services in order, in a descendant at ``depth``."""
+    yield from CallWorkflow("inner", errand, names, depth - 1) if depth else steps(*names)
+
+
+def either(first, fallback):
+    """Execute ``fallback`` if ``first`` fails."""
+    try:
+        yield from first
+    except WorkflowFailed:
+        yield from fallback
+
+
+def ship():
+    """Ship by air, or else by road."""
+    yield from either(step("air"), step("road"))
+
+
+def errors_of(*flows):
+    """Execute all flows, and return their errors."""
+    errors = []
+    for flow in flows:
+        try:
+            yield from flow
+        except WorkflowFailed as error:
+            errors.append(error)
+    return errors
+
+
+class Shipping:
+    """A run that has failed. Services that are ``down`` fail alike; ``silent`` ones lose their first response."""
+
+    def __init__(self, body, down, silent=""):
+        flow = workflow("main", version=1)(body)
+        self.down, self.silent, self.done = down.split(), silent.split(), []
+        self.world = World(Registry(workflows=[flow, errand]), mocks={"serve": self._serve})
+        self.world.start(flow)
+        self.world.run()
+        assert self.world.status("run") == "failed"
+
+    def _serve(self, name, *_):
+        if name in self.down:
+            return Takes("1s", ConnectionRefusedError("no route"))
+        self.done.append(name)
+        is_lost = name in self.silent and self.done.count(name) == 1
+        return Takes("1s", TimeoutError() if is_lost else len(self.done))
+
+    @property
+    def causes(self):
+        """The recorded causes of the run's end."""
+        return decode(self.world.history("run")[-1]).causes
+
+    def retry(self, down=""):
+        """Retry the run, and return its status and the work of this generation."""
+        self.down, before = down.split(), len(self.done)
+        self.world.propose(
+            RetryRun("run", runs.find(self.world.reader, "run").generation, thorough=True)
+        )
+        self.world.run()
+        return self.world.status("run"), " ".join(self.done[before:])
+
+
+def packed(middle):
+    """Return a saga that packs, executes ``middle`` with that result, and bills."""
+
+    def saga():
+        yield from middle((yield from step("pack").compensate("serve", "unpack")))
+        yield from step("bill")
+
+    def body():
+        yield from Saga(saga())
+
+    return body
+
+
+FALLBACKS = {
+    "equal error": lambda _: ship(),
+    "changed arguments": lambda box: either(step("air", box), step("road")),
+    "changed child": lambda box: either(
+        CallWorkflow("kid", errand, ["air", f"box{box}"]), step("road")
+    ),
+    "alternatives": lambda _: Parallel("any", step("air"), step("road")).enough(1).limit(1),
+}
+
+
+@pytest.mark.parametrize("fallback", FALLBACKS)
+def test_a_failure_with_a_fallback_stays_in_a_repeated_saga(fallback):
+    """All failures have the same text."""
+    run = Shipping(packed(FALLBACKS[fallback]), "air bill")
+    assert run.causes == ["bill"]
+    assert run.retry() == ("completed", "pack bill")
+
+
+def test_a_step_that_was_resolved_and_compensated_stays_failed_for_its_fallback():
+    """Neither it nor its compensation is executed again."""
+    body = packed(lambda _: either(Saga(step("air").compensate("serve", "recall")), step("road")))
+    run = Shipping(body, "bill", silent="air")
+    assert run.done == ["pack", "air", "air", "recall", "road", "unpack"]
+    assert run.retry("bill") == ("failed", "pack unpack")
+    assert run.retry() == ("completed", "pack bill")
+
+
+def test_a_failure_stays_although_the_last_generation_did_not_reach_its_fallback():
+    """That history alone shows no work after the failure."""
+
+    def body():
+        yield from either(step("air"), packed(lambda _: step("road"))())
+
+    run = Shipping(body, "air bill")
+    assert run.retry("pack") == ("failed", "")
+    assert run.retry() == ("completed", "pack bill")
+
+
+@pytest.mark.parametrize("depth", [0, 2])
+@pytest.mark.parametrize(("down", "work"), [("air label", "label"), ("air road", "air")])
+def test_a_failed_child_is_a_fallback_if_it_has_done_work(depth, down, work):
+    """Otherwise the first choice gets another attempt."""
+
+    def body():
+        yield from either(step("air"), CallWorkflow("kid", errand, ["road", "label"], depth))
+
+    assert Shipping(body, down).retry() == ("completed", work)
+
+
+def raising_the_first_error():
+    """Report the first choice if the fallback fails too."""
+    try:
+        yield from step("air")
+    except WorkflowFailed as first:
+        try:
+            yield from steps("road", "label")
+        except WorkflowFailed:
+            raise first from None
+
+
+def trying_alternatives():
+    """Try one way after the other, as a group."""
+    outcomes = yield from Parallel("any", step("air"), steps("road", "label")).enough(1).limit(1)
+    if not outcomes.values():
+        outcomes.raise_first()
+
+
+@pytest.mark.parametrize("body", [raising_the_first_error, trying_alternatives])
+def test_a_fallback_that_failed_halfway_continues(body):
+    """The run has ended with the error of the first choice."""
+    assert Shipping(body, "air label").retry() == ("completed", "label")
+
+
+def wrapped(flow):
+    """Replace the error of a flow."""
+    try:
+        yield from flow
+    except WorkflowFailed as error:
+        raise WorkflowFailed("Undeliverable") from error
+
+
+@pytest.mark.parametrize("wrap", [iter, wrapped])
+def test_a_saved_error_is_the_cause_and_later_decisions_stay(wrap):
+    """The race would now be won by the step that had run out of time."""
+
+    def hurry():
+        if (yield from Race("race", step("rail").retry(99), Sleep("5s"))).index:
+            yield from step("sea")
+
+    def body():
+        for error in (yield from errors_of(wrap(step("notify")), ship(), hurry())):
+            raise error
+
+    run = Shipping(body, "notify air rail")
+    assert run.causes == ["notify"]
+    assert run.retry() == ("completed", "notify")
+
+
+def test_an_error_that_follows_a_fallback_has_no_cause():
+    """Python chains it to the failure all the same."""
+
+    def body():
+        try:
+            yield from step("air")
+        except WorkflowFailed as error:
+            if (yield from step("road")):
+                raise WorkflowFailed("TooSlow") from error
+
+    run = Shipping(body, "air")
+    assert (run.causes, run.retry()) == (None, ("failed", ""))
+
+
+def from_a_group():
+    """Report before failing."""
+    outcomes = yield from ForEach("each", "ab", step).tolerate()
+    yield from step("report")
+    outcomes.raise_first()
+
+
+def from_a_list():
+    """Name all errors as causes."""
+    if errors := (yield from errors_of(step("a"), step("b"), step("report"))):
+        raise WorkflowFailed("Incomplete") from ExceptionGroup("failed", errors)
+
+
+@pytest.mark.parametrize("body", [from_a_group, from_a_list])
+def test_an_error_can_have_several_causes(body):
+    """Work follows each of them."""
+    assert Shipping(body, "a b").retry() == ("completed", "a b")
+
+
+def test_each_saved_error_becomes_a_cause_in_its_turn():
+    """A failure that has stayed is not lost for later retries."""
+
+    def body():
+        for error in (
+            yield from errors_of(step("a"), CallWorkflow("kid", errand, ["b"]), step("report"))
+        ):
+            raise error
+
+    run = Shipping(body, "a b")
+    assert [run.retry(), run.retry()] == [("failed", "a"), ("completed", "b")]
+
+
+def test_a_sleep_that_has_passed_is_not_repeated_for_an_earlier_failure():
+    """That failure is safe, but the run has moved on."""
+
+    def body():
+        with suppress(WorkflowFailed):
+            yield from step("notify")
+        yield from Sleep("30d")
+        yield from step("bill")
+
+    assert Shipping(body, "notify bill").retry() == ("completed", "bill")
+
+
+def test_a_cut_for_another_history_or_a_damaged_one_is_refused():
+    """The run can still be retried."""
+    run = Shipping(ship, "air road")
+    chain = runs.find(run.world.reader, "run").chain
+    refusals = {
+        plans.NO_RETRY: "try again",
+        pack_record([0, b"other", ""]): "try again",
+        pack_record([0, chain, [b"junk", 0, False]]): "no cut",
+        b"\xc1": "no cut",
+    }
+    for cut, message in refusals.items():
+        with pytest.raises(UsageError, match=message):
+            run.world.propose(RetryRun("run", 0, thorough=True, cut=cut))
+    assert run.retry() == ("completed", "air")
+
+
+def test_the_largest_failure_leaves_space_for_its_last_causes():
+    """The end of a run can always be stored."""
+    error = WorkflowFailed("Large", "", {"data": "x" * (VALUE_BYTES_MAX - 20_000)})
+    paths = [f"each[{number}]/{'step' * 20}" for number in range(5_000)]
+    end = decode_untrusted(encode_failure(error, CURRENT, Evidence(paths, paths)))
+    assert end.causes == paths[-len(end.causes) :]
