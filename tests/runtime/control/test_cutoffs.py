@@ -90,9 +90,7 @@ def test_a_retry_after_a_cutoff_is_refused(wait, limit):
     """The policy that the refusal names does the work."""
 
     async def test(node):
-        # Between two polls, the history does not show that the later sleep won a race.
-        says = "not a step" if (wait, limit) == ("poll", "later") else "whose end has passed"
-        assert says in (await node.show("r")).retry_refusal
+        assert "whose end has passed" in (await node.show("r")).retry_refusal
         with pytest.raises(UsageError, match="`retry_failed` starts it"):
             await node.retry("r")
         await node.start(day, wait, limit, id="r", policy="retry_failed")
