@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from functools import cache
+import re
+from datetime import UTC, datetime
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -12,6 +14,8 @@ from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_file
+from raftoral.registry.definition import rwf_definition
+from raftoral.replay.history import CellSet
 from raftoral.tagged import flatten
 from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
@@ -95,3 +99,73 @@ def test_a_pattern_in_python_passes_the_tests_of_its_rwf_file(name: str) -> None
     assert trials
     for trial in trials:
         assert not InPython(trial, name).verdict().wrong, trial.title
+
+
+def january(day):
+    """Return a time shortly after the start of a test."""
+    return datetime(2026, 1, day, tzinfo=UTC)
+
+
+# fmt: off
+LOOPS = {
+    # The last parcel comes when one worker has gone home.
+    "08_sliding_window": ({"workers": 2}, 2, [
+        ("4h", "parcel", {"id": "a"}, "a"), ("5h", "parcel", {"id": "a"}, "a"), ("9h", "parcel", {"id": "b"}, "b")]),
+    # The first person responds twice, after the second was asked.
+    "17_approval": ({"text": "?", "people": ["mo", "lea"]}, ["Refused", {"by": "mo"}], [
+        ("30h", "decide", {"by": "mo", "yes": False}, "m"), ("31h", "decide", {"by": "mo", "yes": False}, "m")]),
+    # A ring that was too early is delivered again in time, and a note comes after its loop.
+    "19_signals": ({}, {"kept": ["a", "b"], "fresh": None}, [
+        ("1m", "note", {"text": "a"}, "a"), ("2m", "note", {"text": "a"}, "a"), ("3m", "ring", {"who": "x"}, "x"),
+        ("2h", "note", {"text": "b"}, "b"), ("130m", "ring", {"who": "x"}, "x"), ("140m", "note", {"text": "c"}, "c")]),
+    # The first turn is left after its lease, and again under a new id during the second one.
+    "20_mutex": ({"lease": "1h"}, [(1, "ann"), (61, None), (70, "ann"), (90, None), (90, "bob"), (150, None)], [
+        ("1m", "enter", {"who": "ann"}, ""), ("65m", "leave", {"who": "ann", "turn": 1}, "a"),
+        ("70m", "enter", {"who": "ann"}, ""), ("71m", "enter", {"who": "bob"}, ""),
+        ("80m", "leave", {"who": "ann", "turn": 1}, "b"), ("90m", "leave", {"who": "ann", "turn": 2}, "c")]),
+    # The first move is delivered again after the second one, and after the reminder.
+    "23_timers": ({"who": "ann", "text": "!", "due": january(5)}, january(12), [
+        ("1d", "move", {"due": january(9)}, "a"), ("6d", "move", {"due": january(12)}, "b"),
+        ("7d", "move", {"due": january(9)}, "a"), ("20d", "move", {"due": january(9)}, "a")]),
+    # The checkout comes twice, after a year.
+    "24_entity": ({"customer": "ann"}, {"tea": 2}, [
+        ("1m", "add", {"sku": "tea", "qty": 2}, "t"), ("2m", "add", {"sku": "tea", "qty": 2}, "t"),
+        ("365d", "checkout", {}, "c"), ("366d", "checkout", {}, "c")]),
+}
+"""Each pattern that receives signals in a loop: its input, outcome, and messages as time, name, value and id."""
+# fmt: on
+
+
+def test_every_pattern_with_a_signal_and_a_loop_has_late_and_repeated_signals():
+    """A new one needs a row in `LOOPS`."""
+    texts = {name: (FOLDER / f"{name}.rwf").read_text() for name in NAMES}
+    looping = re.compile(r"^  signal .*^ +(for|while) ", re.MULTILINE | re.DOTALL)
+    assert [name for name, text in texts.items() if looping.search(text)] == [*LOOPS]
+
+
+@pytest.mark.parametrize("language", ["python", "rwf"])
+@pytest.mark.parametrize("name", LOOPS)
+def test_a_late_or_repeated_signal_is_not_taken_for_another(name, language):
+    """The outcome is the result, or for the lock, the minutes at which its holder changes."""
+    given, expected, messages = LOOPS[name]
+    definition = rwf_definition(compiled(name).units[-1])
+    mocks = {"parcels.pack": "packed", "chat.ask": None, "mail.remind": None}
+    world = (
+        World(in_python(name), mocks=mocks)
+        if language == "python"
+        else World(Registry(), definitions=[definition], mocks=mocks)
+    )
+    world.start(definition.name, given)
+    for after, message, value, message_id in messages:
+        if message in ("enter", "add"):
+            world.at(after, partial(world.update, "run", message, value, update_id=message_id))
+        else:
+            world.at(after, partial(world.signal, "run", message, value, signal_id=message_id))
+    world.run()
+    holders = [
+        ((at - world.times()[0]) // 60_000, event.value)
+        for at, event in zip(world.times(), world.events(), strict=True)
+        if isinstance(event, CellSet) and event.path == "inside"
+    ]
+    assert (holders[1:] or as_case(world.result())) == expected
+    world.close()
