@@ -6,7 +6,8 @@ the values that a resent request must repeat.
 """
 
 from datetime import UTC, datetime
-from typing import Annotated, Self, get_args
+from itertools import count
+from typing import Annotated, Final, Self, get_args
 
 from raftoral.errors import Forbidden, UnknownSchedule
 from raftoral.runtime.operations import responses
@@ -24,6 +25,7 @@ from raftoral.runtime.operations.arguments import (
 from raftoral.runtime.operations.base import Operation, Perform
 from raftoral.runtime.operations.runs import Reason
 from raftoral.runtime.views import Overlap, ScheduleView
+from raftoral.values import instant_of, millis_since_epoch
 
 
 class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope="operate"):
@@ -98,6 +100,26 @@ class ResumeSchedule(
     by: str = ""
 
 
+class TriggerTimes:
+    """Gives triggers in the same millisecond distinct times, since one time starts only one run. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._taken: dict[tuple[str, int], object] = {}
+
+    def take(self, schedule: str, now: int) -> int:
+        """Return the first millisecond from ``now`` on that no recent trigger of the schedule has got."""
+        for key in self._taken.copy():
+            if key[1] < now - 1_000:
+                self._taken.pop(key, None)
+        claim = object()
+        return next(
+            at for at in count(now) if self._taken.setdefault((schedule, at), claim) is claim
+        )
+
+
+_CLIENT_TIMES: Final = TriggerTimes()
+
+
 class TriggerSchedule(
     Operation[str],
     route="POST /v1/schedules/{id}/trigger",
@@ -114,7 +136,8 @@ class TriggerSchedule(
         return responses.StartedRuns([result])
 
     async def make_idempotent(self, perform: Perform) -> Self:
-        return self.replace(at=self.at or datetime.now(UTC))
+        now = millis_since_epoch(datetime.now(UTC))
+        return self.replace(at=self.at or instant_of(_CLIENT_TIMES.take(self.id, now)))
 
     def result_of(self, response: responses.StartedRuns) -> str:
         return response.runs[0]

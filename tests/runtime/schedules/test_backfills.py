@@ -119,3 +119,17 @@ def test_a_pause_reports_the_runs_that_it_skips(caplog):
 
     on_node(test)
     assert caplog.text.count("skips the runs that were waiting to start (1, up to") == 1
+
+
+def test_concurrent_triggers_each_start_a_run():
+    """They conflict neither with each other nor with backfills. Those with one time share its run."""
+
+    async def test(node):
+        before = await node.put_schedule("s", "waits", when="0 0 * * *")
+        calls = [node.trigger_schedule("s", at=at) for at in [None, june(1)] * 12]
+        *ids, _ = await asyncio.gather(*calls, node.backfill_schedule("s", june(1), june(2)))
+        await asyncio.sleep(1)
+        after = await node.schedule("s")
+        assert (len({*ids}), after.fired, after.revision) == (13, 14, before.revision)
+
+    on_node(test)
