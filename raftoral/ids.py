@@ -6,6 +6,7 @@ Raft election period. Mixing them up is a type error.
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Final, NewType
 
 NodeId = NewType("NodeId", int)
@@ -33,3 +34,19 @@ NO_NODE: Final = NodeId(0)
 MANAGEMENT: Final = GroupId(0)
 SLOTS: Final = 1024
 """Number of slots that run ids are hashed into. Each slot belongs to one execution group."""
+
+ID_LENGTH_MAX: Final = 200
+"""The longest stored id of a request, a message or a top-level run."""
+
+
+def digest_of(text: str) -> str:
+    """Return 32 hexadecimal digits that stand for ``text`` in an id. Stored ids depend on this formula."""
+    return blake2b(text.encode(), digest_size=16).hexdigest()
+
+
+def fit_id(text: str) -> str:
+    """Return an id unchanged if it can be stored, and otherwise its start with a digest of the whole."""
+    if len(text) <= ID_LENGTH_MAX:
+        return text
+    suffix = f"~{digest_of(text)}"
+    return text[: ID_LENGTH_MAX - len(suffix)] + suffix

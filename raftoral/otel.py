@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.registry.interceptors import Interceptor
+from raftoral.replay import child_ids
 from raftoral.replay import history as h
 from raftoral.replay.describe import describe_call
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
@@ -251,6 +252,8 @@ class _Spans:
         run, parent = self._history.run_id, self._started.parent
         if not self._is_first:
             return context_of(run)
+        if run.count("/") == 2 and child_ids.is_shortened(run):
+            return context_of(parent)  # A shortened id does not name its step.
         generation, _, step = run.removeprefix(f"{parent}/").partition("/")
         return (
             context_of(parent, int(generation), step) if step and generation.isdecimal() else None

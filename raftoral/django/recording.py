@@ -10,6 +10,7 @@ from raftoral.codec import pack
 from raftoral.convert import EXACT_VALUES
 from raftoral.django import project
 from raftoral.errors import UsageError
+from raftoral.ids import fit_id
 from raftoral.machines.records.runs import check_run_id
 from raftoral.registry.python import caller_input, python_arguments
 from raftoral.replay.effects import Workflow
@@ -52,7 +53,7 @@ def validate_start(workflow: Any, input: Any, id: str | None, version: int | Non
     raw_input = {} if input is None else input
     plain: Any = EXACT_VALUES.encode(raw_input) if code is None else caller_input(code, raw_input)
     pack(plain, floats=True)
-    run_id = f"{name}-{os.urandom(12).hex()}" if id is None else id
+    run_id = fit_id(f"{name}-{os.urandom(12).hex()}") if id is None else id
     return Start(
         name,
         plain if code is None else python_arguments(code, plain),

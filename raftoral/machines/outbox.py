@@ -86,6 +86,11 @@ class Say:
 Message: TypeAlias = Begin | Say
 
 
+def receiver_of(message: Message) -> str:
+    """Return the id of the run, schedule or queue that a message is for."""
+    return message.run_id if isinstance(message, Begin) else message.to
+
+
 def encode(message: Message) -> bytes:
     """Return a message in its stored form."""
     match message:

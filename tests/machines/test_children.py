@@ -79,7 +79,7 @@ def test_only_a_child_has_a_slash_in_its_id() -> None:
     assert begin("r/0/kid", b"no parent") == ["refused", "usage"]
     assert begin("kid", parent) == ["refused", "usage"]
     long = Parent("r", 0, "x" * 1_000, True, Index(1))
-    assert begin(long.child(), long.encode()) == ["refused", "usage"]
+    assert begin(long.child(shortens=False), long.encode()) == ["refused", "usage"]
     assert begin("r/0/kid", parent) == ["ok", "started"]
 
 

@@ -19,6 +19,7 @@ from raftoral.machines.children import children
 from raftoral.machines.outbox import Begin
 from raftoral.machines.records import runs
 from raftoral.machines.retry import deferred, outcomes, truncation
+from raftoral.replay import child_ids
 from raftoral.replay.history import ChildEnded, ChildRequested
 
 if TYPE_CHECKING:
@@ -51,17 +52,22 @@ def _decode(data: bytes | None) -> EarlierChild | None:
 
 
 def requested_again(
-    events: Sequence[Event], cut: truncation.Cut, prefix: str, *, marks_refusals: bool
+    events: Sequence[Event],
+    cut: truncation.Cut,
+    run_id: str,
+    generation: int,
+    *,
+    marks_refusals: bool,
 ) -> Iterator[ChildRequested]:
     """Yield the requests that a retry with this cut repeats.
 
-    ``prefix`` starts the ids of the run's own children; the others belong to the source of a fork. Unless the run's
+    ``generation`` is in the ids of the run's own children; the others belong to the source of a fork. Unless the run's
     group ``marks_refusals``, a child whose end looks like a refused start is left out.
     """
     ends = {each.path: each for each in events if isinstance(each, ChildEnded)}
     reopened = truncation.open_steps(events[at] for at in cut.kept).values()
     for event in (*reopened, *(events[at] for at in cut.dropped)):
-        if isinstance(event, ChildRequested) and event.id == prefix + event.path:
+        if isinstance(event, ChildRequested) and child_ids.is_own(event, run_id, generation):
             match ends.get(event.path):
                 case ChildEnded(_, False, [name, *_]) if (
                     name in _START_ERRORS and not marks_refusals
@@ -76,7 +82,7 @@ def _repeated(
 ) -> list[tuple[ChildRequested, bool]]:
     """Return the requests that a retry repeats, each with whether it continues an earlier child."""
     marks_refusals = runs.rules_of(reader, run).retries_undo_end
-    requests = requested_again(events, cut, f"{run.id}/{run.keys}/", marks_refusals=marks_refusals)
+    requests = requested_again(events, cut, run.id, run.keys, marks_refusals=marks_refusals)
     return [
         (
             event,

@@ -14,6 +14,7 @@ from raftoral.codec import normalize_packed, pack, pack_record, unpack_record
 from raftoral.machines import keyspace
 from raftoral.machines.retry.carriers import find_carriers
 from raftoral.machines.retry.steps import is_cancellation, path_of
+from raftoral.replay import child_ids
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     EVENT_BYTES_MAX,
@@ -268,7 +269,7 @@ class _Recorder:
 
     def _is_own(self, path: str) -> bool:
         """Return whether a child belongs to this run, rather than to the source of a fork."""
-        return self._request(path).id == f"{self._run.id}/{self._run.keys}/{path}"
+        return child_ids.is_own(self._request(path), self._run.id, self._run.keys)
 
     def _record_child(self, end: ChildEnded | ChildAbandoned, at: int) -> None:
         path = end.path

@@ -3,6 +3,8 @@
 The record is a run that has failed with `START_REFUSED`, so it is shown, listed, counted and purged like any other.
 It has no code and no owner, and it does not reserve its id: the next start with that id replaces it. If a child was
 refused because its id names another run, the record has that id with a suffix.
+
+Any other message between groups that is refused gets such a record too, with `MESSAGE_REFUSED` and an id of its own.
 """
 
 from __future__ import annotations
@@ -10,16 +12,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from raftoral.codec import pack
 from raftoral.errors import RunConflict
 from raftoral.ids import NO_NODE, Epoch, Index, Millis, Position, RunId, Version
-from raftoral.machines import commands
+from raftoral.machines import commands, outbox
 from raftoral.machines.children import children
 from raftoral.machines.context import check_slot, unpack_value
 from raftoral.machines.events import Settled
 from raftoral.machines.records import purged_runs, runs
 from raftoral.machines.runs import retention
 from raftoral.machines.starts import starting
-from raftoral.replay import history
+from raftoral.replay import child_ids, history
 from raftoral.replay.failures import failure_of
 from raftoral.replay.rules import RELEASE_0_5
 
@@ -31,6 +34,9 @@ if TYPE_CHECKING:
     from raftoral.machines.outbox import Begin
 
 START_REFUSED: Final = "StartRefused"
+MESSAGE_REFUSED: Final = "MessageRefused"
+UNDELIVERED: Final = "undelivered"
+"""The workflow name in the record of a refused message, and the start of its id."""
 
 TEXT_LENGTH_MAX: Final = 200
 MESSAGE_LENGTH_MAX: Final = 2_000
@@ -51,8 +57,14 @@ def command_for(
         return None
     if parent.path and isinstance(error, RunConflict):
         parent = replace(parent, path=f"{parent.path}~refused-{parent.asked}", awaited=False)
-        begin = replace(begin, run_id=parent.child(), parent=parent.encode())
+        begin = replace(begin, run_id=parent.child(shortens=False), parent=parent.encode())
     cause, message, _ = failure_of(error)
+    if len(begin.run_id) > child_ids.LENGTH_MAX:
+        # Release 0.5 accepts a shortened id too, as that of a child of the top-level run.
+        top_level, generation, path = parent.child().split("/")
+        link = children.Parent(top_level, int(generation), path, False, parent.asked)
+        begin = replace(begin, run_id=link.child(), parent=link.encode())
+        message = f"{message!s}. It is step `{parent.path:.200}` of run {parent.id}"
     return commands.RefuseStart(
         begin.run_id,
         begin.name[:TEXT_LENGTH_MAX],
@@ -62,6 +74,30 @@ def command_for(
         str(cause),
         str(message)[:MESSAGE_LENGTH_MAX],
         keep,
+    )
+
+
+def command_for_message(
+    name: str, message: outbox.Message, error: RaftoralError, keep: Millis
+) -> commands.RefuseStart:
+    """Return the record of any refused message. ``name`` tells it from other messages."""
+    what = "start"
+    if isinstance(message, outbox.Say):
+        command = commands.decode(message.command)
+        about = message.about or getattr(command, "run_id", message.to)
+        what = f"message `{command.tag}`" + f" about run {about}" * (about != message.to)
+    cause, why, _ = failure_of(error)
+    text = f"the {what} for {outbox.receiver_of(message):.1000} was refused: {why!s}"
+    return commands.RefuseStart(
+        RunId(f"{UNDELIVERED}-{name}"),
+        UNDELIVERED,
+        Version(0),
+        pack({}),
+        b"",
+        str(cause),
+        text[: 2 * MESSAGE_LENGTH_MAX],
+        keep,
+        MESSAGE_REFUSED,
     )
 
 
@@ -89,7 +125,11 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         0,
         RELEASE_0_5.number,  # Every release must store the same bytes.
     )
-    failure: history.Failure = [START_REFUSED, command.message, {"cause": command.cause}]
+    failure: history.Failure = [
+        command.error or START_REFUSED,
+        command.message,
+        {"cause": command.cause},
+    ]
     events = [
         history.encode(started, floats=True),
         history.encode(history.RunEnded(runs.FAILED, failure)),

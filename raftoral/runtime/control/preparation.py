@@ -1,7 +1,8 @@
 """Prepares the messages of an outbox for delivery, so that one that fails or is slow does not delay the others.
 
-Preparing a start may need an encryption key, a node with the workflow's code, or a read in a third group. A message
-for which that fails or takes long is *delayed*: it is left out of its batch, and prepared in the background.
+Preparing a start may need an encryption key, a node with the workflow's code, or a read in a third group, and recording
+a refusal may need a write in one. A message for which that fails or takes long is *delayed*: it is left out of its
+batch, and prepared in the background.
 
 Invariant: a message is not delivered while an earlier message to the same run is delayed.
 """

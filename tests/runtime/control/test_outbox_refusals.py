@@ -84,3 +84,31 @@ def test_an_earlier_message_to_the_same_run_is_sent_first(count, size, position)
         assert world.accepted == [target + 1, number]
 
     run(main())
+
+
+class SlowToRecord(Refusing):
+    """One group that rejects its first message permanently, and takes a minute to record that."""
+
+    async def propose(self, group, command):
+        """Delay the record, and turn a temporary refusal into a permanent one."""
+        if commands.RefuseStart.tag.encode() in command:
+            await asyncio.sleep(60)
+        result = await super().propose(group, command)
+        is_refused = result == ["ok", [["refused", "unavailable", "not yet"]]]
+        return ["ok", [["refused", "usage", "never"]]] if is_refused else result
+
+
+def test_recording_a_refusal_delays_no_other_message():
+    """The refused message stays in the outbox until its record exists."""
+
+    async def main():
+        world = SlowToRecord()
+        world.blocked = {world.post("r")}
+        await asyncio.sleep(1)
+        number = world.post("other")
+        await asyncio.sleep(0.01)
+        assert (world.accepted, outbox.count(world.state(1))) == ([number], 1)
+        await asyncio.sleep(61)
+        assert (len(world.logs[1].settled), outbox.count(world.state(1))) == (1, 0)
+
+    run(main())

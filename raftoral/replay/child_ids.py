@@ -1,0 +1,39 @@
+"""The ids of child runs. They are stored, so their formula must never change.
+
+An id is ``PARENT/GENERATION/PATH``, and so grows with its depth. One that would be too long is *shortened* to
+``TOP/GENERATION/~DIGEST``. It keeps the top-level run and that run's generation, by which families are found.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import RunId, digest_of
+
+if TYPE_CHECKING:
+    from raftoral.replay.history import ChildRequested
+
+LENGTH_MAX: Final = 1_000
+
+_SHORTENED: Final = re.compile("[^/]+/[0-9]+/~[0-9a-f]{32}(/|$)")
+
+
+def child_id(parent: str, generation: int, path: str, *, shortens: bool = True) -> RunId:
+    """Return the id of the child of a step. ``shortens`` is the parent's `Rules.shortens_child_ids`."""
+    full = f"{parent}/{generation}/{path}"
+    if len(full) <= LENGTH_MAX or not shortens:
+        return RunId(full)
+    top_level, top_generation, _ = full.split("/", 2)
+    return RunId(f"{top_level}/{top_generation}/~{digest_of(full)}")
+
+
+def is_own(request: ChildRequested, parent: str, generation: int) -> bool:
+    """Return whether a request names a child of this run under any rules, and not one of a fork's source."""
+    full = child_id(parent, generation, request.path, shortens=False)
+    return request.id == full or request.id == child_id(parent, generation, request.path)
+
+
+def is_shortened(run_id: str) -> bool:
+    """Return whether an id omits ancestors, because it or the id of one of them is shortened."""
+    return _SHORTENED.match(run_id) is not None

@@ -1,0 +1,70 @@
+"""Records the messages of an outbox that can never be delivered, so that `attention` lists them.
+
+`raftoral.machines.starts.refused_starts` defines the records. Each is proposed before its message is marked as done,
+and a duplicate changes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import Unavailable
+from raftoral.ids import digest_of
+from raftoral.machines import outbox
+from raftoral.machines.commands import Many
+from raftoral.machines.outbox import Begin, Say
+from raftoral.machines.starts import refused_starts
+from raftoral.runtime.base.routing import refusal_of
+
+if TYPE_CHECKING:
+    from raftoral.errors import RaftoralError
+    from raftoral.ids import GroupId, Millis
+    from raftoral.machines.commands import RefuseStart
+    from raftoral.machines.outbox import Message
+    from raftoral.runtime.base.routing import Routing
+
+log = logging.getLogger("raftoral.outbox")
+
+RETRYABLE_CODES: Final = frozenset({"wrong_group", "unavailable"})
+"""Refusal codes after which a message is delivered again."""
+
+
+def is_obsolete(message: Message, code: str) -> bool:
+    """Return whether a refusal loses nothing: the receiver has ended, or a schedule's time has had its run."""
+    if isinstance(message, Say):
+        return code in ("run_ended", "unknown_run", "result_expired")
+    return "/" not in message.run_id and code in ("run_conflict", "result_expired")
+
+
+async def record(
+    routing: Routing,
+    group: GroupId,
+    number: int,
+    message: Message,
+    error: RaftoralError,
+    keep: Millis,
+) -> None:
+    """Record the refusal of a message from ``group`` for ``keep`` milliseconds, unless a parent gets ``error``."""
+    if isinstance(message, Begin):
+        command = refused_starts.command_for(routing.state(group), message, error, keep)
+        if command is None or await _propose(routing, command) is None:
+            return
+    # This record holds nothing of the message but names, so it cannot be refused for the same reason.
+    if routing.supports("refusestart.error"):
+        name = digest_of(f"{group} {number} {outbox.receiver_of(message)}")
+        command = refused_starts.command_for_message(name, message, error, keep)
+        if (refusal := await _propose(routing, command)) is not None:
+            raise refusal
+    log.warning("a message to %s cannot be delivered: %s", outbox.receiver_of(message), error)
+
+
+async def _propose(routing: Routing, command: RefuseStart) -> RaftoralError | None:
+    """Propose a record, and return its permanent refusal, if any."""
+    to = routing.group_of(command.run_id)
+    response = (await routing.propose(to, Many([command.encode()]).encode()))[1][0]
+    if response[0] == "ok":
+        return None
+    if response[1] in RETRYABLE_CODES:
+        raise Unavailable(f"group {to} cannot record the refusal yet: {response[2]}")
+    return refusal_of(response)
