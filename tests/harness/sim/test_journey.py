@@ -20,7 +20,7 @@ from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
 from raftoral.api.app import application
 from raftoral.groups.host import Host
 from raftoral.ids import NO_NODE, GroupId, NodeId, RunId
-from raftoral.machines import commands
+from raftoral.machines import commands, entry_format
 from raftoral.owner import protocol
 from raftoral.owner.core import RunOwner
 from raftoral.replay.describe import describe
@@ -142,7 +142,7 @@ class Journey(StackCluster):
 
 def words(data: bytes) -> str:
     """Return a command with the events that it settles."""
-    command = commands.decode(data)
+    command = commands.decode(entry_format.split(data)[1])
     if isinstance(command, commands.Settle):
         return f"Settle({', '.join(type(decode(each)).__name__ for each in command.events)})"
     return type(command).__name__
