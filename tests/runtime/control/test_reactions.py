@@ -1,12 +1,15 @@
 """Updates and consistent queries wait, for a bounded time, until the code has reacted to earlier messages."""
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 
 from raftoral import (
+    BlockingNode,
     Callback,
     Checkpoint,
+    Client,
     Compute,
     ContinueAsNew,
     Now,
@@ -18,10 +21,13 @@ from raftoral import (
     activity,
     workflow,
 )
+from raftoral.runtime.control.reactions import Reactions
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.operations import runs as ops
 from tests import virtual
+from tests.harness.bench.processes import free_port
 from tests.harness.runs.cluster_stage import ClusterStage
+from tests.runtime.non_members import without_seats
 from tests.runtime.virtual_node import virtual_node
 
 QUERIES = {"level": lambda cells: cells["level"]}
@@ -206,3 +212,28 @@ def test_every_member_reads_what_any_member_has_acknowledged(cools):
                     assert await ask(number // 3, ops.Query(run_id, "level", True)) == value
 
     assert stage.run(main()) == []
+
+
+@pytest.mark.long
+def test_a_client_waits_through_a_node_without_the_group_and_members_without_the_code(monkeypatch):
+    """Its timeout reaches the member that waits for a query."""
+    limits, wait = set(), Reactions.wait_for_signals
+
+    def noting(self, group, run, seconds):
+        limits.add(seconds)
+        return wait(self, group, run, seconds)
+
+    monkeypatch.setattr(Reactions, "wait_for_signals", noting)
+    first = f"127.0.0.1:{free_port()}"
+    with without_seats(), ExitStack() as stack:
+        stack.enter_context(BlockingNode(listen=first, groups=1, stop_grace=0))
+        for registry, http in (REGISTRY, None), (Registry(), None), (Registry(), "127.0.0.1:0"):
+            node = stack.enter_context(
+                BlockingNode(registry, listen="127.0.0.1:0", http=http, join=[first], stop_grace=0)
+            )
+        client = stack.enter_context(Client(node.url, token=node.create_token("all"), timeout=18))
+        run = client.start_run("oven", ["300ms"])
+        run.update("set", 4)
+        assert run.query("level", consistent=True) == 4
+        run.signal("turn", 5)
+        assert (run.query("level", consistent=True), limits) == (5, {9})
