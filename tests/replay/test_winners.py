@@ -126,3 +126,19 @@ def test_a_group_with_an_interrupted_branch_stays_cancelled():
         yield from Parallel(None, bid(), Sleep("1h"))
 
     assert play(body, "bid", CANCEL, "slow")[0][-1].status == "cancelled"
+
+
+def test_a_run_that_is_cancelled_at_a_losers_bug_gets_the_winner_and_does_not_complete():
+    """The operator has given it up."""
+    seen = set()
+
+    def loser():
+        try:
+            yield from Sleep("1h")
+        finally:
+            raise KeyError("bug")
+
+    def body():
+        seen.add((yield from Race(None, ReceiveSignal("bid"), loser())).value)
+
+    assert (play(body, "bid", CANCEL)[0][-1].status, seen) == ("cancelled", {7})
