@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,9 +11,11 @@ from raftoral import Flow, Money, ReceiveSignal, Registry, workflow
 from raftoral.errors import InvalidInput
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
+from raftoral.owner.decisions import _read_message
 from raftoral.registry.definition import python_definition, rwf_definition
 from raftoral.registry.loader import Loader
 from raftoral.registry.python import python_arguments
+from raftoral.replay.rules import CURRENT, RELEASE_0_5
 from raftoral.tagged import JsonNumber
 
 
@@ -81,3 +84,23 @@ def test_text_and_stored_numbers_are_not_bounded():
     assert (stored["amount"], stored["note"]) == (Decimal("9e6144"), "12e45678")
     of_child = LOADER.checked_input(PAY, {"amount": Decimal("1e7000")})
     assert python_arguments(pay, of_child)["amount"] == Decimal("1e7000")
+
+
+def test_raw_data_that_no_node_could_check_is_refused_by_the_run():
+    """Runs of release 0.5 read it as they always did."""
+    unchecked = Loader(Registry()).checked_input(PAY, {"amount": "1e7000"}, for_caller=True)
+    effect = ReceiveSignal("add", Decimal)
+    for read in (
+        lambda rules: python_arguments(pay, unchecked, rules)["amount"],
+        lambda rules: _read_message(SimpleNamespace(rules=rules, effect=effect), "1e7000"),
+    ):
+        assert read(RELEASE_0_5) == Decimal("1e7000")
+        with pytest.raises(InvalidInput, match="exponent"):
+            read(CURRENT)
+
+
+def test_only_the_raw_result_of_an_activity_is_bounded():
+    """It may come from another service, while a `Decimal` is the application's own."""
+    assert CURRENT.values.encode_result(Decimal("1e7000"), Decimal) == Decimal("1e7000")
+    with pytest.raises(InvalidInput, match=r"result\.price: the exponent"):
+        CURRENT.values.encode_result({"price": "1e7000"}, Line)
