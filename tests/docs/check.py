@@ -8,6 +8,7 @@ run: WHY``.
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import shutil
@@ -138,7 +139,15 @@ def main() -> int:
     """Check the pages, and return the exit code."""
     count: Counter[str] = Counter()
     tests: list[str] = []
-    for page in [*map(Path, sys.argv[1:])] or PAGES:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("pages", nargs="*", type=Path)
+    parser.add_argument(
+        "--tested",
+        action="store_true",
+        help="the test suite has run: only check that the tests that pages name exist",
+    )
+    given = parser.parse_args()
+    for page in given.pages or PAGES:
         blocks = blocks_of(page)
         tests += [test for each in blocks for test in each.said("run by")]
         for reason in (reason for each in blocks for reason in each.said("not run:")):
@@ -153,8 +162,9 @@ def main() -> int:
                     count["failed"] += 1
                     print(f"{page.name}: FAILED\n{error}", flush=True)
     if tests:
+        options = ["--collect-only", "-qq"] if given.tested else ["-q"]
         count["failed"] += subprocess.call(
-            [sys.executable, "-m", "pytest", "-q", *sorted({*tests})], cwd=ROOT
+            [sys.executable, "-m", "pytest", *options, *sorted({*tests})], cwd=ROOT
         )
     print(
         f"{count['ran']} blocks ran here and {len(tests)} in tests, "
