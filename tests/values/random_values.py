@@ -129,6 +129,7 @@ class Order(BaseModel, arbitrary_types_allowed=True):
     colour: Colour = Colour.red
     total: Decimal = Decimal(0)
     address: Address | None = None
+    charge: Money | timedelta | None = None
     point: Point | None = None
     earlier: Optional["Order"] = None
 
@@ -178,6 +179,7 @@ class RandomValues(Random):
             "colour": pick(*Colour),
             "total": pick(Decimal("0.0"), Decimal("1E+3")),
             "address": pick({"zip": pick(1)}, {"zip": 2, "lines": (pick("a"),), "more": pick(1)}),
+            "charge": pick(Money(Decimal(1), "EUR"), timedelta(1), timedelta(microseconds=1)),
             "point": pick(Point(1), Point(1, 2)),
             "earlier": self.order(depth - 1) if depth else None,
         }
