@@ -22,6 +22,8 @@ Convert: TypeAlias = Callable[[Any, int], Any]
 """Takes a value and an upper bound of its depth, as the decoder counts it."""
 
 _ABSENT: Final = object()
+_INLINE: Final = {"string": str, "int": int}
+"""The types of fields that are checked without a call."""
 
 
 class Converters:
@@ -80,7 +82,7 @@ class Converters:
 
     def of_fields(self, fields: Node) -> Convert:
         """Return the converter for a map of named fields."""
-        plan: list[tuple[str, Convert, Node, bool]] = []
+        plan: list[tuple[str, Any, Convert, Node, bool]] = []
         is_strict = self._decoder.strict
 
         def convert_fields(given: Any, depth: int) -> Any:
@@ -89,12 +91,19 @@ class Converters:
                 raise TypeMismatch
             if not plan:  # Not earlier, because a record may contain itself.
                 plan = [
-                    (name, self.of(kind), default, kind[0] == "optional")
+                    (name, _INLINE.get(kind[0]), self.of(kind), default, kind[0] == "optional")
                     for name, kind, default in fields
                 ]
             decoded = {}
-            for name, convert, default, is_optional in plan:
-                if (each := given.get(name, _ABSENT)) is not _ABSENT:
+            for name, scalar, convert, default, is_optional in plan:
+                each = given.get(name, _ABSENT)
+                if type(each) is scalar and (
+                    each.bit_length() < 64
+                    if scalar is int
+                    else each.isascii() and len(each) <= STRING_MAX
+                ):
+                    decoded[name] = each
+                elif each is not _ABSENT:
                     decoded[name] = convert(each, depth)
                 elif default or is_optional:
                     decoded[name] = decode_value(default[0]) if default else None

@@ -191,4 +191,5 @@ class RandomValues(Random):
             self.odd = self.choice([0, 0, 0.03, 0.15])
             yield self.data(), self.choice([Any, Any, dict, list[dict], dict[str, int]])
             yield {"z": self.data(), "a": self.data()}, self.choice([dict | None, dict[str, Any]])
-            yield [self.order() for _ in range(self.choice([1, 1, 2]))], list[Order]
+            order = self.order()
+            yield self.choice([(order, Order), ([order, order], list[Order])])
