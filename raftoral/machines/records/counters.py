@@ -84,7 +84,7 @@ def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     """Return a failed run's error name, and the event of the step that caused the error, if any."""
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
     events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)
-    name = next(events).value[0]
+    name = str(next(events).value[0])
     for event in islice(events, EVENTS_SEARCHED):
         has_failed = isinstance(event, StepEnd) and not event.ok
         if has_failed and name in (event.value[0], "CompensationFailed"):
