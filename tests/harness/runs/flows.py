@@ -84,15 +84,26 @@ def _step(name, activity, options):
     return _with_limits(step, options, "timeout", "deadline", "heartbeat")
 
 
+def cargo(number):
+    """Return a value of more than 1 KB, whose shape depends on the number."""
+    extra = (None, (1, "é"), _seconds(1))[number % 3]
+    rows = [{"text": "cargo " * 50, "share": n / 2, "extra": extra} for n in range(4 + number % 5)]
+    return {"rows": rows, "number": number}
+
+
 def _work(name, options, _parts, version):
     """A step without a compensation."""
     if booked := (yield from _book_input(name, options, version)):
         options = {**options, "booked": booked}
+    if "large" in options:
+        options = {**options, "cargo": cargo(options["large"])}
     if options.get("own_key"):
         key = yield from Uuid()
-        yield from _step(name, "work", {**options, "own_key": key}).idempotency_key(key)
+        result = yield from _step(name, "work", {**options, "own_key": key}).idempotency_key(key)
     else:
-        yield from _step(name, "work", options)
+        result = yield from _step(name, "work", options)
+    if "large" in options:
+        assert repr(result) == repr(options["cargo"]), "a large value comes back unchanged"
     return booked
 
 

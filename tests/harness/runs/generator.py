@@ -324,7 +324,8 @@ class _Generator:
         random = self.random
         match kind:
             case "work":
-                return self.step() | ({"own_key": True} if self.uses("own_key") else {})
+                options = self.step() | ({"own_key": True} if self.uses("own_key") else {})
+                return options | ({"large": self.count} if self.count % 2 else {})
             case "lease":
                 return self.step()
             case "book":

@@ -55,7 +55,8 @@ def printed(story, version, *, amended=False):
     for number, run in enumerate(story["runs"]):
         printer.generations(run["generations"], f"r{number}")
     activities = [
-        f"activity service.{name}{suffix}(options: string, booking: string? = none) -> string"
+        f"activity service.{name}{suffix}(options: string, booking: string? = none)"
+        f" -> {'json' if name == 'work' else 'string'}"
         for name in SERVICES
         for suffix in ("", "_plain")
     ]

@@ -12,6 +12,8 @@ The options of a step say how its service behaves:
     A plain function runs in a thread and cannot be cancelled. A firm async one returns when it is cancelled.
 ``part``
     The activity remembers a part: the ``same`` in each attempt, a ``fresh`` one, or one that is too ``big``.
+``large``
+    The activity returns the `cargo` of that number, which a Python workflow also passes to it.
 ``emits``
     The activity emits a `Word` when it starts, in its part, and before it responds.
 """
@@ -25,6 +27,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from raftoral import WorkflowFailed, activity, current_attempt, emit, remember
+from tests.harness.runs.flows import cargo
 
 SERVICES = ("work", "book", "unbook", "open", "close")
 SECRET = "secret-"
@@ -226,10 +229,14 @@ class Services:
                 self.leases[call.run, call.path.removesuffix("-open")] = True
 
     def respond(self, call):
-        """Return the result of a call, which is its key, or raise its error."""
+        """Return the result of a call, usually its key, or raise its error."""
         if call.behavior in ERRORS:
             raise ERRORS[call.behavior]("No")
         call.returned = True
         if call.service == "close":  # An interrupted call closes nothing.
             self.leases[call.run, call.path.removesuffix("-close")] = False
-        return TOO_BIG if call.behavior == "big" and call.service == "work" else call.key
+        if call.behavior == "big" and call.service == "work":
+            return TOO_BIG
+        if "large" in call.options:
+            return call.options.get("cargo") or cargo(call.options["large"])
+        return call.key

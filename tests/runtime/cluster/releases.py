@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -27,13 +28,24 @@ ROOT = Path(__file__).parents[3]
 
 def release_environment(commit: str, folder: Path) -> dict[str, str]:
     """Unpack a commit into ``folder``, and return the environment in which a process runs it."""
-    command = ["git", "-C", str(ROOT), "archive", commit, "raftoral", "grammar", "workflows"]
+    command = [
+        "git",
+        "-C",
+        str(ROOT),
+        "archive",
+        commit,
+        "raftoral",
+        "grammar",
+        "workflows",
+        "repl",
+    ]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"commit {commit[:7]} is missing: this clone lacks the full history")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
+    shutil.copytree(folder / "repl/raftoral_repl", folder / "raftoral_repl", dirs_exist_ok=True)
     # Safe: what is in the working folder of the process would come first otherwise.
     return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
 
