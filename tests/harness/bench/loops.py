@@ -41,7 +41,7 @@ def measure(count=COUNT, seconds=SECONDS, *, only_loops=False):
             [*pool.map(lambda each: client.start(LOOPING, ROWS, 0, at, id=each, version=1), ids)]
         time.sleep(max(0, at.timestamp() - time.time()))
         yield from _healthy_runs(cluster, client, seconds, f"with {count} loops", terms)
-        parked = sum(each.count for each in client.count(where="status = parked"))
+        parked = sum(each.runs for each in client.count(where='status == "parked"'))
         yield _figure("looping runs that have parked", parked, "runs")
         if not only_loops:
             yield _bulk(cluster, "terminate")
@@ -80,7 +80,7 @@ def _healthy_runs(cluster, client, seconds, label, terms=None):
 def _bulk(cluster, verb, *options):
     """Apply a bulk command to the looping runs, and return its duration."""
     command = [sys.executable, "-m", "raftoral", "bulk", verb, *options, "--yes"]
-    command += ["--where", f'workflow = "{LOOPING}"', "--node", cluster.members[0].url]
+    command += ["--where", f'workflow == "{LOOPING}"', "--node", cluster.members[0].url]
     started = time.monotonic()
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
