@@ -158,6 +158,10 @@ class Comparison:
         """Return whether a step fails in only one version, and that may be the version of only one place."""
         moved = any(record.accepted(None, "migrate", "amend") for record, _ in pairs)
         differ = both[0].events[0].version != both[1].events[0].version
+        if any(options.get("newest") for _, options in self._options):
+            # Such a generation gets its version after its first event, so a deploy may precede that or not.
+            versions = {record.views[run].version for record, run in pairs if run in record.views}
+            differ |= len(versions) > 1
         return (moved or differ) and any("version" in options for _, options in self._options)
 
     def _meets_a_deploy(self, both):

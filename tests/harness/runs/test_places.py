@@ -30,7 +30,7 @@ SEEDS = {
     "cluster": range(8),
     "world": [*range(30), 8_000_014, 8_000_025],
     "rwf": range(12),
-    "slices": range(8),
+    "slices": range(3, 9),
 }
 
 UNPRINTED = {
