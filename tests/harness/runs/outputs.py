@@ -42,6 +42,6 @@ def spans_of(view, history):
     """Return the spans that are exported for a generation."""
     tracing, collector = _tracing()
     collector.spans = []
-    events = [h.encode(event, floats=True) for event in history.events]
+    events = [h.encode(event, floats=True) for event in history.recorded or history.events]
     tracing.ended(HistoryView(view.id, view.name, view.version, "", 1, events, history.times, ""))
     return collector.spans

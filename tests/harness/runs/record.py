@@ -63,6 +63,8 @@ class History(NamedTuple):
 
     events: list[Event]
     times: list[int]
+    recorded: list[Event] | None = None
+    """The events as the node has them, if `events` are respelled."""
 
     def timed(self):
         """Return pairs of time and event."""

@@ -148,8 +148,8 @@ class RwfPlayer(Player):
 
     def decode(self, view):
         """Return a generation, with Python's paths and payloads."""
-        events, times = super().decode(view)
-        return History([*map(_python_event, events)], times)
+        events, times, _ = super().decode(view)
+        return History([*map(_python_event, events)], times, events)
 
     async def _follow(self):
         await super()._follow()
