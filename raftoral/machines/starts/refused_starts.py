@@ -85,7 +85,9 @@ def command_for_message(
     if isinstance(message, outbox.Say):
         command = commands.decode(message.command)
         about = message.about or getattr(command, "run_id", message.to)
-        what = f"message `{command.tag}`" + f" about run {about}" * (about != message.to)
+        what = f"message `{command.tag}`"
+        if about != message.to:
+            what += f" about run {about}"
     cause, why, _ = failure_of(error)
     text = f"the {what} for {outbox.receiver_of(message):.1000} was refused: {why!s}"
     return commands.RefuseStart(

@@ -50,7 +50,7 @@ def code_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
 def _slow_warning(reports: list[SlowCode]) -> WarningView:
     code = max(reports, key=lambda each: (each.aborts, each.seconds))
     aborts, seconds = sum(each.aborts for each in reports), sum(each.seconds for each in reports)
-    name = code.workflow + f" version {code.version}" * bool(code.version)
+    name = f"{code.workflow} version {code.version}" if code.version else code.workflow
     subject = name if code.kind == RUN else f"the {code.kind} code of {name}"
     text = f"{subject} has recently computed for {seconds:,} s at {code.line}"
     hint = "Correct that code, or move the work into an activity"
