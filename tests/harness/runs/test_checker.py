@@ -7,10 +7,12 @@ import inspect
 import json
 import re
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
 from raftoral import errors
+from raftoral.replay.history import Event
 from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
 from tests.harness.runs.mutants import MUTANTS
@@ -141,6 +143,7 @@ def test_every_bug_can_be_planted():
 def test_laws_import_nothing_that_they_judge():
     """Of the product, they know only its errors and the classes of its events."""
     allowed = {"raftoral.replay.history", *(f"raftoral.{name}" for name in vars(errors))}
+    allowed |= {f"raftoral.replay.history.{each.__name__}" for each in get_args(Event)}
     for module in (reading, *dict(inspect.getmembers(checks, inspect.ismodule)).values()):
         imported = {
             f"{node.module}.{each.name}" if isinstance(node, ast.ImportFrom) else each.name
