@@ -24,6 +24,7 @@ class Origin:
     ``has_fallback`` is set if the next step, apart from clean-up, was requested inside an exception handler.
     """
 
+    run_id: str
     path: str
     position: int
     has_fallback: bool = False
@@ -69,10 +70,11 @@ def copy_marks(source: BaseException, copy: BaseException) -> None:
     )
 
 
-def causes_of(error: BaseException) -> list[str]:
-    """Return the paths of the steps whose failures caused an error, in the order in which they failed.
+def causes_of(error: BaseException, run_id: str) -> list[str]:
+    """Return the paths of a run's steps whose failures caused an error, in the order in which they failed.
 
     A failure with a fallback is no cause of an error that wraps it: the fallback may have done the work.
+    An error that is a constant of a module can still refer to the failures of other runs.
     """
     found: dict[str, int] = {}
     pending, seen = [(error, False)], set[int]()
@@ -85,7 +87,7 @@ def causes_of(error: BaseException) -> list[str]:
         origin = _deciding_origin(error)
         if origin is None:
             pending += [(each, True) for each in _wrapped_by(error)]
-        elif not (is_wrapped and origin.has_fallback):
+        elif origin.run_id == run_id and not (is_wrapped and origin.has_fallback):
             found[origin.path] = origin.position
     return sorted(found, key=lambda path: (found[path], path))
 
