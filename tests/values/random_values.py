@@ -174,7 +174,9 @@ class RandomValues(Random):
             },
             "ranked": Ranked(pick(*Level), pick("a", 1, Colour.red), pick(Access(2), Access(3))),
             "either": pick(self.line(), Open(), [pick(0.5)], "text"),
-            "open": [pick(Open(), Open(count=0), Open(count=1), Open(x=[])) for _ in some],
+            "open": [
+                pick(Open(), Open(count=0), Open(count=1, y=pick(2)), Open(x=[])) for _ in some
+            ],
             "parts": [pick(Said.model_construct(at=pick(*TIMES)), called) for _ in some],
             "colour": pick(*Colour),
             "total": pick(Decimal("0.0"), Decimal("1E+3")),
