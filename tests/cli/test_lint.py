@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -42,6 +43,7 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with an application whose workflow reads a clock; it is the current one."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(str(tmp_path))
+    monkeypatch.delitem(sys.modules, "app_that_is_late", raising=False)
     (tmp_path / "app_that_is_late.py").write_text(TEXT)
     (tmp_path / ".hidden").mkdir()
     (tmp_path / ".hidden" / "broken.py").write_text("def")

@@ -24,7 +24,7 @@ from raftoral import (
     scope,
     workflow,
 )
-from raftoral.codec import VALUE_BYTES_MAX, VALUE_DEPTH_MAX
+from raftoral.codec import VALUE_BYTES_MAX, VALUE_DEPTH_MAX, decoded
 from raftoral.registry.loader import Loader
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.testing import World
@@ -130,7 +130,9 @@ def test_an_unexpected_error_parks_its_run_and_spares_the_batch(monkeypatch, whe
     real = getattr(*where)
 
     def broken(self, *args):
-        if args[-1] == nested(2) or getattr(getattr(args[0], "call", None), "args", ())[1:] == (2,):
+        if decoded(args[-1]) == nested(2) or getattr(getattr(args[0], "call", None), "args", ())[
+            1:
+        ] == (2,):
             raise ZeroDivisionError("planted")
         return real(self, *args)
 

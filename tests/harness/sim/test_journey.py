@@ -191,7 +191,7 @@ def probe(monkeypatch: pytest.MonkeyPatch, journey: list[Journey]) -> None:
     def attempted(_self: Any, effect: Any, _context: Any, _done: Any, token: Any, *_: Any) -> Any:
         return (
             token[0].core._me,
-            "runtime.execution.attempts",
+            "runtime.execution.activities.attempts",
             f"runs activity {effect.call.activity}",
         )
 

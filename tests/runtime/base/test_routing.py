@@ -113,7 +113,7 @@ def test_a_missing_key_is_not_blamed_on_the_network(members: list[int], keyless:
 def test_every_refusal_of_a_machine_is_an_error_of_its_own() -> None:
     """Each code that stands in a machine is that of an error class."""
     known = errors.message_only_errors()
-    text = "".join(path.read_text() for path in MACHINES.glob("*.py"))
+    text = "".join(path.read_text() for path in MACHINES.rglob("*.py"))
     codes = set(re.findall(r'Refused\(\s*"(\w+)"', text))
     codes |= set(re.findall(r'\["refused", "(\w+)"', text))
     assert len(codes) > 8
