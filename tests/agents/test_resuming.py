@@ -100,6 +100,7 @@ CHANGES = {
 
 
 # ------------------------------------------------------------------ deploys
+@pytest.mark.sampled
 @pytest.mark.parametrize("what", CHANGES)
 def test_a_change_that_would_repeat_a_tool_parks_until_it_is_undone(shop, what):
     """Another node parks too, on the response that the first one stored."""

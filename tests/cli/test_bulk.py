@@ -140,6 +140,7 @@ def test_a_bulk_command_asks_first_and_can_be_repeated(
     assert "takes no signal stop" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_bulk_terminate_ends_the_matching_live_runs_once_confirmed(client, capsys, monkeypatch):
     """Neither a dry run nor a declined prompt ends a run, and a retried run can be terminated again."""
     command = ["bulk", "terminate", "--where", 'id != "2"', "--reason", "it loops"]

@@ -130,6 +130,7 @@ def test_only_runs_since_the_share_count_and_promotion_ends_the_limit(node):
     ]
 
 
+@pytest.mark.long
 def test_a_share_of_nothing_leaves_a_version_to_those_who_name_it(node, tmp_path):
     """The next deploy is checked against the version that takes the runs."""
     node.deploy(FINE, percent=0)

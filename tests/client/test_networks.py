@@ -132,6 +132,7 @@ def test_ssl_cert_file_adds_an_authority(net, call, monkeypatch):
     assert call(f"http://{net.plain.at}") == []
 
 
+@pytest.mark.long
 def test_a_proxy_forwards_http_and_tunnels_https(net, call, monkeypatch):
     """Its credentials never reach a node."""
     monkeypatch.setenv("SSL_CERT_FILE", net.ca)

@@ -122,6 +122,7 @@ def test_one_round_of_fixes_makes_it_run(body, test, count):
     passes(compile_source(Source("w.rwf", text)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("line", ["compute van.load(1) unless Small", "sleep 1s limit 7d"])
 def test_what_does_not_check_is_not_offered_beside_another_mistake(line):
     """Inserting `=` would make these parse."""

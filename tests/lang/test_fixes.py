@@ -50,6 +50,7 @@ def test_a_fix_answers_its_report(name: str) -> None:
     assert after.count(key) < before.count(key), (report.message, fix.title)
 
 
+@pytest.mark.long
 def test_most_misspelt_words_have_a_fix() -> None:
     """Names, words and slips are offered for replacement, some of them safely."""
     assert len(offered()) > 25
@@ -59,6 +60,7 @@ def test_most_misspelt_words_have_a_fix() -> None:
     assert {one.code for _, one, fix in offered().values() if fix.safe} >= {"RWF0003", "RWF0005"}
 
 
+@pytest.mark.long
 def test_safe_fixes_are_made_until_none_is_left() -> None:
     """Mending one mistake shows the next; all of them are told."""
     text = 'worklow w version 1 (x: int) {\n  if x == 1 { log 1; } elif x == 2 { raise "no" }\n}\n'

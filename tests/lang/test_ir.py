@@ -50,6 +50,7 @@ def test_decoding_gives_back_what_was_encoded(text: str) -> None:
     assert interface(made.ir).inputs == made.inputs
 
 
+@pytest.mark.long
 def test_layout_comments_and_local_names_do_not_change_the_meaning() -> None:
     """What no history can see is not part of the meaning; the text hash sees it."""
     base = unit(ORDER)

@@ -6,6 +6,7 @@ from importlib.metadata import entry_points
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+import pytest
 from pygments import token as t
 from pygments.lexers import get_lexer_by_name, get_lexer_for_filename
 
@@ -46,6 +47,7 @@ def painted(text: str) -> Iterator[tuple[int, Any, str]]:
     yield from RwfLexer(stripnl=False, ensurenl=False).get_tokens_unprocessed(text)
 
 
+@pytest.mark.long
 @for_each(corpus)
 def test_painters_see_what_the_parser_sees(name: str) -> None:
     """Each token of the grammar is painted as its kind, a word as a word and a name as a name."""

@@ -44,6 +44,7 @@ def where(definition, way):
     return failed.value.where
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("way", "place"),
     [

@@ -127,6 +127,7 @@ FALLBACKS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fallback", FALLBACKS)
 def test_a_failure_with_a_fallback_stays_in_a_repeated_saga(fallback):
     """All failures have the same text."""

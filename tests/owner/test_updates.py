@@ -182,6 +182,7 @@ async def test_an_omitted_refusal_reaches_its_sender_and_outlasts_a_retry(monkey
         assert await node.update("r", "bid", 7) == await handle.result() == 7
 
 
+@pytest.mark.long
 def test_the_test_world_omits_refusals_too(monkeypatch):
     """Also with a crash at every event."""
     monkeypatch.setattr(capacity, "FAILURE_EVENTS_MAX", 1)
@@ -269,6 +270,7 @@ async def test_a_timeout_says_that_the_run_is_stopped(stop):
             await node.update("r", "bid", 1, timeout=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["until", "sleep", "timeout"])
 def test_a_timer_does_not_fire_before_a_time_with_microseconds(kind):
     """It fires at the next whole millisecond."""

@@ -349,7 +349,7 @@ def test_a_state_that_no_step_leads_to_is_refused(text: list[str], path: tuple[s
             check(damaged(text, at, *path, to=other))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("field", ["term", "index", "entries", "logTerm", "commit"])
 def test_a_message_that_nobody_can_send_is_refused(text: list[str], field: str) -> None:
     """An append says what is in the log of its sender, and comes as it was sent."""
@@ -359,7 +359,7 @@ def test_a_message_that_nobody_can_send_is_refused(text: list[str], field: str) 
             check(damaged(text, at, "msg", field))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["Replicate", "BecomeCandidate", "BecomeLeader"])
 def test_a_step_that_is_left_out_is_missed(text: list[str], name: str) -> None:
     """What follows is not possible without it."""

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.repl.workbench import opened, typed
 
 APP = """
@@ -25,6 +27,7 @@ def chat(fails: bool) -> Flow[str]:
 """
 
 
+@pytest.mark.long
 def test_real_prints_the_items_of_a_call_that_succeeds_or_fails():
     """Consecutive strings are joined, and control characters are escaped."""
     Path("chat_app.py").write_text(APP)

@@ -86,6 +86,7 @@ def test_lockstep_goes_the_same_way(flow: Workflow[Any, Any]) -> None:
         slow.close()
 
 
+@pytest.mark.sampled
 @trees
 def test_every_event_is_canonical(flow: Workflow[Any, Any]) -> None:
     """Decoding and encoding an event gives its bytes again."""
@@ -93,6 +94,7 @@ def test_every_event_is_canonical(flow: Workflow[Any, Any]) -> None:
         assert [encode(decode(data), floats=True) for data in history] == history
 
 
+@pytest.mark.sampled
 @trees
 def test_a_history_with_an_event_less_is_no_history(flow: Workflow[Any, Any]) -> None:
     """Without any one of its events that the code waits for, a history is refused or not at an end."""
@@ -107,6 +109,7 @@ def test_a_history_with_an_event_less_is_no_history(flow: Workflow[Any, Any]) ->
             assert outcome.yielded or outcome.waits
 
 
+@pytest.mark.sampled
 @trees
 def test_branches_open_and_close_in_pairs(flow: Workflow[Any, Any]) -> None:
     """Each group is opened once and closed once, with every branch that began, each once."""

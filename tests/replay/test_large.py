@@ -69,6 +69,7 @@ def ended(tested) -> tuple[str, list[str]]:
     return tested.events[-1].value[0], [name for name, _ in tested.calls]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("how", "result", "error", "calls"),
     [

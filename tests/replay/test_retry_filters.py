@@ -69,6 +69,7 @@ def attempts(error, **options):
     return len(made)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("names", "error", "matches"),
     [

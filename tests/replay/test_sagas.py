@@ -167,6 +167,7 @@ def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
     one.close()
 
 
+@pytest.mark.long
 def test_after_three_failures_older_compensations_go_on() -> None:
     """The payment is given back at once, though the room cannot be cancelled for an hour."""
 

@@ -20,6 +20,7 @@ def state(replay):
     return replay.position, replay.outbox, replay.ended, waits
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.rhx")), ids=lambda path: path.stem)
 def test_each_slice_advances_one_branch_and_the_result_is_the_same(path):
     """That holds for prefixes of a stored history, whose second half arrives while the first is being replayed."""

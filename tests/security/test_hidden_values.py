@@ -25,6 +25,9 @@ from raftoral import (
 )
 from raftoral.cli import main
 
+pytestmark = pytest.mark.long
+
+
 SOURCE = """
 workflow positive version 1 (n: int) -> bool {
   return n > 0
@@ -80,7 +83,6 @@ def command(node, scopes, *words):
     return SimpleNamespace(exit_code=code, stdout=out.getvalue(), stderr=err.getvalue())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("code", "n"), [(maybe, 1), (maybe, 0), ("maybe", 1), ("positive", 1)])
 def test_a_hidden_result_is_refused_after_the_run_has_completed(node, support, code, n):
     """Even if it is None, since that would reveal something about the value."""
@@ -187,7 +189,6 @@ def test_a_fork_prints_its_id_without_the_scope_read(node):
     assert (done.exit_code, json.loads(done.stdout)) == (0, {"id": "copy"})
 
 
-@pytest.mark.long
 def test_amend_changes_nothing_if_it_is_refused_for_one_workflow(node, tmp_path):
     """The second workflow has a live run, whose replay needs the scope values."""
     source = "".join(f"workflow {name} version 1 () {{\n  sleep 1h\n}}\n" for name in ("a", "b"))

@@ -143,6 +143,7 @@ def test_every_pattern_with_a_signal_and_a_loop_has_late_and_repeated_signals():
     assert [name for name, text in texts.items() if looping.search(text)] == [*LOOPS]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("language", ["python", "rwf"])
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_late_or_repeated_signal_is_not_taken_for_another(name, language):

@@ -84,6 +84,7 @@ def test_a_real_node_keeps_the_laws_and_agrees():
     assert any(map(uses_a_worker, records))
 
 
+@pytest.mark.long
 def test_a_play_on_three_nodes_is_repeatable():
     """Its crashes are random, but a failure can be shrunk and played again."""
     story = story_of(

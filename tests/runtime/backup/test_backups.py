@@ -14,6 +14,8 @@ from raftoral.storage.snapshots import CHUNK_BYTES_MAX, PairParser
 from tests.harness.sim.stack.cluster import EXECUTION
 from tests.harness.sim.stack.service import Service
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def service():
@@ -71,7 +73,6 @@ def kept(service):
     return sum(len(engine.services.backups._exports) for engine in engines)
 
 
-@pytest.mark.long
 def test_a_slow_backup_is_whole_from_any_node(service) -> None:
     """The last group has its turn after more than `UNREAD_S`, on the same node or on another."""
     for node in holder_and_other(service):
@@ -92,7 +93,6 @@ def test_lost_responses_delay_a_backup_and_skip_no_chunk(service) -> None:
     check_whole(service, read(service, other, 0.1, cut))
 
 
-@pytest.mark.long
 def test_a_backup_that_is_not_read_is_dropped_and_says_so(service, caplog) -> None:
     """The disk space is released on all nodes, while the reader still pauses."""
     counts = []

@@ -76,6 +76,7 @@ def test_of_two_histories_the_longer_one_is_kept_and_the_other_is_named(original
         assert (best.folder, best.conflicts, best.has_majority) == (good, (elected,), False)
 
 
+@pytest.mark.long
 def test_a_recovery_stays_inside_its_folder_keeps_the_name_and_can_be_repeated(
     original, tmp_path, monkeypatch
 ):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftoral.runtime.cluster import bootstrap
 from raftoral.runtime.cluster.bootstrap import Newcomer, may_bootstrap
 
@@ -62,6 +64,7 @@ class Start:
                     self.act(at)
 
 
+@pytest.mark.long
 def test_however_they_start_one_node_founds_the_cluster() -> None:
     """Never two founders, and always one once all hear each other."""
     for seed in range(3_000):

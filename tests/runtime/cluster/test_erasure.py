@@ -59,6 +59,7 @@ async def erase_due(store):
     task.cancel()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("place", ["log", "table", "last level"])
 @pytest.mark.parametrize("dropped", [(1,), (2,), (3, 1)])
 def test_dropped_groups_are_erased_even_after_a_restart(tmp_path, place, dropped):
@@ -71,6 +72,7 @@ def test_dropped_groups_are_erased_even_after_a_restart(tmp_path, place, dropped
     assert {g for g, secret in SECRETS.items() if not has(tmp_path, secret)} == {*dropped}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("place", ["log", "table", "last level"])
 @pytest.mark.parametrize("group", SECRETS)
 def test_a_group_that_is_erased_already_is_no_failure(tmp_path, place, group):

@@ -192,6 +192,7 @@ def test_a_fork_and_a_retry_keep_the_remaining_time_too():
     run(main())
 
 
+@pytest.mark.long
 def test_schedules_are_computed_again_and_no_time_fires_twice():
     """The times that were caught up on are skipped when they come, and those that were too old to catch up on fire."""
 

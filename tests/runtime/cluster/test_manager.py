@@ -116,6 +116,7 @@ async def turn(manager: Manager, able=NODES) -> None:
         await asyncio.gather(*manager._tasks._running.values())
 
 
+@pytest.mark.long
 def test_all_runs_of_a_silent_member_are_taken_over_in_parts() -> None:
     """The first part marks it down; later ticks take what it still owns, and then nothing."""
 

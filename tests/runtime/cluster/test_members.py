@@ -227,6 +227,7 @@ def test_who_is_to_come_in_and_dies_holds_a_removal_up_for_a_while_only() -> Non
     assert management.groups(zero(cluster)) == {1: [1, 2, 4]}
 
 
+@pytest.mark.long
 def test_two_of_three_are_not_removed_together_from_under_the_third() -> None:
     """A removal that would leave no majority that answers waits, and goes on once there is one."""
     cluster = Topology(16)
@@ -273,6 +274,7 @@ def test_who_has_left_a_group_is_not_needed_there_any_more() -> None:
     cluster.until(lambda: bool(closed), 20)
 
 
+@pytest.mark.long
 def test_a_lost_node_is_removed_after_a_while_if_that_is_wished_and_others_take_over() -> None:
     """Silent for longer than is allowed, it goes; not while it would leave a place empty."""
     cluster = Topology(17, remove_lost_after=timedelta(seconds=20))
@@ -287,7 +289,7 @@ def test_a_lost_node_is_removed_after_a_while_if_that_is_wished_and_others_take_
     assert management.staying_nodes(zero(cluster)) == [1, 3, 4], "nobody is left to take its places"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 106))
 def test_removals_go_on_whoever_dies_in_the_middle(seed: int) -> None:
     """Leaders are killed, lines are cut, nodes come back: two removals end, and nothing is lost."""
@@ -343,6 +345,7 @@ def test_a_cluster_at_rest_is_looked_at_once_a_second() -> None:
     assert 0 < max(looks.values()) < 20
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("own_ms", [-8_000, 8_000])
 @pytest.mark.parametrize(("factor", "is_accurate"), [(0, True), (2, False)])
 def test_a_peers_clock_is_compared_with_the_median_whatever_ours_says(

@@ -153,6 +153,7 @@ def refuse(*_):
     raise UsageError("not this one")
 
 
+@pytest.mark.long
 def test_any_other_refused_message_leaves_a_record(monkeypatch):
     """It names both runs, and can be deleted as its advice says."""
     monkeypatch.setitem(execution._HANDLERS, commands.ChildEnded, refuse)

@@ -328,6 +328,7 @@ async def test_a_failure_keeps_the_line_that_raised_it_and_the_code_sees_none_of
         assert last == RunEnded("failed", ["KeyError", "'id'", {}, where])
 
 
+@pytest.mark.long
 @run
 async def test_attempts_are_repeated_with_pauses_and_counted() -> None:
     """A failing activity is tried as often as its policy says, with growing pauses, and counted."""
@@ -417,6 +418,7 @@ async def test_only_and_never_decide_what_is_repeated() -> None:
         assert counts == {"a": 3, "b": 1, "c": 1, "d": 3}
 
 
+@pytest.mark.long
 @run
 async def test_an_attempt_that_takes_too_long_fails_with_timeout() -> None:
     """A limit counts for each attempt, of threads and coroutines alike; the failure is ``Timeout``."""
@@ -695,6 +697,7 @@ async def test_no_attempt_begins_for_a_run_that_was_given_away_meanwhile() -> No
         assert calls == [made.find("r").epoch]
 
 
+@pytest.mark.long
 @run
 async def test_an_attempt_is_cancelled_when_its_run_is_loaded_anew_or_given_away() -> None:
     """A node never has two attempts of one step under way; a cancelled one settles nothing."""
@@ -786,6 +789,7 @@ def runs_publish(node: int) -> bytes:
     return Publish(NodeId(node), "again").encode()
 
 
+@pytest.mark.long
 @run
 async def test_an_endless_step_is_stopped_and_parked_while_others_go_on() -> None:
     """A `while True` in one workflow parks that run with its line; other runs end as ever."""
@@ -1180,6 +1184,7 @@ async def test_events_of_one_batch_are_fed_once() -> None:
     assert not [line for line in lines if "stops on this node" in line]
 
 
+@pytest.mark.long
 @run
 async def test_a_log_line_is_written_once() -> None:
     """A logged line is written by the owner when it is settled, and not again on a replay."""
@@ -1268,6 +1273,7 @@ async def test_a_member_that_is_to_leave_hands_over_what_rests_and_begins_nothin
         assert [number for number, _ in calls] == [0, 1], "no attempt was thrown away"
 
 
+@pytest.mark.long
 @run
 async def test_a_member_that_was_down_for_a_moment_goes_on_with_what_it_owns() -> None:
     """Marked as down and then up again, it begins what it did not begin meanwhile."""

@@ -163,6 +163,7 @@ ENTRIES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("entry", ENTRIES)
 @run
 async def test_code_that_loops_gets_a_typed_error_with_its_line(entry):

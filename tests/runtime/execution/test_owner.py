@@ -405,6 +405,7 @@ async def test_an_attempt_that_is_silent_too_long_fails_and_the_next_knows_how_f
         assert known == [None, {"pages": 10}, {"pages": 20}]
 
 
+@pytest.mark.long
 @run
 async def test_heartbeats_keep_an_attempt_alive() -> None:
     """Whoever tells in time that it is alive may take long, in a thread and on the loop."""

@@ -87,6 +87,7 @@ def test_handlers_of_a_stopped_step_are_seen_anew(by_hand: ByHand) -> None:
     assert stopped == 1
 
 
+@pytest.mark.long
 def test_a_debugger_works_behind_a_step_that_was_stopped() -> None:
     """What was raised too late is taken back whole: Python 3.11 would hang in the next traced call."""
     program = """

@@ -72,6 +72,7 @@ def booking(rest):
     return registry(w)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("rest", "cancelled_before"),
     [

@@ -6,6 +6,8 @@ import asyncio
 import json
 import logging
 
+import pytest
+
 from raftoral import Compute, Flow, Node, Registry, activity, workflow
 
 
@@ -21,6 +23,7 @@ def report() -> Flow[None]:
     yield from Compute("page", render)
 
 
+@pytest.mark.long
 def test_json_lines_of_a_worker_name_their_attempt(monkeypatch, capfd):
     """The fields are those of an activity in a thread."""
     monkeypatch.setenv("RAFTORAL_LOG_FORMAT", "json")
