@@ -3,6 +3,7 @@
 import threading
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
@@ -27,11 +28,12 @@ from raftoral import (
     activity,
     workflow,
 )
-from raftoral.convert import EXACT_VALUES
+from raftoral.codec import pack
+from raftoral.convert import EXACT_VALUES, fast, result_as
 from raftoral.registry.definition import python_definition
-from raftoral.registry.python import python_arguments, python_input
+from raftoral.registry.python import PythonBody, python_arguments, python_input
 from raftoral.registry.schemas import schemas_of
-from raftoral.replay.rules import CURRENT, RELEASE_0_4
+from raftoral.replay.rules import CURRENT, EARLIER, RELEASE_0_4, RELEASE_0_5
 from raftoral.testing import Signal, run, rwf
 
 T = TypeVar("T")
@@ -379,3 +381,59 @@ def test_an_object_that_its_constructor_would_change_is_refused(change):
     vars(value).update(change)
     with pytest.raises(InvalidInput):
         EXACT_VALUES.encode_as(value, Forgetful)
+
+
+def scale_in_place(data):
+    """Convert the validator's own input."""
+    data["amount"] *= 100
+    return data
+
+
+ScaledInPlace = Annotated[dict, pydantic.BeforeValidator(scale_in_place)]
+
+
+class Payment(pydantic.BaseModel):
+    """Where such a validator belongs."""
+
+    price: ScaledInPlace
+
+
+def test_a_validator_that_converts_in_place_is_not_applied_twice():
+    """Outside of a class it is refused, unless a second call leaves its output as it is."""
+    for kind, raw in (ScaledInPlace, {"amount": 1}), (list[ScaledInPlace], [{"amount": 1}]):
+        with pytest.raises(InvalidInput, match="its own output"):
+            received(kind, raw)
+    assert received(Payment, {"price": {"amount": 1}}).price == {"amount": 100}
+    rename = pydantic.BeforeValidator(lambda data: data.update(new=data.pop("old")) or data)
+    assert received(Annotated[dict, rename], {"old": 1}) == {"new": 1}
+
+
+def test_a_run_of_0_5_replays_with_the_input_that_it_converted_twice():
+    """A replay validates an unchecked input, and that of the next generation."""
+    flow, given = taking(ScaledInPlace), {"value": {"amount": 1}}
+    for validate in (
+        lambda rules: python_arguments(flow, EXACT_VALUES.mark_unchecked(given), rules),
+        lambda rules: PythonBody(flow.function(None), flow, True, rules).new_input(given),
+    ):
+        assert validate(RELEASE_0_5) == {"value": {"amount": 10_000}}
+        with pytest.raises(InvalidInput, match="its own output"):
+            validate(CURRENT)
+
+
+@pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_4, EARLIER], ids=lambda each: each.number)
+@pytest.mark.parametrize("kind", [Payment, Payment | None, dict[str, ScaledInPlace]])
+def test_application_code_cannot_change_the_input_of_a_guarded_call(kind, rules):
+    """The guard may abort such a call and repeat it with the same input."""
+    values = rules.values
+    for call in (
+        lambda given: python_input(taking(kind), [given], rules),
+        lambda given: fast.encode_payload(given, [kind], "signal", values),
+        lambda given: values.read_message(given, kind),
+        lambda given: scale_in_place(result_as(given)["price"]),
+    ):
+        raw = {"price": {"unit": "EUR", "amount": 1}}
+        for given in raw, EXACT_VALUES.encode(raw), EXACT_VALUES.encode({"z": 0, **raw}):
+            before = pack(given)
+            with suppress(InvalidInput):
+                call(given)
+            assert pack(given) == before
