@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
 from raftoral.machines.base import Unreadable
@@ -89,9 +89,11 @@ class Emitted:
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """A finished run was purged."""
+    """A finished run was purged or deleted."""
 
     run_id: RunId
+    history: tuple[bytes, ...] = field(default=(), repr=False)
+    """The events of a terminated run that was deleted. A member may still have to bar its open steps."""
 
 
 @dataclass(frozen=True, slots=True)

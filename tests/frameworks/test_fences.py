@@ -1,5 +1,6 @@
 """The table decides how a transactional step ends, and abandoned transactions are ended."""
 
+import asyncio
 import threading
 from contextlib import contextmanager
 
@@ -23,6 +24,7 @@ from raftoral.replay.history import decode
 from raftoral.runtime.execution.activities.results import NodeResults
 from raftoral.runtime.execution.driver import pending_bars
 from raftoral.runtime.execution.driver.fences import Fences
+from raftoral.runtime.execution.driver.terminations import Terminations
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
@@ -160,9 +162,20 @@ def test_a_terminated_step_is_barred_until_the_run_is_retried(open_bank):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_encrypted", [False, True])
-def test_a_terminated_run_is_replayed_for_its_bars(request, tmp_path, is_encrypted):
-    """It was evicted while its step waited for the next attempt."""
+@pytest.mark.parametrize(
+    ("is_encrypted", "then"), [(False, ""), (True, ""), (True, "delete"), (False, "retry")]
+)
+def test_a_terminated_run_is_replayed_for_its_bars(
+    request, tmp_path, monkeypatch, is_encrypted, then
+):
+    """It was evicted while its step waited for the next attempt, and may change again before that replay."""
+    may_replay, drain = threading.Event(), Terminations._drain
+
+    async def delayed(*args):
+        await asyncio.to_thread(may_replay.wait, 30)
+        await drain(*args)
+
+    monkeypatch.setattr(Terminations, "_drain", delayed)
     bank = Bank(new_url(request, "sqlite"))
     bank.inside = lambda: 1 / 0
     create_ring(tmp_path / "keys")
@@ -181,7 +194,11 @@ def test_a_terminated_run_is_replayed_for_its_bars(request, tmp_path, is_encrypt
         until(lambda: bank.calls and not executor.cached)
         assert not bank.bars()
         started.terminate()
+        if then:
+            getattr(node, then)(started.id)
+        may_replay.set()
         until(lambda: bank.bars() == ["debit"])
+        assert bank.query("select failed_in from raftoral_results") == [0]
     bank.engine.dispose()
 
 

@@ -166,12 +166,14 @@ def delete_now(context: CommandContext, run: Run, limit: int) -> int:
 
 
 def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool = False) -> int:
+    may_need_bars = deleted and run.status == runs.TERMINATED
+    history = (*runs.history(context.txn, run.id),) if may_need_bars else ()
     search.clear(context.txn, run)
     runs.remove(context.txn, run)
     purged_runs.add_tombstone(context.txn, run, deleted=deleted)
     generation_counters.keep(context.txn, run)
     lineage.note_purge(context.txn, run)
-    context.events.append(Forgotten(run.id))
+    context.events.append(Forgotten(run.id, history))
     return 1 + _delete_prefix(context.txn, keyspace.run_prefix(run.id), limit - 1)
 
 

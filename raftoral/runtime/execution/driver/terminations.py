@@ -2,6 +2,8 @@
 
 Every member does, since the owner may be frozen. Only a replay shows those steps, so a member that has no current one
 replays the run in a job. A process without transactional functions replays nothing.
+
+The run may be retried, replaced or deleted while its job waits. So the job copies what it reads, within a budget.
 """
 
 from __future__ import annotations
@@ -9,24 +11,31 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftoral.errors import CorruptionError, StorageFailed
+from raftoral.errors import CorruptionError, ResultExpired, StorageFailed, UnknownDefinition
+from raftoral.kv import MemoryKeyValue
+from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.owner.core import RunOwner
 from raftoral.owner.stalls import CRASH_REASON
 from raftoral.replay import transactional
+from raftoral.replay.history import extend_chain
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.driver.driver import CachedRun
-from raftoral.runtime.execution.replays.decryption import prepare_history
 from raftoral.runtime.execution.replays.replayer import SLOW_REASON
 from raftoral.runtime.execution.replays.vault import Vault
 
 if TYPE_CHECKING:
-    from raftoral.ids import NodeId
+    from collections.abc import Collection, Sequence
+
+    from raftoral.ids import NodeId, RunId
     from raftoral.machines.records.runs import Run
     from raftoral.owner.protocol import OwnerEnvironment
+    from raftoral.registry.definition import Definition
     from raftoral.replay.waits import Wait
     from raftoral.runtime.execution.driver.fences import Fences
     from raftoral.runtime.execution.driver.port import Port
@@ -39,6 +48,24 @@ TERMINATION: Final = "termination"
 
 DELAYS_S: Final = tuple(0.01 * 2**number for number in range(12))
 """The delays between checks for a run's definition and its decrypted history."""
+
+COPIED_BYTES_MAX: Final = 16 * 2**20
+"""The budget of one group for the copies of waiting jobs. The last copy may exceed it."""
+
+ITEM_BYTES: Final = 100
+"""What a copied event or record counts beyond its length."""
+
+
+@dataclass(slots=True, eq=False)
+class _Job:
+    """A terminated run, with what has been copied for its replay, and the ``size`` of that."""
+
+    run: Run
+    code: Definition | None = None
+    events: Sequence[bytes] = ()
+    dropped: MemoryKeyValue | None = None
+    """The records of the steps that retries have dropped, which decide the keys of its steps."""
+    size: int = 0
 
 
 class Terminations:
@@ -54,8 +81,10 @@ class Terminations:
             guard,
             env,
         )
-        self._queues: dict[tuple[str, int], deque[Run]] = {}
+        self._queues: dict[tuple[str, int], deque[_Job]] = {}
         """The runs to replay, by version, so that code that loops delays only its own runs."""
+        self._jobs: dict[RunId, list[_Job]] = {}
+        self._copied_bytes = 0
 
     def bar(self, run: Run, cached: CachedRun | None, fault: str) -> None:
         """Bar the steps of a run that has just been terminated. ``fault`` is why it was parked until then."""
@@ -66,7 +95,7 @@ class Terminations:
             waits = [
                 each for each in replay.waits.values() if is_current or each.path in cached.attempts
             ]
-            self._fences.on_terminated(cached, run, waits, replay.started)
+            self._fences.on_terminated(cached, run, waits, replay.started, self._port.reader)
             if is_current:
                 return
         if fault.startswith((CRASH_REASON, SLOW_REASON)):
@@ -75,14 +104,52 @@ class Terminations:
         if version not in self._queues:
             self._queues[version] = deque()
             self._guard.spawn(self._drain(version))
-        self._queues[version].append(run)
+        job = _Job(run)
+        self._queues[version].append(job)
+        self._jobs.setdefault(run.id, []).append(job)
+        with suppress(UnknownDefinition):  # The job reports it.
+            job.code = self._port.definition(run)
+        if self._copied_bytes < COPIED_BYTES_MAX:
+            self._copy(job)
+
+    def on_deleted(self, run_id: RunId, events: Sequence[bytes]) -> None:
+        """Give a deleted history to the job that lacks it, as after a termination in the same batch of entries."""
+        for job in self._jobs.get(run_id, ()):
+            has_room = self._copied_bytes < COPIED_BYTES_MAX
+            if has_room and not job.events and extend_chain(b"", events) == job.run.chain:
+                job.events = events
+                self._charge(job, events)
+
+    def _copy(self, job: _Job) -> None:
+        """Copy what a job still lacks from the store. A retry or a replacement leaves the history there."""
+        reader, run = self._port.reader, job.run
+        now = runs.find(reader, run.id)
+        is_unchanged = now is not None and (now.generation, now.chain) == (
+            run.generation,
+            run.chain,
+        )
+        if not job.events:
+            events = runs.history(reader, run.id, generation=run.generation)
+            if is_unchanged or extend_chain(b"", events) == run.chain:
+                job.events = events
+                self._charge(job, events)
+        if run.retried and is_unchanged and job.dropped is None:
+            records = dict(reader.scan(keyspace.dropped_step_key(run.id, "")))
+            job.dropped = MemoryKeyValue(records)
+            self._charge(job, [*records, *records.values()])
+
+    def _charge(self, job: _Job, items: Collection[bytes]) -> None:
+        size = sum(map(len, items)) + ITEM_BYTES * len(items)
+        job.size += size
+        self._copied_bytes += size
 
     async def _drain(self, version: tuple[str, int]) -> None:
         queue = self._queues[version]
         while queue and not self._fences.is_closed:
-            run = queue.popleft()
+            job = queue.popleft()
+            run = job.run
             try:
-                await self._replay_and_bar(run)
+                await self._replay_and_bar(job)
             except (StorageFailed, CorruptionError):
                 raise
             except Exception as error:  # Its message may quote the run's values.
@@ -92,12 +159,20 @@ class Terminations:
                     run.id,
                     type(error).__name__,
                 )
+            self._copied_bytes -= job.size
+            self._jobs[run.id].remove(job)
+            if not self._jobs[run.id]:
+                del self._jobs[run.id]
             await asyncio.sleep(0)
         del self._queues[version]
 
-    async def _replay_and_bar(self, run: Run) -> None:
+    async def _replay_and_bar(self, job: _Job) -> None:
+        self._copy(job)
+        run = job.run
+        if not job.events:
+            raise ResultExpired(f"the history of run {run.id} is gone")
         cached = CachedRun(run.id, RunOwner(self._node, run, self._env))
-        events = await self._plain_events(cached)
+        events = await self._plain_events(job, cached)
         loader, code = self._fences.loader, cached.definition
         if not events or code is None or (code.kind == "python" and loader.missing(code)):
             return
@@ -109,33 +184,28 @@ class Terminations:
             )
         finally:
             # If one branch loops or diverges, the steps of the others are still open.
-            if self._is_unchanged(run):
-                self._fences.on_terminated(cached, run, waits, replay.started)
+            if not self._fences.is_closed:
+                dropped = self._port.reader if job.dropped is None else job.dropped
+                self._fences.on_terminated(cached, run, waits, replay.started, dropped)
 
-    async def _plain_events(self, cached: CachedRun) -> list[bytes]:
-        """Give a run its definition and vault, and return its events before the termination; none if it has changed."""
-        run = cached.core.run
+    async def _plain_events(self, job: _Job, cached: CachedRun) -> Sequence[bytes]:
+        """Give a run its definition and vault, and return its events before the termination."""
+        run, events = job.run, job.events[:-1]
         if run.encrypted:
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)
         vault = cached.vault
         for delay_s in DELAYS_S:
-            if not self._is_unchanged(run):
+            if self._fences.is_closed:
                 return []
-            reader, cached.definition = self._port.reader, self._port.definition(run)
-            if cached.definition and (vault is None or prepare_history(reader, cached, vault)):
-                events = runs.history(reader, run.id)[:-1]
+            cached.definition = job.code or self._port.definition(run)
+            if cached.definition and (vault is None or vault.ensure_decrypted(events)):
                 return events if vault is None else [*map(vault.event, events)]
             await asyncio.sleep(delay_s)
         raise TimeoutError
 
-    def _is_unchanged(self, run: Run) -> bool:
-        """Return whether a run was not retried, replaced or deleted since its termination."""
-        now = None if self._fences.is_closed else runs.find(self._port.reader, run.id)
-        return now is not None and (now.generation, now.chain) == (run.generation, run.chain)
-
 
 def _collect_waits(
-    replay: Replay, events: list[bytes], waits: list[Wait], _watchdog: object
+    replay: Replay, events: Sequence[bytes], waits: list[Wait], _watchdog: object
 ) -> None:
     try:
         replay.feed_all(events)
