@@ -26,6 +26,8 @@ Lane: TypeAlias = tuple[str, ...]
 def lanes_of(events: Sequence[Event]) -> list[Lane]:
     """Return the lane of each event."""
     groups = {each.path for each in events if isinstance(each, BranchesOpened)}
+    if not groups:
+        return [()] * len(events)
     return [_lane(getattr(each, "path", ""), groups) for each in events]
 
 
@@ -62,11 +64,18 @@ def following(lanes: Sequence[Lane], positions: Collection[int]) -> set[int]:
 
 def _reached(lanes: Sequence[Lane], positions: Collection[int], order: Iterable[int]) -> set[int]:
     passed, found = LaterEvents(), set[int]()
+    added: set[Lane] = set()
+    is_reached: dict[Lane, bool] = {}  # Valid until an event in a new lane is passed.
     for at in order if positions else ():
-        if passed.has_event_after(lanes[at]):
+        lane = lanes[at]
+        if lane not in is_reached:
+            is_reached[lane] = passed.has_event_after(lane)
+        if is_reached[lane]:
             found.add(at)
-        if at in positions:
-            passed.add(lanes[at])
+        if at in positions and lane not in added:
+            added.add(lane)
+            passed.add(lane)
+            is_reached = {}
     return found
 
 

@@ -107,6 +107,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     if context.now + command.ahead > history.DUE_MAX:
         raise UsageError("the time of a fork must be before the year 10000")
     events = _decode_prefix(command)
+    originals = [*zip(events, command.events, strict=True)]
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(normalize_packed(pack(started.input, floats=True))).digest()
@@ -157,7 +158,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         events.append(history.Resumed())
         times.append(now)
     generations.rebuild(context, run, events)
-    generations.store_history(context, None, run, events, times)
+    generations.store_history(context, None, run, events, times, originals)
     return ["ok", "started", run.version]
 
 
