@@ -71,6 +71,8 @@ def _steps(record, history):
                 yield _step("group", path, tuple(order[:1] if is_race else sorted(order)))
             case h.StepSkipped(path):
                 yield _step("skip", path)
+            case h.CancelRequested(unadmitted=True):
+                yield Step("cancel", name="before its admission")
             case h.CancelRequested():
                 yield Step("cancel")
             case h.RunEnded("terminated"):

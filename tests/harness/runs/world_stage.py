@@ -199,7 +199,7 @@ class _Calls:
         world = self.world()
         # A refused start is stored as a failed run, without being reported.
         generations = self.histories.get(run) or [(world.events(run), world.times(run))]
-        events, times, _ = generations[-1 if generation is None else generation]
+        events, times, *_ = generations[-1 if generation is None else generation]
         return History([*events], [*times])
 
 
