@@ -6,6 +6,7 @@ import asyncio
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Self
 from urllib.parse import quote
@@ -15,7 +16,7 @@ import pytest
 
 from raftoral import Node
 from raftoral.codec import pack_record
-from raftoral.errors import DefinitionRefused, NodeStopped, ReleaseTooOld, UsageError
+from raftoral.errors import DefinitionRefused, NodeStopped, NotLeader, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST, RELEASES
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.lang.verify import decode as decode_program
@@ -222,8 +223,9 @@ async def _are_all_compared(nodes: list[Node], group: GroupId) -> bool:
         engine = node._engine
         assert engine is not None
         if group in engine.host.led_groups:
-            compared = await node._call(engine.services.replica_checker.compare(group))
-            return compared >= (len(nodes) if group == MANAGEMENT else 3)
+            with suppress(NotLeader):  # The leaders of a new cluster are still being spread.
+                compared = await node._call(engine.services.replica_checker.compare(group))
+                return compared >= (len(nodes) if group == MANAGEMENT else 3)
     return False
 
 
