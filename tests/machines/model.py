@@ -21,7 +21,7 @@ from raftoral.machines.runs.callbacks import token_of
 from raftoral.machines.schedules import schedules
 from raftoral.machines.schedules.schedules import Spec
 from raftoral.replay import history
-from raftoral.replay.rules import CURRENT
+from raftoral.replay.rules import RELEASE_0_5
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -300,7 +300,7 @@ class Model:
         run.parent, run.retention, run.id_retention = command.parent, command.retention, 0
         parent = parent_of(command.parent)
         started = command.name, command.version, "", given, self.now, parent.id if parent else ""
-        self.append(run, history.RunStarted(*started, 0, CURRENT.number))  # type: ignore[arg-type]
+        self.append(run, history.RunStarted(*started, 0, RELEASE_0_5.number))  # type: ignore[arg-type]
         failure: Any = ["StartRefused", command.message, {"cause": command.cause}]
         self.append(run, history.RunEnded("failed", failure))
         self.runs[run.id] = run

@@ -182,7 +182,7 @@ WITHOUT_FIELDS = """
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
-    run.has_signal
+    run.has_signal run.fork_at run.cut run.child_cut run.evidence
 """
 """The methods that return nothing, one value, or a list of any length."""
 
