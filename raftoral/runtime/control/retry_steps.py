@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.machines.retry import truncation
 from raftoral.machines.retry.steps import is_cancellation, is_failure, path_of
-from raftoral.replay.attempt_outcomes import recorded_outcome
+from raftoral.replay.attempt_outcomes import recorded_outcome, unknown_steps
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     ActivityEnded,
@@ -26,13 +26,15 @@ if TYPE_CHECKING:
 
 def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetryStepView]:
     """Return the steps of a history that run again if the code reaches them, in the order of their first events."""
+    unknown = unknown_steps(events) - {*cut.undone}
     if cut.retries_compensations:
         results = truncation.compensation_results(events)
-        return [RetryStepView(UNDO + path, "failed") for path, ok in results.items() if not ok]
+        failed = [UNDO + path for path, ok in results.items() if not ok]
+        return [RetryStepView(path, "failed", unknown=path in unknown) for path in failed]
     children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
     last_of_step, kept = {path_of(event): at for at, event in enumerate(events)}, {*cut.kept}
     return [
-        RetryStepView(path, reason, children.get(path, ""))
+        RetryStepView(path, reason, children.get(path, ""), path in unknown)
         for path, at in last_of_step.items()
         if (
             reason := _why_open(events[at])

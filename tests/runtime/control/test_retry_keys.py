@@ -1,0 +1,148 @@
+"""A step with an unknown outcome keeps its idempotency key, or the operator is warned."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftoral import Compute, Registry, RunConflict, Saga, activity, current_attempt, workflow
+from raftoral.cli.lifecycle import _key_warnings
+from tests.runtime.executors import run
+from tests.runtime.virtual_node import virtual_node
+
+LOST, DENIED, DOWN = ConnectionResetError, ValueError, ConnectionRefusedError
+
+
+@workflow("trip", version=1)
+def trip(is_cleanup: bool, changes: bool, key: str):
+    """Reserve a seat and then send money, as an ordinary step or as clean-up."""
+
+    def steps():
+        seat = yield from Compute("seat", "reserve").compensate("reserve")
+        send = Compute("send", "send", seat if changes else "")
+        if not is_cleanup:
+            return (yield from send)
+        try:
+            yield from Compute("board", "deny")
+        finally:
+            yield from send.idempotency_key(key) if key else send
+
+    yield from Saga(steps())
+
+
+@asynccontextmanager
+async def bank(*errors):
+    """Yield a node whose activity ``send`` raises these errors first, and the keys of its attempts."""
+    keys, script = [], iter(errors)
+
+    @activity("send")
+    async def send(what: str) -> int:
+        keys.append(current_attempt().idempotency_key)
+        if error := next(script, None):
+            raise error
+        return 0
+
+    @activity("reserve")
+    async def reserve():
+        return current_attempt().idempotency_key
+
+    @activity("deny")
+    async def deny():
+        raise DENIED
+
+    async with virtual_node(Registry(workflows=[trip], activities=[send, reserve, deny])) as node:
+        yield node, keys
+
+
+@pytest.mark.parametrize(
+    ("how", "errors", "expected"),
+    [
+        ("changes", [LOST], "r/0/send r/0/send"),
+        ("changes", [DENIED], "r/0/send r/1/send"),
+        ("changes", [LOST, DENIED, DOWN], "r/0/send r/0/send r/0/send r/0/send"),
+        ("changes renew", [LOST, DENIED], "r/0/send r/0/send r/2/send"),
+        ("cleanup", [LOST, DOWN], "r/0/send r/0/send r/0/send"),
+        ("cleanup", [DENIED], "r/0/send r/1/send"),
+        ("cleanup changes", [LOST], "r/0/send r/1/send"),
+        ("cleanup key", [LOST], "k k"),
+        ("cleanup key changes", [LOST, LOST], "k k/retry-1 k/retry-2"),
+        ("cleanup key renew", [LOST], "k k/retry-1"),
+    ],
+)
+@run
+async def test_the_keys_of_a_retried_step(how, errors, expected, caplog):
+    """Each error is followed by a retry. With ``renew``, the last one asks for new keys."""
+    async with bank(*errors) as (node, keys):
+        await node.start(trip, "cleanup" in how, "changes" in how, "k" * ("key" in how), id="r")
+        for remaining in reversed(range(len(errors))):
+            await node.reaches("r", "failed")
+            await node.retry("r", new_keys="renew" in how and not remaining)
+        await node.wait("r", 60)
+    assert keys == expected.split()
+    assert ("got no new idempotency key" in caplog.text) == (
+        "changes" in how and keys[0] == keys[1]
+    )
+
+
+async def start(node, *bodies):
+    """Start run ``r`` on the first body, and deploy the others as later versions."""
+    head = "activity send(what: string) -> int timeout 9s idempotent\n"
+    for version, body in enumerate(bodies, 1):
+        await node.deploy(f"{head}workflow w version {version} () {{\n{body}\n}}\n")
+        if version == 1:
+            await node.start("w", id="r")
+    await asyncio.sleep(1)
+
+
+STEP = 'compute sent = send("")'
+PATIENT = f"{STEP} retry 3 backoff 20s"
+
+
+@run
+async def test_a_migration_changes_a_key_only_after_a_known_outcome():
+    """The refused run finishes with its own key."""
+    async with bank(LOST) as (node, keys):
+        await start(node, PATIENT, f'{PATIENT} key "k"')
+        with pytest.raises(RunConflict, match="`sent` has an unknown outcome"):
+            await node.migrate("r", 2)
+        await node.wait("r", 60)
+        assert keys == ["r/0/sent", "r/0/sent"]
+    async with bank(DOWN) as (node, keys):
+        await start(node, PATIENT, f'{PATIENT} key "k"')
+        await node.migrate("r", 2)
+        await node.wait("r", 60)
+        assert keys == ["r/0/sent", "k"]
+
+
+@pytest.mark.parametrize("error", [LOST, DENIED])
+@run
+async def test_a_retry_on_other_code_warns_of_an_unknown_outcome(error, caplog):
+    """It is accepted, since the step may have had no effect or be safe to repeat."""
+    async with bank(error) as (node, _):
+        await start(node, STEP, STEP.replace("sent", "paid"))
+        assert ("`sent` is unknown" in _key_warnings(await node.show("r"))) == (error is LOST)
+        await node.retry("r", version=2)
+        await node.reaches("r", "completed")
+    assert ("`sent` has an unknown outcome" in caplog.text) == (error is LOST)
+
+
+@run
+async def test_a_fork_warns_if_it_copies_an_unknown_outcome(caplog):
+    """A fork from before the attempt copies none."""
+    async with bank(LOST) as (node, _):
+        await start(node, PATIENT)
+        await node.fork("r", 1, new_id="early")
+        await node.fork("r", 2, new_id="late")
+    assert "fork late attempts it" in caplog.text
+    assert "fork early" not in caplog.text
+
+
+@run
+async def test_skip_takes_the_path_of_a_resolution():
+    """That is the path which `show` reports."""
+    async with bank(LOST, *[DOWN] * 99) as (node, _):
+        await start(node, f'saga {{ {STEP} compensate send("back") }}')
+        [step] = (await node.show("r")).standing
+        assert step.path == "undo/sent#outcome"
+        await node.skip("r", step.path)
+        await node.reaches("r", "failed")
