@@ -34,6 +34,7 @@ LOG_TIMES = {
     "owner.core.count_refusal": "converts it to the run's time",
     "runtime.execution.driver.driver._is_up_to_date": "converts it to the run's time",
     "runtime.visibility.lookup._attempts": "converts it to the run's time",
+    "runtime.visibility.lookup._show_here": "converts it to the run's time",
     "runtime.control.stalled_parents._why_hopeless": "converts it to the group's time",
     "runtime.cluster.group_times.now": "converts it to the group's time",
     "runtime.backup.backups.stream": "converts it to the group's time",

@@ -5,8 +5,7 @@ Invariants:
 - A completed step that was not compensated is never repeated, unless it cleaned up after the run's end.
 - A *pinned* step, such as a failure with a fallback, ends as it did even if its call changes.
 - A repeated attempt keeps its idempotency key.
-- A different call never reuses an idempotency key, unless the code has chosen that key or the step *holds* it:
-  its outcome is unknown, so a new key could do its work twice.
+- A different call never reuses an idempotency key, unless the code has chosen that key.
 
 An idempotency key includes a generation. `Run.keys` is the generation to use by default; if it equals the current
 one, the run reuses nothing. A *part* is a result that an activity recorded with `remember` before it ended.
@@ -58,7 +57,7 @@ class ReusableStep(NamedTuple):
     A record with an empty ``call`` matches no activity call, so ``other`` applies: the step gets a new key.
 
     ``renewal`` is the generation in which the step last got a new key regardless of its call, or 0. It is appended to
-    an explicit key. ``other_renewal``, unless it is 0, replaces it for a different call.
+    an explicit key.
 
     ``outcome`` is the `AttemptOutcome` of a step that must be attempted although it may have taken effect.
     """
@@ -69,16 +68,6 @@ class ReusableStep(NamedTuple):
     answer: bytes = b""
     renewal: int = 0
     outcome: str = ""
-    other_renewal: int = 0
-
-    @property
-    def holds_key(self) -> bool:
-        """Whether the step must be attempted with its earlier key, whatever its call."""
-        return bool(self.call) and self.keys == self.other and not self.answer
-
-    def is_for(self, call: bytes) -> bool:
-        """Return whether the step made this call before the retry."""
-        return normalize_packed(self.call) == normalize_packed(call)
 
 
 DEFAULT_PATH = ""
@@ -100,27 +89,18 @@ def key_generation(reader: Reader, run: Run, path: str, call: bytes) -> int:
     record = _find(reader, run.id, path) or _find(reader, run.id, DEFAULT_PATH)
     if record is None:
         return run.keys
-    return record.keys if record.is_for(call) else record.other
+    return record.keys if normalize_packed(record.call) == normalize_packed(call) else record.other
 
 
-def explicit_key(reader: Reader, run: Run, path: str, call: bytes, key: str) -> str:
+def explicit_key(reader: Reader, run: Run, path: str, key: str) -> str:
     """Return the idempotency key of a step whose code has chosen ``key``."""
-    renewal = _renewal(reader, run, path, call)
+    renewal = _renewal(reader, run, path)
     return f"{key}/retry-{renewal}" if renewal else key
 
 
-def _renewal(reader: Reader, run: Run, path: str, call: bytes) -> int:
+def _renewal(reader: Reader, run: Run, path: str) -> int:
     record = _find(reader, run.id, path)
-    if record is None:
-        return 0
-    is_other = record.other_renewal and not record.is_for(call)
-    return record.other_renewal if is_other else record.renewal
-
-
-def holds_key_of_other_call(reader: Reader, run: Run, path: str, call: bytes) -> bool:
-    """Return whether a step makes ``call`` with the key of a different call, whose outcome is unknown."""
-    record = _find(reader, run.id, path)
-    return record is not None and record.holds_key and not record.is_for(call)
+    return 0 if record is None else record.renewal
 
 
 def new_key_record(run: Run, rules: Rules) -> ReusableStep:
@@ -154,7 +134,8 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     record = _find(reader, run.id, path)
     if record is None or not record.answer:
         return b""
-    return record.answer if record.is_for(call) or is_pinned(reader, run, path) else b""
+    is_same_call = normalize_packed(record.call) == normalize_packed(call)
+    return record.answer if is_same_call or is_pinned(reader, run, path) else b""
 
 
 def is_pinned(reader: Reader, run: Run, path: str) -> bool:
@@ -184,7 +165,7 @@ def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut:
 def earlier_outcome(reader: Reader, run: Run, path: str, call: bytes) -> AttemptOutcome:
     """Return the outcome with which a step that makes ``call`` starts after a retry."""
     record = _find(reader, run.id, path)
-    if not (record and record.outcome and (record.holds_key or record.is_for(call))):
+    if not (record and record.outcome) or normalize_packed(record.call) != normalize_packed(call):
         return AttemptOutcome.NOT_STARTED
     # A step that was done is attempted again only if its result was lost.
     is_partial = record.outcome == AttemptOutcome.PARTIAL
@@ -259,14 +240,12 @@ def record_dropped(
     new_key: ReusableStep,
     *,
     renewed: bool,
-    unknown: Collection[str],
 ) -> None:
     """Store a record for each step that a retry drops from the history of ``run``.
 
     Steps in ``undone`` were compensated, so the run repeats them. Steps in ``handled`` keep their failures. With
     ``renewed``, all further attempts use new idempotency keys, except those of a terminated run's steps with an unknown
-    outcome: a saga may still have to resolve them. Without it, the steps in ``unknown`` hold their keys.
-    ``new_key`` is the `new_key_record`.
+    outcome: a saga may still have to resolve them. ``new_key`` is the `new_key_record`.
     """
     next_generation = run.generation + 1
     rules = runs.rules_of(context.txn, run)
@@ -284,17 +263,12 @@ def record_dropped(
                 is_reusable = has_whole_result(event) if ok else path in handled
                 if path in undone or (renewed and not is_reusable and path not in in_doubt):
                     record = new_key
-                elif not (ok or is_reusable or renewed) and holds_key_of_other_call(
-                    context.txn, run, path, call
-                ):
-                    continue  # The failure of this call says nothing about the earlier one.
                 else:
                     keys = key_generation(context.txn, run, path, call)
                     answer = encode(event, floats=True) if is_reusable else b""
-                    renewal = _renewal(context.txn, run, path, call)
+                    renewal = _renewal(context.txn, run, path)
                     outcome = "" if is_reusable else effects.get(path, "")
-                    other = keys if path in unknown and not renewed else next_generation
-                    record = ReusableStep(call, keys, other, answer, renewal, outcome)
+                    record = ReusableStep(call, keys, next_generation, answer, renewal, outcome)
             case ValueRecorded(path, kind):
                 record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
@@ -322,20 +296,12 @@ def record_cleanup(
     dropped: Iterable[Event],
     cleanup: Collection[str],
     new_key: ReusableStep,
-    *,
-    unknown: Collection[str],
 ) -> None:
-    """Replace the records of the steps in ``cleanup``, so that they are executed again with new keys.
-
-    A step in ``unknown`` keeps what `record_dropped` has stored for the same call. Another call cleans up other work.
-    """
+    """Replace the records of the steps in ``cleanup``, so that they are executed again with new keys."""
     for event in dropped:
         match event:
             case ActivityEnded(path) if path in cleanup:
-                record = new_key
-                if path in unknown and (stored := _find(context.txn, run.id, path)):
-                    record = stored._replace(other=new_key.other, other_renewal=new_key.renewal)
-                _put(context, run, path, record)
+                _put(context, run, path, new_key)
             case ChildRequested(path) if path in cleanup:
                 _put(context, run, path, ReusableStep(_RESTART, 0, run.generation + 1))
             case _:
@@ -367,7 +333,7 @@ def renew_keys(
     for event in kept:
         if isinstance(event, ActivityEnded) and is_in_doubt(event):
             keys = key_generation(context.txn, run, event.path, event.call)
-            renewal = _renewal(context.txn, run, event.path, event.call)
+            renewal = _renewal(context.txn, run, event.path)
             record = ReusableStep(event.call, keys, run.generation + 1, renewal=renewal)
             _put(context, run, event.path, record)
     if interrupted is None:

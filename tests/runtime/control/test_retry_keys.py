@@ -14,18 +14,18 @@ LOST, DENIED, DOWN = ConnectionResetError, ValueError, ConnectionRefusedError
 
 
 @workflow("trip", version=1)
-def trip(is_cleanup: bool, changes: bool, key: str):
+def trip(is_cleanup: bool):
     """Reserve a seat and then send money, as an ordinary step or as clean-up."""
 
     def steps():
         seat = yield from Compute("seat", "reserve").compensate("reserve")
-        send = Compute("send", "send", seat if changes else "")
+        send = Compute("send", "send", "" if is_cleanup else seat)
         if not is_cleanup:
             return (yield from send)
         try:
             yield from Compute("board", "deny")
         finally:
-            yield from send.idempotency_key(key) if key else send
+            yield from send
 
     yield from Saga(steps())
 
@@ -54,34 +54,19 @@ async def bank(*errors):
         yield node, keys
 
 
-@pytest.mark.parametrize(
-    ("how", "errors", "expected"),
-    [
-        ("changes", [LOST], "r/0/send r/0/send"),
-        ("changes", [DENIED], "r/0/send r/1/send"),
-        ("changes", [LOST, DENIED, DOWN], "r/0/send r/0/send r/0/send r/0/send"),
-        ("changes renew", [LOST, DENIED], "r/0/send r/0/send r/2/send"),
-        ("cleanup", [LOST, DOWN], "r/0/send r/0/send r/0/send"),
-        ("cleanup", [DENIED], "r/0/send r/1/send"),
-        ("cleanup changes", [LOST], "r/0/send r/1/send"),
-        ("cleanup key", [LOST], "k k"),
-        ("cleanup key changes", [LOST, LOST], "k k/retry-1 k/retry-2"),
-        ("cleanup key renew", [LOST], "k k/retry-1"),
-    ],
-)
+@pytest.mark.parametrize("error", [LOST, DENIED])
+@pytest.mark.parametrize("is_cleanup", [False, True])
 @run
-async def test_the_keys_of_a_retried_step(how, errors, expected, caplog):
-    """Each error is followed by a retry. With ``renew``, the last one asks for new keys."""
-    async with bank(*errors) as (node, keys):
-        await node.start(trip, "cleanup" in how, "changes" in how, "k" * ("key" in how), id="r")
-        for remaining in reversed(range(len(errors))):
-            await node.reaches("r", "failed")
-            await node.retry("r", new_keys="renew" in how and not remaining)
+async def test_a_retry_warns_before_an_unknown_outcome_gets_a_new_key(is_cleanup, error):
+    """The step is clean-up, or the seat in its arguments is reserved again."""
+    async with bank(error) as (node, keys):
+        await node.start(trip, is_cleanup, id="r")
+        await node.reaches("r", "failed")
+        warnings = _key_warnings(await node.show("r"), on_other_code=False)
+        await node.retry("r")
         await node.wait("r", 60)
-    assert keys == expected.split()
-    assert ("got no new idempotency key" in caplog.text) == (
-        "changes" in how and keys[0] == keys[1]
-    )
+    assert keys == ["r/0/send", "r/1/send"]
+    assert ("`send` is unknown" in warnings) == (error is LOST)
 
 
 async def start(node, *bodies):
@@ -120,7 +105,9 @@ async def test_a_retry_on_other_code_warns_of_an_unknown_outcome(error, caplog):
     """It is accepted, since the step may have had no effect or be safe to repeat."""
     async with bank(error) as (node, _):
         await start(node, STEP, STEP.replace("sent", "paid"))
-        assert ("`sent` is unknown" in _key_warnings(await node.show("r"))) == (error is LOST)
+        assert ("`sent` is unknown" in _key_warnings(await node.show("r"), on_other_code=True)) == (
+            error is LOST
+        )
         await node.retry("r", version=2)
         await node.reaches("r", "completed")
     assert ("`sent` has an unknown outcome" in caplog.text) == (error is LOST)
