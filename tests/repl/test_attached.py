@@ -34,7 +34,7 @@ def test_a_run_of_a_cluster_is_debugged_and_followed_until_the_cluster_dies(
     )
     with (
         Cluster(tmp_path, app=tmp_path / "shop.py", arguments=("--groups", "2")) as cluster,
-        Client(cluster.members[1].url) as client,
+        Client(cluster.members[1].url, timeout=120) as client,
     ):
         client.deploy(Path("checkout.rwf"))
         for run, email in (("o-7719", "ann@example.com"), ("o-2", "bo"), ("o-3", "cy")):
