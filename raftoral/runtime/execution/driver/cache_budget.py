@@ -113,6 +113,8 @@ class CacheBudget:
     def remove(self, cached: CachedRun) -> None:
         """Forget a run whose replay is closed."""
         self._runs.pop(cached.id, None)
+        if self._newest == cached.id:
+            self._newest = None
         self.total -= cached.size
         cached.size = 0
 
