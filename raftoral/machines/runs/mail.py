@@ -313,9 +313,10 @@ def _remove_oldest(
     return seen
 
 
-def _is_same_message(*messages: tuple[str, Value]) -> bool:
+def _is_same_message(first: tuple[str, Value], second: tuple[str, Value]) -> bool:
     """Compare the bytes of two ids with their payloads, because ``True == 1`` in Python."""
-    one, other = (pack(each, floats=True, bytes_max=EVENT_BYTES_MAX) for each in messages)
+    one = pack(first, floats=True, bytes_max=EVENT_BYTES_MAX)
+    other = pack(second, floats=True, bytes_max=EVENT_BYTES_MAX)
     return one == other or normalize_packed(one) == normalize_packed(other)
 
 
