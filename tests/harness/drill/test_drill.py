@@ -1,6 +1,7 @@
 """The short form of the drill, and that its ledger shows each kind of violation."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -8,12 +9,27 @@ from tests.harness.drill.ledger import audit
 from tests.harness.drill.routine import SHORT, drill
 
 
+def evidence(folder, violations):
+    """Return the ledger's lines about stops and the named runs, and the logs. A rare fault may not recur."""
+    runs = re.findall(r"[a-z]+-\d+", " ".join(violations))
+    words = {"stopping", "exited", "backup", "restore", *runs}
+    lines = enumerate((folder / "ledger").read_text().splitlines())
+    found = [f"{at}: {line}" for at, line in lines if "gil-" in line or words & {*line.split()}]
+    logs = [
+        f"{log.name}: {line}"
+        for log in sorted(folder.glob("*.log"))
+        for line in log.read_text().splitlines()
+        if " run " not in line or " INFO " not in line or any(run in line for run in runs)
+    ]
+    return "\n".join(found + logs)
+
+
 @pytest.mark.long
 @pytest.mark.processes
 def test_routine_operations_cost_no_run(tmp_path):
     """Moves, restarts, a key rotation, a burst, backups and a restore, under load."""
     verdict = asyncio.run(drill(SHORT, tmp_path, print))
-    assert verdict.violations == []
+    assert verdict.violations == [], evidence(tmp_path, verdict.violations)
     assert verdict.runs > SHORT.runs + SHORT.burst
 
 
