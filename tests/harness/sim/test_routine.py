@@ -51,6 +51,25 @@ def test_a_node_that_pauses_again_and_again_keeps_its_attempt():
     assert numbers(cluster, 20) == [1]
 
 
+@pytest.mark.parametrize("peers", ["paused", "killed"])
+def test_a_stop_gives_up_a_result_early_only_if_the_majority_is_known_to_be_down(peers):
+    """Silence proves nothing: peers that return within the grace commit the result."""
+    cluster, owner = busy(1, stop_grace_s=8.0)
+    for peer in [node for node in cluster.nodes.values() if node is not owner]:
+        if peers == "paused":
+            peer.stand_still(5.5, asleep=False)
+        else:
+            peer.is_corrupt = True  # So it is not started again.
+            peer.crash()
+    stopped = cluster.stop(owner.id)
+    seconds = cluster.until(lambda: bool(stopped))
+    owner.crash()
+    if peers == "paused":
+        assert numbers(cluster, 20) == [1]
+    else:
+        assert seconds < 6
+
+
 def test_a_move_waits_for_a_long_attempt_and_names_its_run():
     """The member leaves the group once the step has ended."""
     cluster, owner = busy(45, nodes=4)
