@@ -237,7 +237,7 @@ class Holder:
         """Send an operation. As on a node, a start is refused if the local code differs from the deployed code."""
         if not isinstance(op, runs.Start | runs.Signal):
             return await self._remote.call(op)
-        if (local := op.code or self._local_workflow(op)) is None:
+        if (local := op.code or self._local_workflow(op)) is None or local.since:
             return cast("T", await self._remote.call(op))
         code_hash = self._equivalent.get(local) or python_definition(local).meaning_hash
         try:
@@ -586,7 +586,7 @@ class SharedNode(node.Node):
             return await super()._deploy_python(workflow)
         for view in await self.definitions():
             if (view.name, view.version) == (workflow.name, workflow.version):
-                if reason := await holder.conflict(workflow):
+                if not workflow.since and (reason := await holder.conflict(workflow)):
                     raise DefinitionRefused(reason)
                 return view
         raise UsageError(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 from weakref import WeakKeyDictionary
 
 from raftoral.errors import DefinitionRefused, UsageError
@@ -83,6 +83,8 @@ class Registry:
         self._lint = lint
         self._project: Project | None = None
         self.workflows: dict[tuple[str, int], Workflow[Any, Any]] = {}
+        self.editable: frozenset[str] = frozenset()
+        """The names of the workflows that have a function with ``since``."""
         self.mailboxes: dict[tuple[str, int], Mailboxes] = {}
         self.activities: dict[str, Activity[Any, Any]] = {}
         self.queues: dict[str, Queue] = {}
@@ -97,7 +99,7 @@ class Registry:
 
     def warn_of_unresolved_types(self) -> None:
         """Log a warning, once, for each required annotation that cannot be resolved. Called at node startup."""
-        registered: list[Any] = [*self.workflows.values(), *self.activities.values()]
+        registered: list[Any] = [*self.declared_workflows(), *self.activities.values()]
         for item in registered:
             if item not in self._types_checked:
                 self._types_checked.add(item)
@@ -117,12 +119,28 @@ class Registry:
             raise UsageError(
                 f'{one!r} is not a workflow: decorate it with @workflow("name", version=1)'
             )
-        if (one.name, one.version) in self.workflows and not replace:
-            raise UsageError(f"workflow {one.name} version {one.version} is registered twice")
+        one = one.declared
+        if one.since and self.workflows.get((one.name, one.version)) is one and not replace:
+            return  # A module may have the function and its pinned copies.
+        for version in () if replace else one.versions:
+            if (other := self.workflows.get((one.name, version))) is not None:
+                hint = "; a function also serves all versions from its `since`"
+                raise UsageError(
+                    f"workflow {one.name} version {version} is registered twice"
+                    f"{hint if one.since or other.since else ''}"
+                )
         if one not in _passed_lint and not _unchecked.get():
             self._check(one)
-        self.workflows[one.name, one.version] = one
-        self.mailboxes[one.name, one.version] = Mailboxes(one, _passed_lint.get(one))
+        mailboxes = Mailboxes(one, _passed_lint.get(one))
+        for version, code in one.by_version().items():
+            self.workflows[one.name, version] = code
+            self.mailboxes[one.name, version] = mailboxes
+        if one.since:
+            self.editable = self.editable | {one.name}
+
+    def declared_workflows(self) -> list[Workflow[Any, Any]]:
+        """Return each workflow function once. `workflows` has an entry for each version that it serves."""
+        return [each for each in self.workflows.values() if each.declared is each]
 
     def _check(self, workflow: Workflow[Any, Any]) -> None:
         """Lint a workflow's current source, and raise `DefinitionRefused` if it has errors.
@@ -185,23 +203,32 @@ class Registry:
             return None, False
         return registered.function, registered.process
 
+    @overload
+    def activity(self, name: Callable[..., Any], /) -> Activity[..., Any]: ...
+    @overload
     def activity(
-        self, name: str, *, process: bool = False, queue: Queue | str | None = None
-    ) -> Callable[[Callable[..., Any]], Activity[..., Any]]:
-        """Return a decorator that registers a function as an activity. See `raftoral.activity` for the options."""
+        self, name: str | None = None, *, process: bool = False, queue: Queue | str | None = None
+    ) -> Callable[[Callable[..., Any]], Activity[..., Any]]: ...
+    def activity(
+        self, name: Any = None, *, process: bool = False, queue: Queue | str | None = None
+    ) -> Any:
+        """Register the decorated function as an activity. See `raftoral.activity` for the options."""
+        is_bare = not (name is None or isinstance(name, str))
 
         def add(function: Callable[..., Any]) -> Activity[..., Any]:
-            decorated = activity(name, process=process, queue=queue)(function)
+            decorated = activity(None if is_bare else name, process=process, queue=queue)(function)
             self.add_activity(decorated)
             return decorated
 
-        return add
+        return add(name) if is_bare else add
 
-    def workflow(self, name: str, *, version: int) -> Callable[[Any], Workflow[..., Any]]:
+    def workflow(
+        self, name: str, *, version: int, since: int | None = None
+    ) -> Callable[[Any], Workflow[..., Any]]:
         """Return a decorator that registers a generator function as a workflow."""
 
         def add(function: Any) -> Workflow[..., Any]:
-            decorated: Workflow[..., Any] = workflow(name, version=version)(function)
+            decorated: Workflow[..., Any] = workflow(name, version=version, since=since)(function)
             self.add_workflow(decorated)
             return decorated
 

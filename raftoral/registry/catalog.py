@@ -111,18 +111,20 @@ def state_of(reader: Reader, name: str, version: int) -> Standing:
     return Standing(*unpack_record(data)) if data is not None else Standing()
 
 
-def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | None:
+def for_new_runs(
+    reader: Reader, name: str, run_id: str = "", newest: int | None = None
+) -> Definition | None:
     """Return the version for a new run: the newest active version, or None.
 
     If that version receives only a share of the runs, a hash of the run id decides, so a repeated start selects
-    the same version.
+    the same version. A version above ``newest`` is selected only if no other is active.
     """
     chosen = None
     for version, data in _versions(reader, name):
         current = state_of(reader, name, version)
         if current.state == ACTIVE:
             chosen = data
-            if crc32(run_id.encode()) % 100 < current.percent:
+            if crc32(run_id.encode()) % 100 < current.percent and version <= (newest or version):
                 break
     return None if chosen is None else _decode_cached(chosen)
 

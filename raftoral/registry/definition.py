@@ -164,6 +164,8 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
     The definition is built once, at registration, so later edits to the files do not affect it. ``checked`` is
     the lint result, if the caller already has it. Raises `UsageError` if the source is not available.
     """
+    if workflow.declared is not workflow:
+        return replace(python_definition(workflow.declared, checked), version=workflow.version)
     cached = _definition_cache.get(workflow)
     if cached is None:
         from raftoral.lint.check import check_workflow

@@ -28,6 +28,7 @@ from raftoral.replay.effects.definitions import Query, Workflow, workflow
 from raftoral.replay.effects.queues import Queue
 from raftoral.replay.effects.sagas import Saga, Undo, undo_now
 from raftoral.replay.effects.scopes import Scopes, current_scopes, scope
+from raftoral.replay.effects.versions import run_version
 from raftoral.replay.effects.waits import (
     TIMED_OUT,
     AwaitCallback,
@@ -96,6 +97,7 @@ __all__ = [
     "current_scopes",
     "invocation_of",
     "renamed",
+    "run_version",
     "scope",
     "undo_now",
     "workflow",

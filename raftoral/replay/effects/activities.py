@@ -239,10 +239,16 @@ def as_bound(value: Any) -> Any:
     return value
 
 
+@overload
+def activity(name: Callable[P, R], /) -> Activity[P, R]: ...
+@overload
 def activity(
-    name: str, *, process: bool = False, queue: Queue | str | None = None
-) -> Callable[[Callable[P, R]], Activity[P, R]]:
+    name: str | None = None, *, process: bool = False, queue: Queue | str | None = None
+) -> Callable[[Callable[P, R]], Activity[P, R]]: ...
+def activity(name: Any = None, *, process: bool = False, queue: Queue | str | None = None) -> Any:
     """Declare a function as the activity ``name``, for example ``@activity("payments.charge")``.
+
+    Without a name, as in a bare ``@activity``, it has the function's qualified name, like an undecorated function.
 
     Use ``process`` for long computations: each attempt then runs in a separate process. The arguments and the
     result are serialized, and converted to the types that the function declares. The function must be a
@@ -253,9 +259,15 @@ def activity(
     """
 
     def wrap(function: Callable[P, R]) -> Activity[P, R]:
-        return Activity(name, function, process=process, queue=queue)
+        chosen = name if isinstance(name, str) else _default_name(function)
+        return Activity(chosen, function, process=process, queue=queue)
 
-    return wrap
+    return wrap if name is None or isinstance(name, str) else wrap(name)
+
+
+def _default_name(function: Callable[..., Any]) -> str:
+    """Return the name that a history records for an undecorated function."""
+    return invocation_of(function, (), {}).activity
 
 
 def _check_importable(name: str, function: Callable[..., Any]) -> None:

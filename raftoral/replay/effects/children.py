@@ -48,7 +48,7 @@ class _Child(Effect[T], Generic[T]):
         self.key = None if key is None else check_key(key)
         self.place = None
         if isinstance(fn, Workflow):
-            self.name, self.version, self.target = fn.name, fn.version, fn.function
+            self.name, self.version, self.target = fn.name, fn.pinned or 0, fn.function
             try:
                 self.given = dict(fn.signature.bind(*args, **kwargs).arguments)
             except TypeError as error:
@@ -86,8 +86,8 @@ class CallWorkflow(_Child[T], Generic[T]):
     """Run another workflow as a child, wait for it, and return its result.
 
     For example, ``CallWorkflow("receipt", receipt, order)``. The child's id is ``parent/generation/path``. If you
-    pass the workflow by name, the newest version runs, unless `at` selects one. If the child fails, its error is
-    raised here. If this run is cancelled, the child is cancelled too.
+    pass a name or a function with ``since``, the version for new runs is used, unless `at` selects one. If the child
+    fails, its error is raised here. If this run is cancelled, the child is cancelled too.
     """
 
     __slots__ = ()

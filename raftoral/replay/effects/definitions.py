@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar
+from copy import copy
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
 from raftoral.convert import signature_of
 from raftoral.errors import UsageError
@@ -15,6 +16,9 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+VERSIONS_MAX: Final = 10_000
+"""How many versions one function may serve. A registry has an entry for each."""
 
 Query: TypeAlias = "Callable[[Mapping[str, Any]], Any]"
 """A pure function that computes a result from a run's committed checkpoints, keyed by path."""
@@ -32,6 +36,7 @@ class Workflow(Generic[P, R]):
         version: int,
         function: Callable[P, Flow[R]],
         *,
+        since: int | None = None,
         queries: Mapping[str, Query] | None = None,
         search: tuple[str, ...] = (),
         raises: tuple[type[Exception], ...] = (),
@@ -52,10 +57,28 @@ class Workflow(Generic[P, R]):
             )
         if version < 1:
             raise UsageError(f"workflow {name}: versions are counted from 1, not {version}")
+        if since is not None and (type(since) is not int or not 1 <= since <= version):
+            raise UsageError(
+                f"workflow {name}: `since` is the oldest version that the function serves, from 1 to "
+                f"{version}, not {since!r:.60}"
+            )
+        if since is not None and version - since >= VERSIONS_MAX:
+            raise UsageError(
+                f"workflow {name}: a function serves at most {VERSIONS_MAX:,} versions, not all from {since} "
+                f"to {version}; number the versions consecutively, or raise `since`"
+            )
         for part in name.split("."):
             check_key(part)
         self.name = name
         self.version = version
+        self.since = since
+        self.versions = range(since or version, version + 1)
+        """The versions that the function serves."""
+        self.pinned = None if since else version
+        """The version that a start of this object takes; None if the cluster chooses, as for a name."""
+        self.declared = self
+        """The decorator's result, of which `at` makes copies."""
+        self._copies: dict[int, Workflow[P, R]] = {}
         self.function = function
         self.queries = {check_key(query): evaluate for query, evaluate in (queries or {}).items()}
         self.search = tuple(check_key(cell) for cell in search)
@@ -73,6 +96,27 @@ class Workflow(Generic[P, R]):
         """Create the generator for one run."""
         return self.function(*args, **kwargs)
 
+    def at(self, version: int) -> Workflow[P, R]:
+        """Return this workflow, pinned to one of its versions. Raises `UsageError` for any other version."""
+        if type(version) is not int or version not in self.versions:
+            first, last = self.versions[0], self.versions[-1]
+            served = f"version {last}" if first == last else f"versions {first} to {last}"
+            raise UsageError(f"`{self.__name__}` serves {self.name} {served}, not {version!r:.60}")
+        if version == self.pinned:
+            return self
+        if version not in self._copies:
+            pinned = copy(self)
+            pinned.version = pinned.pinned = version
+            self._copies.setdefault(version, pinned)
+        return self._copies[version]
+
+    def by_version(self) -> dict[int, Workflow[P, R]]:
+        """Return the code for each of `versions`: `declared` for the highest, and pinned copies for the others."""
+        highest = self.declared
+        return {
+            each: highest if each == highest.version else self.at(each) for each in self.versions
+        }
+
     def __repr__(self) -> str:
         return f"<workflow {self.name} version {self.version}>"
 
@@ -86,6 +130,7 @@ def workflow(
     name: str,
     *,
     version: int,
+    since: int | None = None,
     queries: Mapping[str, Query] | None = None,
     search: tuple[str, ...] = (),
     raises: tuple[type[Exception], ...] = (),
@@ -95,6 +140,10 @@ def workflow(
     updates: Mapping[str, Any] | None = None,
 ) -> Callable[[Callable[P, Flow[R]]], Workflow[P, R]]:
     """Declare a generator function as version ``version`` of the workflow ``name``.
+
+    With ``since``, the function serves all versions from that one to ``version``, and `run_version` tells them
+    apart. It may then be edited in place, as long as the live runs replay on it. Without ``since``, the code of a
+    deployed version is fixed.
 
     ``queries`` are pure functions of the run's committed checkpoints (a mapping from path to value). Any member
     of the run's group can evaluate them without running the workflow. ``search`` names the checkpoints by whose
@@ -118,6 +167,7 @@ def workflow(
             name,
             version,
             function,
+            since=since,
             queries=queries,
             search=search,
             raises=raises,
