@@ -8,6 +8,7 @@ Source: Python's manual ("Availability" in `os`); Apple's manual pages fsync(2) 
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
@@ -176,6 +177,52 @@ def interrupt() -> None:
         os.kill(os.getpid(), signal.SIGINT)
     else:  # On Windows, `os.kill` would terminate the process.
         signal.raise_signal(signal.SIGINT)
+
+
+def signal_hazards() -> Iterator[str]:
+    """Describe the signal settings of this process that harm a node. Only the application may change them."""
+    import signal
+
+    if signal.getsignal(signal.SIGPIPE) is signal.SIG_DFL:
+        yield (
+            "SIGPIPE has its default action, so a peer or client that disconnects can kill this process; "
+            "call `signal.signal(signal.SIGPIPE, signal.SIG_IGN)`, as Python does at its start"
+        )
+    if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
+        yield (
+            "SIGCHLD is ignored, so a worker process that dies is reported with the exit code 0; "
+            "call `signal.signal(signal.SIGCHLD, signal.SIG_DFL)`"
+        )
+
+
+def cpu_count(root: Path = Path("/")) -> int:
+    """Return how many CPUs this process may use, by its affinity and the quotas of its control groups, rounded up."""
+    affinity = getattr(os, "sched_getaffinity", None)
+    allowed = [len(affinity(0))] if affinity else []
+    return min([os.cpu_count() or 1, *allowed, *_cpu_quotas(root)])
+
+
+def _cpu_quotas(root: Path) -> Iterator[int]:
+    """Yield the CPU quota of this process's control group and of each of its ancestors, in cgroup v2 and v1."""
+    try:
+        lines = os.fsdecode((root / "proc/self/cgroup").read_bytes()).splitlines()
+    except OSError:
+        return
+    for line in lines:
+        controllers, _, name = line.partition(":")[2].partition(":")
+        if not controllers:
+            mount, files = root / "sys/fs/cgroup", ["cpu.max"]
+        elif "cpu" in controllers.split(","):
+            mount, files = root / "sys/fs/cgroup/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+        else:
+            continue
+        group = Path(name.lstrip("/"))
+        for each in (group, *group.parents):
+            with suppress(OSError, ValueError):  # Without a quota it is "max", or -1 in v1.
+                text = b" ".join((mount / each / file).read_bytes() for file in files)
+                quota, period = map(int, text.split())
+                if quota > 0:
+                    yield math.ceil(quota / period)
 
 
 def open_files_max() -> int | None:

@@ -9,7 +9,6 @@ do not slow down the start of a node without HTTP.
 from __future__ import annotations
 
 import asyncio
-import atexit
 import functools
 import os
 import threading
@@ -18,6 +17,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
+from raftoral.api.exits import ExitHook
 from raftoral.api.gunicorn import POLL_INTERVAL_S, StopDeadline, current_worker
 from raftoral.api.roles import Startup, choose_startup, is_setting_up_tests, options_for_tests
 from raftoral.api.workers import STOPPED_IN_FLIGHT, SharedNode
@@ -129,6 +129,7 @@ class BlockingNode(BlockingCalls):
 
     __doc__ = with_arguments(__doc__, Node)
     node: Node
+    _exit_hook: ExitHook | None = None
     _isolates_itself = True
     """Whether a start by a Django project whose tests are starting moves the node away from the project's cluster."""
 
@@ -197,14 +198,15 @@ class BlockingNode(BlockingCalls):
         return self._call_locks.setdefault(os.getpid(), threading.RLock())
 
     def _start_node(self) -> None:
-        self._loop, self._thread = loop_in_thread("raftoral-application")
+        # Async activities are the application's code, so their loop follows its policy.
+        self._loop, self._thread = loop_in_thread("raftoral-application", asyncio.new_event_loop)
         try:
             asyncio.run_coroutine_threadsafe(self.node.start(), self._loop).result()
         except BaseException:
             self._stop_thread()
             raise
         self._process, self._deferred = os.getpid(), False
-        atexit.register(self._stop_at_exit, self._process)
+        self._exit_hook = ExitHook(self.stop)
         if self.node.role != "client" and (worker := current_worker()) is not None:
             self._deadline = StopDeadline(worker, self.config.stop_grace.total_seconds(), self.stop)
 
@@ -215,17 +217,13 @@ class BlockingNode(BlockingCalls):
         """
         if self._deadline is not None:
             self._deadline.cancel()
-        atexit.unregister(self._stop_at_exit)
+        if self._exit_hook is not None:
+            self._exit_hook.cancel()
         self._deferred = False
         if self._loop is not None and not self._is_forked():
             with suppress(NodeStopped):  # Another thread has finished the stop.
                 self._wait(self.node.stop())
             self._stop_thread()
-
-    def _stop_at_exit(self, process: int) -> None:
-        """Stop the node at interpreter exit, except in a forked child, which has no node to stop."""
-        if os.getpid() == process:
-            self.stop()
 
     def _stop_thread(self) -> None:
         with self._call_lock():

@@ -14,6 +14,7 @@ import sys
 import threading
 from typing import TYPE_CHECKING, Any, Final
 
+from raftoral.api.exits import CLOSE_S, main_thread_locals
 from raftoral.runtime.execution.threads import is_exiting
 
 if TYPE_CHECKING:
@@ -22,19 +23,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.workers")
 
 POLL_INTERVAL_S: Final = 0.2
-CLOSE_S: Final = 2.0
-"""How long a node may need to close after its ``stop_grace``."""
 
 
 def current_worker() -> Any:
     """Return the gunicorn worker that this process runs, or None."""
     arbiter = getattr(sys.modules.get("gunicorn.arbiter"), "Arbiter", None)
-    if (code := getattr(getattr(arbiter, "spawn_worker", None), "__code__", None)) is None:
-        return None
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
-    while frame is not None and frame.f_code is not code:
-        frame = frame.f_back
-    worker = frame and frame.f_locals.get("worker")
+    worker = main_thread_locals(getattr(arbiter, "spawn_worker", None)).get("worker")
     return worker if getattr(worker, "pid", None) == os.getpid() else None
 
 

@@ -161,6 +161,7 @@ class _Process:
         self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
         with child_socket:
+            child_socket.setblocking(True)  # Whatever `socket.setdefaulttimeout` says.
             self._process = subprocess.Popen(  # noqa: S603 - runs our own module with this interpreter
                 [sys.executable, "-P", "-m", "raftoral_repl.serving", str(child_socket.fileno())],
                 pass_fds=(child_socket.fileno(),),

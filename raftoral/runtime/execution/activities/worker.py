@@ -323,6 +323,10 @@ def _convert_arguments(
 
 def main() -> None:
     """Serve the connection whose file descriptor is given on the command line."""
+    # Ignored and blocked signals are inherited. With SIGCHLD ignored, every program would seem to succeed.
+    for number in (signal.SIGCHLD, signal.SIGTERM):
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     # The node decides when a worker stops. Unlike `SIG_IGN`, a handler is not inherited by other programs.
     earlier = signal.signal(signal.SIGINT, lambda *_: None)
     after_fork(lambda: signal.signal(signal.SIGINT, earlier))
@@ -330,6 +334,7 @@ def main() -> None:
         logging.getLogger().addHandler(handler)
     connection = socket.socket(fileno=int(sys.argv[1]))
     connection.set_inheritable(False)
+    connection.setblocking(True)  # Whatever `socket.setdefaulttimeout` says, in either process.
     Worker(connection).serve()
 
 

@@ -1,0 +1,156 @@
+"""Stop a node gracefully, however its server ends the worker processes.
+
+- Before Python 3.13, a process that `multiprocessing` has forked skips `atexit`. Granian's workers are such processes.
+- Hypercorn terminates all its workers as soon as one has exited. So a worker that only forwards calls waits for a
+  sibling whose node is stopping.
+
+This module imports no server. `raftoral.api.gunicorn` handles gunicorn's deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import sys
+import threading
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.at_fork import close_in_forks
+from raftoral.runtime.execution.threads import is_exiting
+from raftoral.system import lock_file
+from raftoral.transport import unix
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+STOPPING: Final = "stopping"
+"""A file in the data folder that a stopping node keeps locked. It holds the id of its parent process."""
+
+POLL_INTERVAL_S: Final = 0.05
+CLOSE_S: Final = 2.0
+"""How long a node may need to close after its ``stop_grace``."""
+SIGNAL_SKEW_S: Final = 0.25
+"""How much later than its siblings a worker may notice that their server is stopping."""
+
+
+def main_thread_locals(function: object) -> Mapping[str, Any]:
+    """Return the local variables of a function that the main thread is in; empty if it is not."""
+    if (code := getattr(function, "__code__", None)) is None:
+        return {}
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
+    while frame is not None and frame.f_code is not code:
+        frame = frame.f_back
+    return frame.f_locals if frame else {}
+
+
+def _start_method() -> str | None:
+    """Return how `multiprocessing` has started this process, or None if it has not."""
+    module = sys.modules.get("multiprocessing")
+    return module.get_start_method() if module and module.parent_process() else None
+
+
+# ------------------------------------------------------------------ the end of this process
+class ExitHook:
+    """Calls ``stop`` after the last non-daemon thread of this process has ended, but not in its forks."""
+
+    def __init__(self, stop: Callable[[], None]) -> None:
+        self._stop, self._process = stop, os.getpid()
+        self._finalizer: Any = None
+        atexit.register(self._run)
+        if sys.version_info < (3, 13) and _start_method() in ("fork", "forkserver"):
+            from multiprocessing.util import Finalize
+
+            self._finalizer = Finalize(None, self._run_last, exitpriority=0)
+
+    def cancel(self) -> None:
+        """Remove the hook."""
+        atexit.unregister(self._run)
+        if self._finalizer is not None:
+            self._finalizer.cancel()
+
+    def _run(self) -> None:
+        if os.getpid() == self._process:
+            self._stop()
+
+    def _run_last(self) -> None:
+        """Finalizers run before the process joins its threads, which may still need the node."""
+        if not is_exiting():  # Otherwise `atexit` is running after all.
+            _LastThread(target=self._run, name="raftoral-exit", daemon=False).start()
+
+
+class _LastThread(threading.Thread):
+    """A thread that runs its target when only daemon threads and others of this class are left."""
+
+    def run(self) -> None:
+        while others := [
+            each
+            for each in threading.enumerate()
+            if each.is_alive() and not each.daemon and not isinstance(each, _LastThread)
+        ]:
+            others[0].join()
+        super().run()
+
+
+# ------------------------------------------------------------------ the workers of one server
+def server_drain_s() -> float | None:
+    """If this process's server is known to be stopping all its workers, return how long their requests may take."""
+    module = sys.modules.get("hypercorn.asyncio.run")
+    for name in ("asyncio_worker", "uvloop_worker"):
+        worker = main_thread_locals(getattr(module, name, None))
+        if (event := worker.get("shutdown_event")) is not None and event.is_set():
+            return float(worker["config"].graceful_timeout)
+    return None
+
+
+@contextmanager
+def announcing_stop(data: str) -> Iterator[None]:
+    """Let `wait_for_sibling` know, during the block, that the node of a data folder is stopping."""
+    path = Path(data, STOPPING)
+    with ExitStack() as stack:
+        with suppress(OSError):  # A full or lost disk must not prevent the stop.
+            file = stack.enter_context(path.open("ab", buffering=0))
+            lock_file(file.fileno())
+            stack.callback(_remove, path)
+            close_in_forks(file.fileno())
+            file.truncate(0)
+            file.write(b"%d" % os.getppid())
+        yield
+
+
+def _remove(path: Path) -> None:
+    with suppress(OSError):
+        path.unlink()
+
+
+def _is_sibling_stopping(data: str) -> bool:
+    """Only a sibling counts: a process that an activity has started would wait for its own end."""
+    import fcntl
+
+    with suppress(OSError), Path(data, STOPPING).open("rb") as file:
+        if file.read() == b"%d" % os.getppid():
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+    return False
+
+
+async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
+    """If another worker of this process's server is stopping the node of ``data``, wait until it has finished."""
+    if (drain_s := server_drain_s()) is not None:
+        start_s = drain_s + CLOSE_S
+    else:
+        start_s = SIGNAL_SKEW_S if _start_method() else 0.0
+    socket = unix.socket_of(data)
+    await _wait_while(lambda: socket.is_socket() and not _is_sibling_stopping(data), start_s)
+    await _wait_while(lambda: _is_sibling_stopping(data), stop_grace_s + CLOSE_S)
+
+
+async def _wait_while(condition: Callable[[], bool], seconds: float) -> None:
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + seconds
+    while clock() < deadline and condition():  # noqa: ASYNC110 - it depends on another process
+        await asyncio.sleep(POLL_INTERVAL_S)
