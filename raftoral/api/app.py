@@ -66,7 +66,7 @@ def application(
     probes = {
         "/livez": _handle_livez,
         "/readyz": _handle_readyz,
-        "/healthz": _handle_readyz,
+        "/healthz": _handle_healthz,
         "/openapi.json": _handle_openapi,
     }
     table: list[tuple[str, str, Any]]
@@ -188,10 +188,19 @@ async def _handle_livez(node: Served, request: Request) -> Response:
 
 
 async def _handle_readyz(node: Served, request: Request) -> Response:
+    return await _probe(node, request, awaits_start=True)
+
+
+async def _handle_healthz(node: Served, request: Request) -> Response:
+    return await _probe(node, request, awaits_start=False)
+
+
+async def _probe(node: Served, request: Request, *, awaits_start: bool) -> Response:
     try:
         node._check_alive()  # noqa: SLF001
         view = await node.status()
-        health = responses.Health(not view.waiting, view.node, view.waiting)
+        reason = view.waiting or (view.starting if awaits_start else "")
+        health = responses.Health(not reason, view.node, reason)
     except Unavailable as error:
         health = responses.Health(False, 0, str(error))
     return _encode_response(request, health, 200 if health.ok else 503)

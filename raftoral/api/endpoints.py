@@ -96,13 +96,14 @@ def _build_endpoint(operation: type[Call]) -> Endpoint:
 
 
 _LIVEZ_SUMMARY: Final = "Check whether the process is alive, even if the node is not ready."
-_READYZ_SUMMARY: Final = "Check whether this node can serve requests."
+_READYZ_SUMMARY: Final = "Check whether this node has caught up and can serve requests."
+_HEALTHZ_SUMMARY: Final = "Check whether this node can serve requests."
 
 ENDPOINTS: Final = (
     *map(_build_endpoint, OPERATIONS),
     Endpoint("livez", "GET", "/livez", "", _LIVEZ_SUMMARY, responses.Accepted),
     Endpoint("readyz", "GET", "/readyz", "", _READYZ_SUMMARY, responses.Health),
-    Endpoint("healthz", "GET", "/healthz", "", _READYZ_SUMMARY, responses.Health),
+    Endpoint("healthz", "GET", "/healthz", "", _HEALTHZ_SUMMARY, responses.Health),
 )
 
 

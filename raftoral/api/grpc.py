@@ -283,7 +283,8 @@ class _Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]
         if request.service not in ("", proto.SERVICE):
             await context.abort(grpc.StatusCode.NOT_FOUND, f"the service is {proto.SERVICE}")
         try:
-            is_ready = not (await self._node.status()).waiting
+            view = await self._node.status()
+            is_ready = not (view.waiting or view.starting)
         except Unavailable:
             is_ready = False
         return health_pb2.HealthCheckResponse(status="SERVING" if is_ready else "NOT_SERVING")

@@ -234,6 +234,11 @@ def groups(reader: Reader) -> dict[GroupId, list[NodeId]]:
     return _members(reader, b"g/")
 
 
+def target_voters(reader: Reader) -> dict[GroupId, list[NodeId]]:
+    """Return the target voters of every group, including group 0."""
+    return {MANAGEMENT: management_voters(reader), **groups(reader)}
+
+
 def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
     """Return the target learners (in-memory nodes and seats) of each execution group that has any."""
     return _members(reader, b"l/")

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.driver.cache_budget import CacheBudget
     from raftoral.runtime.execution.driver.executor import Executor
     from raftoral.runtime.execution.replays.guard import SlowCode
+    from raftoral.runtime.monitoring.readiness import FirstReadiness
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
     from raftoral.runtime.monitoring.symptoms import SymptomExchange
     from raftoral.runtime.queues.queues import Queues
@@ -64,6 +65,8 @@ class Observed(Protocol):
     tls: Tls | None
     api_certificate: ApiCertificate | None
     symptoms: SymptomExchange
+    readiness: FirstReadiness
+    incarnation: str
     is_running: bool
     phase: str
 

@@ -1,0 +1,146 @@
+"""Decides when a process is first ready: once it can stand in for the process that it replaces.
+
+A platform stops the next node as soon as `/readyz` succeeds, so being able to serve requests is not enough. Once all
+checks have passed together, they are never run again: a later move or deploy must not take nodes out of service.
+
+A check reads only local state, so it works beside any release. It must not wait for a node that is down, which a
+platform may start only after this one is ready.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from raftoral.formats import supports
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.cluster import encryption_keys, management
+from raftoral.machines.commands import SetZone
+from raftoral.machines.records import runs
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.kv import Reader
+    from raftoral.runtime.monitoring.observed import Observed
+
+log = logging.getLogger("raftoral.node")
+
+LOG_EVERY_S: Final = 10.0
+"""The minimum time between log lines about what a node is waiting for, and before the first."""
+
+
+class FirstReadiness:
+    """What a process is waiting for before it is first ready. Call all methods on the node's loop."""
+
+    def __init__(self, engine: Observed, *, is_new: bool) -> None:
+        """``is_new`` says that this process started without data."""
+        self.is_reached = False
+        self.checks: list[Callable[[], str]] = [
+            self._missing_keys,
+            self._unrecorded_zone,
+            self._missing_data,
+            self._missing_votes,
+            self._remaining_predecessor,
+        ]
+        """Each returns a reason to wait, or an empty string. Anyone can read the reason, so it quotes no value."""
+        self._engine = engine
+        self._is_new = is_new
+        self._clock = asyncio.get_running_loop().time
+        self._logged, self._logged_at = "", self._clock()
+
+    def reason(self) -> str:
+        """Return why this process has not been ready yet; an empty string from then on."""
+        if self.is_reached:
+            return ""
+        reason = self._engine.waiting or next(filter(None, (check() for check in self.checks)), "")
+        self.is_reached = not reason
+        return reason
+
+    def tick(self) -> None:
+        """Run the checks even if no probe arrives, and log a long wait."""
+        reason, now = self.reason(), self._clock()
+        if reason not in ("", self._logged) and now - self._logged_at >= LOG_EVERY_S:
+            log.info("this node is not ready yet: %s", reason)
+            self._logged, self._logged_at = reason, now
+
+    @property
+    def _topology(self) -> Reader:
+        return self._engine.host.groups[MANAGEMENT].state
+
+    def _missing_keys(self) -> str:
+        """Wait for the active keys that a running peer has. A key that all have lost would block every node."""
+        engine = self._engine
+        reports = encryption_keys.reports(
+            self._topology, [engine.node, *engine.transport.connected()]
+        )
+        own = reports.get(engine.node)
+        if own is None or own.source != encryption_keys.FILE:
+            return ""
+        missing = {key for each in reports.values() for key in each.ids}.difference(own.ids)
+        if missing.isdisjoint(encryption_keys.active_ids(self._topology)):
+            return ""
+        return "its key file lacks an encryption key that other nodes use; see `raftoral doctor`"
+
+    def _unrecorded_zone(self) -> str:
+        """Wait for the zone, which decides whether this node votes in group 0."""
+        if not supports(management.cluster_format(self._topology), SetZone.tag):
+            return ""
+        recorded = management.node(self._topology, self._engine.node)
+        is_recorded = recorded is not None and recorded.zone == self._engine.config.zone
+        return "" if is_recorded else "its zone is not recorded yet"
+
+    def _missing_data(self) -> str:
+        lagging = [
+            group
+            for group, members in management.target_members(self._topology).items()
+            if self._engine.node in members and not self._has_caught_up(group)
+        ]
+        return f"it is catching up with {_groups(lagging)}" if lagging else ""
+
+    def _has_caught_up(self, group: GroupId) -> bool:
+        """Return whether this node leads a group, or has applied its log up to this process's own `Publish`."""
+        engine = self._engine
+        replica = engine.host.groups.get(group)
+        if replica is None:
+            return False
+        published, _ = runs.members(replica.state).get(engine.node, ("", False))
+        return replica.raw.is_leader or published == engine.incarnation
+
+    def _missing_votes(self) -> str:
+        node, routing = self._engine.node, self._engine.services.routing
+        pending = [
+            group
+            for group, voters in management.target_voters(self._topology).items()
+            if node in voters and node not in routing.voters(group)
+        ]
+        return f"it does not vote yet in {_groups(pending)}" if pending else ""
+
+    def _remaining_predecessor(self) -> str:
+        """Wait for the removal of a lost node that this one replaces, since it still counts towards each majority.
+
+        That is the node with the same name or, for a new node, any that an operator is removing.
+        """
+        engine, leaving = self._engine, management.leaving_nodes(self._topology)
+        up = {engine.node, *engine.transport.connected()}
+        for node in management.nodes(self._topology):
+            is_lost = node.id in leaving and node.id not in up and not node.learns
+            is_replaced = self._is_new or node.name == engine.transport.local.name
+            if is_lost and is_replaced and self._can_be_removed(node.id):
+                return f"node {node.id} ({node.name}), which it replaces, is still being removed"
+        return ""
+
+    def _can_be_removed(self, node: NodeId) -> bool:
+        """Return whether each group that the node is still in has a majority."""
+        return not any(
+            self._engine.host.missing(group)
+            for group in management.groups(self._topology)
+            if (placed := management.last_placement(self._topology, group)) is None
+            or node in placed[1]
+        )
+
+
+def _groups(groups: Sequence[GroupId]) -> str:
+    return f"group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}"
