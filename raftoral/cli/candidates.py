@@ -30,13 +30,19 @@ class Candidate(NamedTuple):
 
 
 def load_candidates(files: Sequence[str]) -> list[Candidate]:
-    """Return the workflows of all files. Exits with 1 if a file has errors or a failing test."""
-    from raftoral.registry.bundles import SUFFIX
+    """Return the workflows of all targets; by default, those of ``[tool.raftoral]``.
 
+    Exits with 1 if a file has errors or a failing test, and with 2 if there is no workflow at all.
+    """
+    from raftoral.cli.sources import expand_folders, required_application
+    from raftoral.registry.bundles import SUFFIX
+    from raftoral.registry.targets import is_python
+
+    files = files or required_application().targets
     candidates: list[Candidate] = []
     failed = False
-    for file in files:
-        if file.endswith(".py") or (":" in file and not file.endswith(".rwf")):
+    for file in expand_folders(files):
+        if is_python(file):
             candidates += _from_registry(file)
         elif file.endswith(SUFFIX):
             bundle = _load_bundle(file).definitions
@@ -51,6 +57,8 @@ def load_candidates(files: Sequence[str]) -> list[Candidate]:
     if failed:
         print_error("nothing is deployed")
         raise typer.Exit(1)
+    if not candidates:
+        refuse(f"there is no workflow in {', '.join(files)}, so there is nothing to deploy")
     return candidates
 
 
@@ -77,12 +85,10 @@ def bundle_signature(files: Sequence[str]) -> bytes:
 
 def _from_registry(spec: str) -> list[Candidate]:
     """Return the workflows of a Python registry."""
-    from raftoral.registry.apps import load_app
+    from raftoral.registry.apps import load_code
     from raftoral.registry.definition import python_definition
 
-    workflows = [*load_app(spec, "").workflows.values()]
-    if not workflows:
-        refuse(f"{spec} registers no workflow, so there is nothing to deploy")
+    workflows = load_code(spec)[1].workflows.values()
     return [Candidate(python_definition(each), each) for each in workflows]
 
 
@@ -99,8 +105,6 @@ def _from_rwf(path: Path) -> list[Candidate] | None:
     if compiled.has_errors:
         print(render_all(compiled.diagnostics, source), file=sys.stderr, end="")
         return None
-    if not compiled.units:
-        refuse(f"{path} contains no workflow, so there is nothing to deploy")
     failures = [*failure_messages(compiled)]
     for line in failures:
         print_error(f"{path}: {line}")

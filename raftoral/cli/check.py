@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftoral.cli.options import refuse
-from raftoral.cli.sources import Paths, read_sources, rewrite_file
+from raftoral.cli.sources import read_sources, required_application, rewrite_file
+from raftoral.registry.targets import is_python
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -44,7 +45,14 @@ class CheckResult:
 
 
 def check(
-    paths: Paths,
+    paths: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[PATH]...",
+            help="`.rwf` files, folders, - for stdin, and a Python application, as for --with. "
+            "Default: what pyproject.toml names.",
+        ),
+    ] = None,
     fix: Annotated[bool, typer.Option("--fix", help="Apply the unambiguous fixes.")] = False,
     output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
     app: Annotated[
@@ -62,8 +70,20 @@ def check(
     the signatures of its activities with the declarations in the files. Exit code 0: no errors (there may be
     warnings); 1: errors.
     """
-    registry = _load_registry(app)
-    results = [_check_file(source, registry, fix=fix) for source in read_sources(paths)]
+    if not paths:
+        application = required_application()
+        paths, app = [*application.workflows], app or application.app
+    apps = [*filter(is_python, paths), *filter(None, [app])]
+    if len(apps) > 1:
+        refuse(f"give only one Python application, not {' and '.join(apps)}")
+    registry = _load_registry(apps[0]) if apps else None
+    sources = read_sources([path for path in paths if path not in apps])
+    results = [_check_file(source, registry, fix=fix) for source in sources]
+    if registry is not None and not sources:
+        count = _plural(len(registry.workflows), "Python workflow")
+        print(
+            f"{apps[0]} loads, with {count}; `raftoral lint` shows their warnings", file=sys.stderr
+        )
     match output:
         case Format.TEXT:
             _print_text(results)
@@ -75,9 +95,7 @@ def check(
     raise typer.Exit(1 if errors else 0)
 
 
-def _load_registry(app: str | None) -> Registry | None:
-    if app is None:
-        return None
+def _load_registry(app: str) -> Registry:
     from raftoral.errors import UsageError
     from raftoral.registry.apps import load_app
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _TARGET = typer.Argument(
     metavar="FILE|RUN",
-    help="An exported history (.rhx), a `.rwf` or `.py` file, or the id of a run.",
+    help="An exported history (.rhx), a `.rwf` or `.py` file, MODULE:NAME, a folder, or the id of a run.",
 )
 On = Annotated[
     str | None,
@@ -32,7 +32,7 @@ App = Annotated[
     typer.Option(
         "--app",
         metavar="FILE.py[:NAME]",
-        help="The application with the Python workflows and activities.",
+        help="The application with the Python workflows and activities; also MODULE:NAME.",
     ),
 ]
 
@@ -48,9 +48,16 @@ class Format(Enum):
 
 @contextmanager
 def _create_session(node: str, app: str | None) -> Iterator[Session]:
+    from raftoral.errors import UsageError
+    from raftoral.registry.pyproject import find_application
     from raftoral_repl.opening import Cluster, Sources
     from raftoral_repl.session import Session
 
+    try:
+        if app is None and (application := find_application()):
+            app = application.app or None
+    except UsageError as error:
+        print_error(f"warning: {error}")
     session = Session(Sources(Cluster(node), app))
     try:
         yield session
@@ -78,20 +85,27 @@ def repl(
 ) -> None:
     """Try and debug a workflow or a run: step forwards and back.
 
+    Without an argument, it opens the code that pyproject.toml names.
     A file is reloaded when you save it. Only the REPL's `deploy` command changes a cluster, and it prompts first.
     Type `help` for the commands. Exit code 1: the target could not be opened.
     """
     from raftoral.errors import RaftoralError
+    from raftoral.registry.pyproject import find_application
     from raftoral_repl.app import Pipe, interact
     from raftoral_repl.opening import DEMO
 
     if demo and target:
         refuse("--demo opens a sample run, so it cannot be combined with a file or run")
+    application = None if target or demo or app or on else find_application()
     with _create_session(node, app) as session:
         problem, session.may_deploy = "", True
+        if application:
+            session.sources.folders = application.workflows
         try:
             if target or demo:
                 session.open(target or DEMO, on, generation)
+            elif application:
+                session.open_application()
         except RaftoralError as error:
             problem = str(error)
         if (

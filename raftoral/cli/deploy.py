@@ -86,12 +86,13 @@ class Report:
 
 def deploy(
     files: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
-            metavar="FILE...",
-            help="`.rwf` files, Python registries such as app.py:registry, or one bundle.",
+            metavar="[FILE]...",
+            help="`.rwf` files or folders, Python registries (app.py, MODULE:NAME), or one bundle. "
+            "Default: what pyproject.toml names.",
         ),
-    ],
+    ] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Check everything and deploy nothing.")
     ] = False,
@@ -141,6 +142,7 @@ def deploy(
         refuse("--max-failed compares with the previous version, so it needs --percent below 100")
     if min_runs is not None and max_failed is None:
         refuse("--min-runs applies to a failure limit; add --max-failed")
+    files = files or []
     candidates = load_candidates(files)
     signature = signature_of(sign, [each.definition for each in candidates]) or bundle_signature(
         files

@@ -15,7 +15,8 @@ def dev(
         list[str] | None,
         typer.Argument(
             metavar="[FILE]...",
-            help="A Python application (app.py, app.py:NAME or MODULE:NAME), and `.rwf` files.",
+            help="A Python application (app.py, app.py:NAME or MODULE:NAME), and `.rwf` files or folders. "
+            "Default: what pyproject.toml names.",
         ),
     ] = None,
     data: Annotated[Path, typer.Option("--data", help="The node's data folder.")] = Path(
@@ -30,13 +31,20 @@ def dev(
     When you save a file, its workflows are reloaded immediately, under the same version. Live runs continue on
     the new code if their histories replay on it. The other runs are listed, and wait for compatible code.
     """
+    from raftoral.cli.sources import expand_folders
+    from raftoral.registry.pyproject import find_application
+    from raftoral.registry.targets import is_python, split_target
+
     parse_host_port(http, "--http")
-    rwf_files = [Path(file) for file in files or () if file.endswith(".rwf")]
-    apps = [file for file in files or () if not file.endswith(".rwf")]
+    if not files and (application := find_application()):
+        files = application.targets
+    rwf_paths = [file for file in files or () if not is_python(file)]
+    apps = [file for file in files or () if is_python(file)]
     if len(apps) > 1:
         refuse(f"give only one Python application, not {' and '.join(apps)}")
-    for path in (*rwf_files, *(Path(app.partition(":")[0]) for app in apps if ".py" in app)):
-        if not path.is_file():
+    scripts = [file for file, _ in map(split_target, apps) if file.endswith(".py")]
+    for path in (*expand_folders(rwf_paths), *scripts):
+        if not Path(path).is_file():
             refuse(f"file {path} not found")
     import asyncio
 
@@ -49,7 +57,7 @@ def dev(
     logs.set_up("info")
     try:
         require_unix()
-        work = develop(apps[0] if apps else "", rwf_files, data, http)
+        work = develop(apps[0] if apps else "", [*map(Path, rwf_paths)], data, http)
         asyncio.run(until_signal(work, STOP_GRACE_S))
     except UsageError as error:
         refuse(str(error))

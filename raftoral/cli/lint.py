@@ -28,7 +28,8 @@ def lint(
         list[str] | None,
         typer.Argument(
             metavar="[PATH|MODULE:NAME]...",
-            help="Files, folders, or the import name of a workflow or registry. Default: the current folder.",
+            help="Files, folders, or the import name of a workflow or registry. "
+            "Default: the project, or the current folder.",
         ),
     ] = None,
     output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
@@ -39,7 +40,7 @@ def lint(
     """
     from raftoral.lint.check import Checked
 
-    results = [_lint_target(target) for target in targets or ["."]]
+    results = [_lint_target(target) for target in targets or _default_targets()]
     reports = {report.source.path: report for one in results for report in one.reports}
     checked = Checked(
         tuple(name for one in results for name in one.workflows), tuple(reports.values())
@@ -52,6 +53,20 @@ def lint(
         case Format.SARIF:
             _print_sarif(checked)
     raise typer.Exit(1 if checked.has_errors else 0)
+
+
+def _default_targets() -> list[str]:
+    """Return the project's folder, and its application if that is elsewhere. Without a project, the current folder."""
+    from raftoral.registry.pyproject import find_application
+    from raftoral.registry.targets import python_file
+
+    application = find_application()
+    if application is None:
+        return ["."]
+    file = python_file(application.app)
+    root = application.root
+    is_covered = file and file.resolve().is_relative_to(root) and "site-packages" not in file.parts
+    return [str(root)] if is_covered or not application.app else [str(root), application.app]
 
 
 def _lint_target(target: str) -> Checked:

@@ -20,7 +20,9 @@ from raftoral.cli.candidates import read_source
 from raftoral.cli.options import print_error
 from raftoral.cli.process import startup_line
 from raftoral.errors import RaftoralError, UsageError
-from raftoral.registry.apps import load_app, source_folders
+from raftoral.registry.apps import files_of_error, load_app, source_folders
+from raftoral.registry.files import workflow_files
+from raftoral.registry.targets import python_file, rwf_files
 from raftoral.system import working_folder
 
 if TYPE_CHECKING:
@@ -32,16 +34,16 @@ STOP_GRACE_S: Final = 1.0
 """How long activities may continue after an edit. They are then interrupted, and retried later."""
 
 
-async def develop(app: str, rwf_files: list[Path], data: Path, http: str) -> None:
+async def develop(app: str, rwf_paths: list[Path], data: Path, http: str) -> None:
     """Run one node with the workflows of a Python application and of `.rwf` files, reloading on change."""
     folder = Path.cwd()  # The application may change it.
-    files = FileWatcher([*rwf_files, *([Path(app.partition(":")[0])] if app else [])])
+    files = FileWatcher([*rwf_paths, *([python_file(app) or Path(app)] if app else [])])
     problem: UsageError | None = None
     try:
         registry = load_app(app) if app else None
     except UsageError as error:
         problem = error
-    files.add_loaded()
+    files.add_loaded(problem)
     if problem is not None:
         print_error(f"{problem}\nThe node will start when you save a fix.")
         await files.changed()
@@ -56,11 +58,11 @@ async def develop(app: str, rwf_files: list[Path], data: Path, http: str) -> Non
     )
     node.shared = False  # Fail if the data folder is in use, instead of joining the other process.
     async with node:
-        await _deploy(node, rwf_files, folder)
+        await _deploy(node, rwf_paths, folder)
         print(await startup_line(node), flush=True)
         failure = asyncio.create_task(node.failed())
         try:
-            code = await _redeploy_until_python_changes(node, rwf_files, folder, files, failure)
+            code = await _redeploy_until_python_changes(node, rwf_paths, folder, files, failure)
         finally:
             failure.cancel()
             await asyncio.wait([failure])
@@ -72,7 +74,7 @@ async def develop(app: str, rwf_files: list[Path], data: Path, http: str) -> Non
 
 async def _redeploy_until_python_changes(
     node: Node,
-    rwf_files: list[Path],
+    rwf_paths: list[Path],
     folder: Path,
     files: FileWatcher,
     failure: asyncio.Task[BaseException],
@@ -86,17 +88,19 @@ async def _redeploy_until_python_changes(
             raise failure.result()
         saved = change.result()
         if any(file.suffix == ".rwf" for file in saved):
-            await _deploy(node, rwf_files, folder)
+            await _deploy(node, rwf_paths, folder)
         code = [file for file in saved if file.suffix == ".py"]
         if code and all(map(_check_syntax, code)):
             return code
 
 
-async def _deploy(node: Node, rwf_files: Iterable[Path], folder: Path) -> None:
-    for path in rwf_files:
+async def _deploy(node: Node, rwf_paths: Iterable[Path], folder: Path) -> None:
+    base = Path() if working_folder() == str(folder) else folder
+    for path in (file for each in rwf_paths for file in rwf_files(base / each)):
         try:
-            source = read_source(path if working_folder() == str(folder) else folder / path)
-            await node.deploy(source, path=str(path))
+            source = read_source(path)
+            if workflow_files([path]):  # The other files are only imported.
+                await node.deploy(source, path=str(path))
         except RaftoralError as error:
             print_error(str(error))
         except typer.Exit:
@@ -126,12 +130,16 @@ class FileWatcher:
     """Detects changes to the `.py` and `.rwf` files in the folders of the loaded code."""
 
     def __init__(self, named: Iterable[Path]) -> None:
-        self._folders = {file.resolve().parent for file in named}
+        paths = [path.resolve() for path in named]
+        self._trees = [path for path in paths if path.is_dir()]
+        self._folders = {path.parent for path in paths if path not in self._trees}
         self._snapshot = self._scan()
 
-    def add_loaded(self) -> None:
-        """Also watch the folders of the modules that have been imported since."""
+    def add_loaded(self, problem: BaseException | None) -> None:
+        """Also watch the folders of the modules that have been imported since, or have failed with ``problem``."""
         self._folders |= source_folders()
+        if problem is not None:
+            self._folders |= {Path(file).parent for file in files_of_error(problem)}
         self._snapshot = {**self._scan(), **self._snapshot}
 
     async def changed(self) -> list[Path]:
@@ -143,11 +151,13 @@ class FileWatcher:
 
     def _scan(self) -> dict[Path, tuple[int, int]]:
         stats = {}
+        files = [file for tree in self._trees for file in rwf_files(tree)]
         for folder in self._folders:
-            for file in (*folder.glob("*.py"), *folder.glob("*.rwf")):
-                try:
-                    status = file.stat()
-                except OSError:
-                    continue  # Removed since the folder was listed.
-                stats[file] = status.st_mtime_ns, status.st_size
+            files += (*folder.glob("*.py"), *folder.glob("*.rwf"))
+        for file in files:
+            try:
+                status = file.stat()
+            except OSError:
+                continue  # Removed since the folder was listed.
+            stats[file] = status.st_mtime_ns, status.st_size
         return stats

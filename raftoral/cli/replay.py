@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -72,11 +72,14 @@ def replay(
     raise typer.Exit(1 if seed_report or any(divergence for _, _, divergence in results) else 0)
 
 
-def _select_code(view: HistoryView, registry: Any, on: Path | None) -> Code:
+def _select_code(view: HistoryView, registry: Code, on: Path | None) -> Code:
     """Return the code to replay on: the workflow in the `.rwf` file ``on`` if it applies, else the registry."""
+    from raftoral.registry.files import workflow_file
     from raftoral.testing.running import rwf
 
-    return rwf(on, view.name) if on is not None and view.kind != "python" else registry
+    if on is None or view.kind == "python":
+        return registry
+    return rwf(workflow_file(on, view.name), view.name)
 
 
 def _replay_with_other_seeds(files: list[Path], app: str | None) -> str:
@@ -127,12 +130,13 @@ def _print_json(results: list[tuple[Path, HistoryView, Divergence | None]]) -> N
 
 def replay_check(
     paths: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
-            metavar="FILE... HISTORIES/",
-            help="The files, as for `raftoral deploy`, then a folder of histories (FILE.rhx).",
+            metavar="[FILE]... [HISTORIES/]",
+            help="The files, as for `raftoral deploy`, then a folder of histories (FILE.rhx). "
+            "Default: what pyproject.toml names.",
         ),
-    ],
+    ] = None,
     fetch: Annotated[
         bool,
         typer.Option(
@@ -149,11 +153,13 @@ def replay_check(
     from raftoral.cli.candidates import load_candidates
     from raftoral.cli.compatibility import Sample, replay_by_shape
     from raftoral.cli.deploy import shape_json
+    from raftoral.cli.sources import required_application
+    from raftoral.registry.pyproject import find_application
     from raftoral.testing.histories import earlier_generations
 
-    *files, folder = paths
+    *files, folder = paths or [required_application().histories]
     is_missing = not Path(folder).is_dir()
-    if not files or (is_missing and _names_code(folder)):
+    if not (files or find_application()) or (is_missing and _names_code(folder)):
         refuse("give the files first, then the folder of histories")
     if is_missing and not fetch:
         refuse(f"the folder {folder} does not exist; --fetch creates it and saves some histories")

@@ -15,18 +15,40 @@ import typer
 from raftoral.cli import cache
 from raftoral.cli.options import fail, refuse
 from raftoral.registry.files import BYTES_MAX, read_file
+from raftoral.registry.pyproject import find_application
+from raftoral.registry.targets import rwf_files
 from raftoral.textfiles import NotText, decode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.lang.source import Source
+    from raftoral.registry.pyproject import Application
 
 STDIN: Final = "-"
 
 Paths = Annotated[
     list[str], typer.Argument(metavar="PATH...", help="`.rwf` files, folders, or - for stdin.")
 ]
+
+
+def required_application() -> Application:
+    """Return ``[tool.raftoral]``, for a command that was given no code. Exits with 2 if there is none."""
+    return find_application() or refuse(
+        "name the code: as an argument, or in [tool.raftoral] of pyproject.toml"
+    )
+
+
+def expand_folders(targets: Sequence[str]) -> list[str]:
+    """Replace each folder with its `.rwf` files. Exits with 2 if it has none."""
+    expanded: list[str] = []
+    for target in targets:
+        if not Path(target).is_dir():
+            expanded.append(target)
+        else:
+            files = rwf_files(Path(target)) or refuse(f"there is no .rwf file in {target}")
+            expanded += map(str, files)
+    return [*dict.fromkeys(expanded)]
 
 
 def read_sources(paths: Sequence[str]) -> list[Source]:
@@ -51,26 +73,12 @@ def _read_files(path: str) -> Iterator[tuple[str, bytes]]:
     if path == STDIN:
         yield "<stdin>", sys.stdin.buffer.read(BYTES_MAX)
         return
-    location = Path(path)
     try:
-        if not location.is_dir():
-            yield path, read_file(location)
-            return
-        files = [
-            file for file in sorted(location.rglob("*.rwf")) if not _is_skipped(file, location)
-        ]
-        if not files:
-            refuse(f"there is no .rwf file in {path}")
-        for file in files:
-            yield str(file), read_file(file)
+        for file in expand_folders([path]):
+            yield file, read_file(Path(file))
     except OSError as error:
         hint = "; pass `-` to read it from standard input" if error.errno == errno.EINVAL else ""
         refuse(f"cannot read {error.filename or path}: {error.strerror}{hint}")
-
-
-def _is_skipped(path: Path, folder: Path) -> bool:
-    hidden = any(part.startswith(".") for part in path.relative_to(folder).parts)
-    return hidden or path.is_dir()
 
 
 def decode_source(name: str, data: bytes) -> Source:

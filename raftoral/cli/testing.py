@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftoral.cli.sources import read_sources
+from raftoral.cli.sources import expand_folders, read_sources
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -86,7 +86,8 @@ def run_tests(
         list[str] | None,
         typer.Argument(
             metavar="[PATH]...",
-            help="`.rwf` files, folders, or - for stdin. Default: the current folder.",
+            help="`.rwf` files, folders, or - for stdin. "
+            "Default: the current folder, and what pyproject.toml names.",
         ),
     ] = None,
     crash: Annotated[
@@ -117,7 +118,7 @@ def run_tests(
     a file has errors.
     """
     injection = Injection(crashes=crash is not None, faults=faults is not None, coverage=coverage)
-    results = (_test_file(source, injection) for source in read_sources(paths or ["."]))
+    results = (_test_file(source, injection) for source in read_sources(paths or _default_paths()))
     match output:
         case Format.TEXT:
             files = _print_text(results)
@@ -133,6 +134,22 @@ def run_tests(
             print(format_junit(files))
     failed = any(file.errors or any(each.failures for each in file.cases) for file in files)
     raise typer.Exit(1 if failed else 0)
+
+
+def _default_paths() -> list[str]:
+    """Return the `.rwf` files of the current folder and of ``[tool.raftoral]``."""
+    from raftoral.registry.pyproject import find_application
+    from raftoral.registry.targets import rwf_files
+
+    application = find_application()
+    if application is None:
+        return ["."]
+    nearby = (file for file in rwf_files(Path()) if "site-packages" not in file.parts)
+    named = map(Path, expand_folders(application.workflows))
+    files = {file.resolve(): str(file) for file in (*named, *nearby)}
+    if not files:
+        print("the project has no .rwf file; run `pytest` for Python workflows", file=sys.stderr)
+    return [*files.values()]
 
 
 # ------------------------------------------------------------------ running

@@ -1,4 +1,4 @@
-"""Load the application's registry from the file or module that `--app` names.
+"""Load the application's registry from the file or module that a command names.
 
 This is the only place that imports application code by name. The name comes from this process's command line,
 never from a log entry or a peer.
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RaftoralError, UsageError
+from raftoral.registry.targets import import_roots, package_module, package_root, split_target
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -27,18 +28,16 @@ def load_app(spec: str, prefix: str = "--app: ") -> Registry:
     """Return the registry named by ``FILE.py:NAME`` or ``MODULE:NAME``.
 
     A bare ``FILE.py`` means the file's only registry or, if it has none, a new registry of its workflows and
-    activities. A file is loaded by path, with its folder on ``sys.path``. A module is imported with the current
-    folder on ``sys.path``, as with ``python -m``.
+    activities. `raftoral.registry.targets` decides where a file's or a module's imports are found.
 
     Raises `UsageError`, starting with ``prefix``, if the object is not found or is not a `Registry`, or if
     importing the module fails.
     """
     from raftoral.registry.app import Registry
 
-    if spec.endswith(".py"):
-        return _only_registry(_import_target(spec, prefix), spec, prefix)
-    target, name, registry = _resolve_spec(spec, prefix)
+    _, registry = _resolve_spec(spec, prefix)
     if not isinstance(registry, Registry):
+        target, name = split_target(spec)
         raise UsageError(
             f"{prefix}{name!r} in {target} is a {type(registry).__name__}; it must be a "
             "raftoral.Registry(workflows=[...], activities=[...])"
@@ -65,19 +64,24 @@ def _only_registry(module: ModuleType, spec: str, prefix: str) -> Registry:
 
 
 def load_workflows(spec: str) -> list[Workflow[Any, Any]]:
-    """Return the workflows named by ``FILE.py:NAME`` or ``MODULE:NAME``, without linting them.
-
-    ``NAME`` is a workflow or a registry. Raises `UsageError` like `load_app`.
-    """
-    from raftoral.registry.app import Registry, unchecked
-    from raftoral.replay.effects import Workflow
+    """Return the workflows that `load_code` finds, without linting them."""
+    from raftoral.registry.app import unchecked
 
     with unchecked():
-        target, name, value = _resolve_spec(spec, "")
+        return [*load_code(spec)[1].workflows.values()]
+
+
+def load_code(spec: str) -> tuple[ModuleType, Registry]:
+    """Return a target's module and registry, like `load_app`. Here ``NAME`` may also be a single workflow."""
+    from raftoral.registry.app import Registry
+    from raftoral.replay.effects import Workflow
+
+    module, value = _resolve_spec(spec, "")
     if isinstance(value, Registry):
-        return list(value.workflows.values())
+        return module, value
     if isinstance(value, Workflow):
-        return [value]
+        return module, Registry(workflows=[value])
+    target, name = split_target(spec)
     raise UsageError(
         f"{name!r} in {target} is a {type(value).__name__}; it must be a workflow or a "
         "raftoral.Registry"
@@ -85,23 +89,25 @@ def load_workflows(spec: str) -> list[Workflow[Any, Any]]:
 
 
 def load_file(path: Path) -> ModuleType:
-    """Execute a Python file and return its module. Raises `UsageError` if the file does not exist."""
+    """Import a Python file and return its module. Raises `UsageError` if the file does not exist."""
     return _import_file(path, "")
 
 
-def _resolve_spec(spec: str, prefix: str) -> tuple[str, str, object]:
-    """Resolve ``FILE.py:NAME`` or ``MODULE:NAME`` to (file or module, name, object).
+def _resolve_spec(spec: str, prefix: str) -> tuple[ModuleType, object]:
+    """Import a Python target, and return its module and the object that it names.
 
     Error messages start with ``prefix``, which names the command-line option.
     """
-    target, colon, name = spec.rpartition(":")
-    if not colon or not target or not name.isidentifier():
+    target, name = split_target(spec)
+    if not target or not (name.isidentifier() or target == spec):
         raise UsageError(
             f"{prefix}write FILE.py:NAME or MODULE:NAME, such as app.py:registry, not {spec!r}"
         )
     module = _import_target(target, prefix)
+    if not name:
+        return module, _only_registry(module, spec, prefix)
     try:
-        return target, name, getattr(module, name)
+        return module, getattr(module, name)
     except AttributeError:
         raise UsageError(f"{prefix}{target} has nothing named {name!r}") from None
 
@@ -129,6 +135,14 @@ def source_folders() -> set[Path]:
     return {Path(file).parent for file in files if file and not file.startswith(INSTALLED)}
 
 
+def files_of_error(error: BaseException) -> list[str]:
+    """Return the user's files that are involved in a failed import."""
+    error = error.__cause__ or error
+    frames = traceback.walk_tb(error.__traceback__)
+    files = (getattr(error, "filename", None), *(frame.f_code.co_filename for frame, _ in frames))
+    return [str(file) for file in files if file and not str(file).startswith(INSTALLED)]
+
+
 def _error_location(error: Exception) -> str:
     """Return ``file:line`` of an error: the innermost frame outside installed packages."""
     if isinstance(error, SyntaxError):
@@ -148,10 +162,46 @@ INSTALLED: Final = (
 
 
 def _import_file(path: Path, prefix: str) -> ModuleType:
-    """Execute a file as a module, adding its folder to ``sys.path`` and the module to ``sys.modules``."""
+    """Import a file as a module of its package, or as a script."""
     if not path.is_file():
         raise UsageError(f"{prefix}there is no file {path}")
+    in_package = package_module(path.resolve())
+    return _import_in_package(path.resolve(), *in_package) if in_package else _import_script(path)
+
+
+def _import_in_package(path: Path, root: Path, name: str) -> ModuleType:
+    """Import the module ``name`` from ``root``, even if another copy of its package is installed or imported."""
+    package = name.partition(".")[0]
+    _add_to_path(root)
+    if not _is_found_at(package, root / package):
+        if package in sys.stdlib_module_names or package == "raftoral":
+            return _import_script(path)  # Its imports mean the library.
+        sys.path.insert(0, str(root))
+        for loaded in [each for each in sys.modules if each.partition(".")[0] == package]:
+            del sys.modules[loaded]
+    # Up to release 0.5 every file was a script: it could import its neighbours, and be imported, by bare names.
+    _add_to_path(path.parent, last=True)
+    module = importlib.import_module(name)
+    if _is_found_at(path.stem, path):
+        sys.modules.setdefault(path.stem, module)
+    return module
+
+
+def _is_found_at(name: str, path: Path) -> bool:
+    """Return whether ``import name`` gives the file or folder ``path``."""
+    try:
+        spec = importlib.util.find_spec(name)
+    except ValueError:  # It is imported, and has no spec.
+        return False
+    places = (spec.origin, *(spec.submodule_search_locations or ())) if spec else ()
+    return any(place and Path(place).resolve() == path for place in places)
+
+
+def _import_script(path: Path) -> ModuleType:
+    """Execute a file as a module, adding its folder to ``sys.path`` and the module to ``sys.modules``."""
     _add_to_path(path.resolve().parent)
+    for root in (package_root(path.resolve()), Path.cwd()):  # The project's other packages.
+        _add_to_path(root, last=True)
     spec = importlib.util.spec_from_file_location(path.stem, path.resolve())
     assert spec is not None
     assert spec.loader is not None
@@ -167,7 +217,8 @@ def _import_file(path: Path, prefix: str) -> ModuleType:
 
 
 def _import_module(name: str, prefix: str) -> ModuleType:
-    _add_to_path(Path.cwd())
+    for root in reversed(import_roots(name)):
+        _add_to_path(root)
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
@@ -179,6 +230,6 @@ def _import_module(name: str, prefix: str) -> ModuleType:
         raise
 
 
-def _add_to_path(folder: Path) -> None:
+def _add_to_path(folder: Path, *, last: bool = False) -> None:
     if str(folder) not in sys.path:
-        sys.path.insert(0, str(folder))
+        sys.path.insert(len(sys.path) if last else 0, str(folder))

@@ -5,10 +5,12 @@ from __future__ import annotations
 import errno
 from typing import TYPE_CHECKING, Final
 
+from raftoral.errors import UsageError
 from raftoral.lang.source import Source
+from raftoral.registry.targets import rwf_files
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from pathlib import Path
 
 BYTES_MAX: Final = 1024 * 1024
@@ -37,3 +39,34 @@ def import_loader(file: Path) -> Callable[[str], Source | None]:
             return None
 
     return load
+
+
+def workflow_files(paths: Iterable[Path]) -> dict[str, Path]:
+    """Return the file with the newest version of each workflow in some files and folders.
+
+    A file that cannot be read or parsed is listed under its stem, so that opening it reports the error.
+    """
+    from raftoral.lang.ast import WorkflowDef
+    from raftoral.lang.diagnostics import Diagnostics
+    from raftoral.lang.parse import parse
+
+    versions: list[tuple[str, int, Path]] = []
+    for file in (file for path in paths for file in rwf_files(path)):
+        source = import_loader(file)(file.name)
+        tree = None if source is None else parse(source.clean(), Diagnostics())
+        if tree is None:
+            versions.append((file.stem, 0, file))
+            continue
+        workflows = (item for item in tree.items if isinstance(item, WorkflowDef) and item.block)
+        versions += ((each.name.text, each.version or 0, file) for each in workflows)
+    return {name: file for name, _, file in sorted(versions)}
+
+
+def workflow_file(path: Path, name: str) -> Path:
+    """Return the file of a folder that has the workflow ``name``. A file stands for itself."""
+    if not path.is_dir():
+        return path
+    files = workflow_files([path])
+    if name not in files:
+        raise UsageError(f"{path} has no workflow {name}; it has {', '.join(files) or 'none'}")
+    return files[name]

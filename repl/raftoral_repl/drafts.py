@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.lang.inspecting import Inspector
-from raftoral.registry.apps import INSTALLED, load_app
+from raftoral.registry.apps import INSTALLED, files_of_error, load_code
 from raftoral.registry.files import import_loader
+from raftoral.registry.targets import is_python, python_file
 from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.python import Project, PythonCode
 from raftoral_repl.rwf import RwfCode, read_source
@@ -28,19 +29,20 @@ class Draft:
     """A `.rwf` or `.py` file. If loading fails, ``problem`` is the error and the last valid code stays in use.
 
     ``codes`` holds one `Code` per workflow version in the file. ``registry`` is set only for Python.
+    ``modules`` are the user's modules that the session has imported; each load replaces them.
     """
 
-    def __init__(self, spec: str) -> None:
+    def __init__(self, spec: str, modules: dict[str, Any]) -> None:
         self.spec = spec
-        """``FILE.rwf``, ``FILE.py`` or ``FILE.py:NAME``."""
-        self.path = spec if spec.endswith((".rwf", ".py")) else spec.rpartition(":")[0]
+        """``FILE.rwf``, ``FILE.py[:NAME]`` or ``MODULE:NAME``."""
+        self.path = _source_path(spec)
         self.codes: list[Code] = []
         self.registry: Registry | None = None
         self.problem = ""
         self.has_tests = False
         self._expression_code: Code | None = None
         self._stamps: dict[str, object] = {}
-        self._modules: dict[str, Any] = {}
+        self._modules = modules
         self.load()
 
     @property
@@ -54,6 +56,10 @@ class Draft:
         if self._expression_code is None:
             raise UsageError(f"{self.path} has errors; fix and save it, or type `reload`")
         return self._expression_code
+
+    def has_workflow(self, name: str) -> bool:
+        """Return whether the file has any version of a workflow."""
+        return any(each.definition.name == name for each in self.codes)
 
     def workflow(self, name: str, version: int = 0) -> Code:
         """Return the given version of a workflow, falling back to the newest."""
@@ -99,54 +105,62 @@ class Draft:
     def _load_python(self) -> None:
         """Import the file and the user's modules afresh. On failure, restore the previous modules."""
         for name in self._modules:
-            sys.modules.pop(name, None)
+            _forget(name)
         importlib.invalidate_caches()
         linecache.checkcache()
-        before, stem = {**sys.modules}, Path(self.path).stem
+        before = {**sys.modules}
         # Python validates cached bytecode by size and mtime in whole seconds, which can miss a quick edit.
         old_setting, sys.dont_write_bytecode = sys.dont_write_bytecode, True
         try:
-            registry = load_app(self.spec, "")
-            project = Project([*registry.workflows.values()], vars(sys.modules[stem]))
+            module, registry = load_code(self.spec)
+            project = Project([*registry.workflows.values()], vars(module))
             codes: list[Code] = [project.code(each) for each in registry.workflows.values()]
         except BaseException as error:
-            for name in self._user_modules(before):
-                del sys.modules[name]
+            for name in user_modules(before):
+                _forget(name)
             sys.modules.update(self._modules)
-            for file in _files_in_traceback(error.__cause__ or error):
+            for file in filter(_is_user_file, files_of_error(error)):
                 self._stamps.setdefault(file, _file_stamp(file))
             raise
         finally:
             sys.dont_write_bytecode = old_setting
-        self._modules = self._user_modules(before)
-        for module in self._modules.values():
-            project.lines(
-                module.__file__
-            )  # Cache the source now; it may change before it is shown.
-            self._stamps.setdefault(module.__file__, _file_stamp(module.__file__))
+        self._modules.clear()
+        self._modules.update(user_modules(before))
+        for file in (each.__file__ for each in self._modules.values()):
+            project.lines(file)  # Cache the source now; it may change before it is shown.
+            self._stamps.setdefault(file, _file_stamp(file))
         self.registry, self.codes = registry, codes
         self._expression_code = codes[0] if codes else PythonCode.without_workflow(project)
 
-    def _user_modules(self, before: dict[str, Any]) -> dict[str, Any]:
-        """Return the modules of the user's project that were imported since ``before``."""
-        return {
-            name: module
-            for name, module in [*sys.modules.items()]
-            if before.get(name) is not module and _is_user_file(getattr(module, "__file__", None))
-        }
+
+def user_modules(before: dict[str, Any]) -> dict[str, Any]:
+    """Return the modules of the user's project that were imported since ``before``."""
+    return {
+        name: module
+        for name, module in [*sys.modules.items()]
+        if before.get(name) is not module and _is_user_file(getattr(module, "__file__", None))
+    }
+
+
+def _source_path(spec: str) -> str:
+    """Return the file that a target names, as the user would write it."""
+    if spec.endswith(".py") or not is_python(spec) or (file := python_file(spec)) is None:
+        return spec
+    return str(file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file)
+
+
+def _forget(name: str) -> None:
+    """Remove a module, also from its package, where ``from package import module`` would still find it."""
+    module = sys.modules.pop(name, None)
+    parent, _, child = name.rpartition(".")
+    package = sys.modules.get(parent)
+    is_namespace = package is not None and getattr(package, "__file__", None) is None
+    if is_namespace and module is not None and getattr(package, child, None) is module:
+        delattr(package, child)
 
 
 def _is_user_file(file: str | None) -> bool:
     return bool(file) and not str(file).startswith((*INSTALLED, str(Path(__file__).parent)))
-
-
-def _files_in_traceback(error: BaseException) -> list[str]:
-    """Return the user's files that are involved in a failed import."""
-    files, frame = [getattr(error, "filename", None)], error.__traceback__
-    while frame is not None:
-        files.append(frame.tb_frame.f_code.co_filename)
-        frame = frame.tb_next
-    return [str(file) for file in files if _is_user_file(file)]
 
 
 def _file_stamp(file: str) -> object:

@@ -7,29 +7,32 @@ An *export* is a history saved as an `.rhx` file. The *draft* is the source file
 
 from __future__ import annotations
 
-from contextlib import suppress
-from dataclasses import dataclass
+import sys
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftoral._assets import asset
-from raftoral.errors import UnknownDefinition, UsageError
+from raftoral.errors import RaftoralError, UnknownDefinition, UsageError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.inspecting import Inspector
 from raftoral.lang.render import render_all
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_app, load_workflows
-from raftoral.registry.files import import_loader
+from raftoral.registry.files import import_loader, workflow_file, workflow_files
+from raftoral.registry.targets import defines_name, is_python, python_file, rwf_files, split_target
 from raftoral.runtime.base.sealing import decrypt_history
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
 from raftoral_repl.breakpoints import did_you_mean
+from raftoral_repl.drafts import user_modules
 from raftoral_repl.python import Project
 from raftoral_repl.rwf import RwfCode, read_source
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftoral.client.clients import Client
     from raftoral.registry.definition import Definition
@@ -98,26 +101,62 @@ class Sources:
     app: str | None = None
     draft: Draft | None = None
     """The file that is reloaded when it is saved."""
+    folders: tuple[str, ...] = ()
+    """The `.rwf` files and folders whose workflows `new` can start, besides those of the draft."""
+    modules: dict[str, Any] = field(default_factory=dict)
+    """The user's modules that this session has imported."""
+
+    def rwf_workflows(self) -> dict[str, Path]:
+        """Return the file of each workflow in ``folders``."""
+        return workflow_files(map(Path, self.folders)) if self.folders else {}
+
+    @contextmanager
+    def _importing(self) -> Iterator[None]:
+        """Record the modules that are imported, so that a later draft reloads and watches them."""
+        before = {**sys.modules}
+        try:
+            yield
+        finally:
+            self.modules.update(user_modules(before))
+
+    def _load_workflows(self, spec: str) -> list[Workflow[Any, Any]]:
+        with self._importing():
+            if spec.endswith(".py"):
+                return [*load_app(spec, "").workflows.values()]
+            return load_workflows(spec)
 
     def history(self, target: str, generation: int | None = None) -> HistoryView:
         """Return the history of an export, of a test in a `.rwf` file (see `run_of_test`), or of a cluster's run."""
         if not is_file(target):
-            return self.cluster.history(target, generation)
+            return self._cluster_history(target, generation)
         if generation is not None:
             raise UsageError(f"--generation applies only to a run on a cluster, not to {target}")
         return run_of_test(target) if target.endswith(".rwf") else load(target)
 
+    def _cluster_history(self, run: str, generation: int | None) -> HistoryView:
+        try:
+            return self.cluster.history(run, generation)
+        except RaftoralError as error:
+            if len(run) < 250 and is_python(run) and (file := python_file(run)):
+                name = split_target(run)[1]
+                raise UsageError(
+                    f"{file} does not define {name!r}, so {run} was taken for the id of a run: {error}"
+                ) from error
+            raise
+
     def code(self, view: HistoryView, on: str | None = None) -> Code:
-        """Return the code named by ``on`` (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``), or the history's own code."""
+        """Return the code named by ``on`` (``v2``, a file, a folder, ``MODULE:NAME``), or the history's own code."""
         name, version = view.name, view.version
+        if on is not None and is_folder(on):
+            on = str(workflow_file(Path(on), name))
         draft = self._matching_draft(on or (self.app if view.kind != "rwf" else None))
         for code in draft.codes if draft and not draft.has_changed else ():
             if (code.definition.name, code.definition.version) == (name, version):
                 return code
         if on is not None and on.endswith(".rwf"):
             return RwfCode(Inspector(read_source(on), import_loader(Path(on)), name, version))
-        if on is not None and not (on[:1] == "v" and on[1:].isdecimal()):
-            return _python_code(_load_workflows(on), name, version, exact=False)
+        if on is not None and not _is_version(on):
+            return _python_code(self._load_workflows(on), name, version, exact=False)
         version = version if on is None else int(on[1:])
         if view.kind == "python" or (not view.kind and self.app):
             if self.app is None:
@@ -136,7 +175,7 @@ class Sources:
 
     @cached_property
     def _app_workflows(self) -> list[Workflow[Any, Any]]:
-        return _load_workflows(self.app or "")
+        return self._load_workflows(self.app or "")
 
     def _matching_draft(self, on: str | None) -> Draft | None:
         """Return the draft if it is the file named by ``on`` and loads without errors."""
@@ -145,7 +184,7 @@ class Sources:
 
     def activity(self, name: str) -> Callable[..., Any]:
         """Return the function of an activity of the application."""
-        with suppress(KeyError):
+        with suppress(KeyError), self._importing():
             if self.draft and self.draft.registry:
                 return self.draft.registry.activities[name].function
             if self.app is not None:
@@ -160,6 +199,30 @@ def is_file(target: str) -> bool:
     return target.endswith((".rhx", ".rwf", ".py")) or (
         len(target) < 250 and Path(target).is_file()
     )
+
+
+def is_source(target: str) -> bool:
+    """Return whether a target names a source file.
+
+    Run ids may have colons too, so ``MODULE:NAME`` is code only if that module's source defines the name.
+    """
+    if target.endswith((".rwf", ".py")):
+        return True
+    if len(target) >= 250 or not is_python(target):
+        return False
+    location, _ = split_target(target)
+    return Path(location).is_file() if location.endswith(".py") else defines_name(target)
+
+
+def is_folder(target: str) -> bool:
+    """Return whether a target names a folder with `.rwf` files."""
+    if not 0 < len(target) < 250 or _is_version(target):
+        return False
+    return Path(target).is_dir() and bool(rwf_files(Path(target)))
+
+
+def _is_version(target: str) -> bool:
+    return target[:1] == "v" and target[1:].isdecimal()
 
 
 def run_tests(path: str) -> list[Verdict]:
@@ -185,12 +248,6 @@ def run_of_test(path: str, title: str | None = None) -> HistoryView:
             return verdict.exported
     raise UsageError(
         f"{path} has no test to step through; for a recorded run: raftoral repl RUN --on {path}"
-    )
-
-
-def _load_workflows(spec: str) -> list[Workflow[Any, Any]]:
-    return (
-        [*load_app(spec, "").workflows.values()] if spec.endswith(".py") else load_workflows(spec)
     )
 
 

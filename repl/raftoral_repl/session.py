@@ -12,16 +12,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 from raftoral.errors import CorruptionError, RaftoralError, UsageError
 from raftoral.ids import RunId
+from raftoral.registry.files import workflow_file, workflow_files
 from raftoral.replay.history import ChildEnded, ChildRequested, RunEnded, RunStarted, is_kind
 from raftoral.replay.text import visible
 from raftoral.runtime.base.sealing import decrypt_history
 from raftoral_repl.drafts import Draft
 from raftoral_repl.history import History, strip_restarts
-from raftoral_repl.opening import is_file, run_of_test
+from raftoral_repl.opening import is_file, is_folder, is_source, run_of_test
 from raftoral_repl.trace import Trace
 from raftoral_repl.walking import walk
 
@@ -160,30 +162,57 @@ class Session:
     def open(self, target: str, on: str | None = None, generation: int | None = None) -> None:
         """Open a file or a run: at the cause if it failed, at its end if it is waiting, else at its start.
 
-        A file without tests opens without a run. A file with errors raises its diagnostics; it is still watched
-        for changes, unless a run is already open.
+        A folder opens its first workflow. A file without tests opens without a run. A file with errors raises its
+        diagnostics; it is still watched for changes, unless a run is already open.
 
         ``on`` names other code to replay on (a file, or a version such as ``v2``). ``generation`` selects an
         earlier generation of a run that continued as new.
         """
         sources, before = self.sources, self.sources.draft
-        is_source = _is_source(target)
-        code_paths = [target if is_source else None, on, sources.app]
-        spec = next((each for each in code_paths if each and _is_source(each)), None)
-        sources.draft = draft = None if spec is None else Draft(spec)
+        if is_folder(target):
+            if not (files := workflow_files([Path(target)])):
+                raise UsageError(f"the files in {target} have no workflow")
+            sources.folders, target = (target,), str(next(iter(files.values())))
+        if on and is_folder(on):
+            on = str(workflow_file(Path(on), sources.history(target, generation).name))
+        is_code = is_source(target)
+        code_paths = [target if is_code else None, on, sources.app]
+        spec = next((each for each in code_paths if each and is_source(each)), None)
+        sources.draft = draft = None if spec is None else Draft(spec, sources.modules)
         try:
-            if is_source and draft and draft.problem:
+            if is_code and draft and draft.problem:
                 raise UsageError(draft.problem)  # noqa: TRY301
-            if is_source and generation is None and on is None:
+            if is_code and generation is None and on is None:
                 self.open_draft()
             else:
                 view = sources.history(target, generation)
                 self._open(view, on, attached=not is_file(target) and generation is None)
         except BaseException:
-            if self.opened is not None or not is_source:
+            if self.opened is not None or not is_code:
                 sources.draft = before
             raise
         self.last_new, self.allowed_activities = "", set()
+
+    def open_application(self) -> None:
+        """Open the first workflow of `Sources.folders`, or else the Python application."""
+        sources = self.sources
+        if spec := next(iter(sources.rwf_workflows().values()), sources.app):
+            sources.draft = Draft(str(spec), sources.modules)
+            if sources.draft.problem:
+                raise UsageError(sources.draft.problem)
+            self.open_draft()
+
+    def draft_with(self, workflow: str) -> Draft:
+        """Return the draft, or if it lacks a workflow, a draft of the file in the open folders that has it."""
+        sources = self.sources
+        if sources.folders and not self.draft.has_workflow(workflow):
+            if file := sources.rwf_workflows().get(workflow):
+                return Draft(str(file), sources.modules)
+            if sources.app and sources.app != self.draft.spec:
+                app = Draft(sources.app, sources.modules)
+                if app.has_workflow(workflow):
+                    return app
+        return self.draft
 
     def open_draft(self, title: str | None = None) -> None:
         """Open a test of the draft (see `run_of_test`). If the draft has no tests, close the open run."""
@@ -431,10 +460,6 @@ class Session:
                     self.trace.stops[self.focus].statement
                 ]
         return values
-
-
-def _is_source(target: str) -> bool:
-    return target.endswith((".rwf", ".py"))
 
 
 def _initial_stop(trace: Trace) -> int:

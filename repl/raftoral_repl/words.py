@@ -104,6 +104,10 @@ def describe_draft(draft: Draft) -> Iterator[Line | str]:
 
 def describe_opened(session: Session) -> Iterator[Line | str]:
     """Yield a summary of the opened run or draft, and the current position."""
+    draft = session.sources.draft
+    names = session.sources.rwf_workflows()
+    if others := [name for name in names if draft and not draft.has_workflow(name)]:
+        yield Line(f"`new` also starts the workflows of other files: {', '.join(others)}", "note")
     if session.opened is None:
         yield from describe_draft(session.draft)
         return

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from raftoral_repl.code import Code
     from raftoral_repl.commands.table import Output
+    from raftoral_repl.drafts import Draft
     from raftoral_repl.session import Session
 
 _NEW: Final = re.compile(r"([\w.-]+)(?:@(\d{1,9}))?\s*(?:\((.*)\)|\s@(.+))?", re.DOTALL)
@@ -45,11 +46,12 @@ def _new(session: Session, rest: str) -> Output:
 
     Without arguments, repeat the last input and keep the mocks.
     """
-    draft, old = session.draft, session.opened
+    named, old = _NEW.fullmatch(rest), session.opened
+    draft = session.draft_with(named[1]) if named else session.draft
     if draft.problem and not draft.codes:
         raise UsageError(draft.problem)
     if rest or session.last_new:
-        code, arguments = _parse_input(session, rest or session.last_new)
+        code, arguments = _parse_input(draft, rest or session.last_new)
         stored = code.encode_input(arguments)
         code.check_typed_input(arguments, stored)
     elif old is not None:  # Reuse the input of the open test or run.
@@ -70,6 +72,7 @@ def _new(session: Session, rest: str) -> Output:
     with closing(ForkBuilder(first, 1)) as builder:
         top = replace(builder.finish(name.rpartition(".")[2], ""), parent=None)
     view = build_history_view(code.test_id, code.definition, top.trace.history, top.times)
+    session.sources.draft = draft
     session.opened, session.last_new = Run(view, False, [top], top), rest or session.last_new
     if rest:
         session.allowed_activities.clear()
@@ -80,15 +83,15 @@ def _new(session: Session, rest: str) -> Output:
     yield from words.describe_stop(session)
 
 
-def _parse_input(session: Session, text: str) -> tuple[Code, object]:
+def _parse_input(draft: Draft, text: str) -> tuple[Code, object]:
     """Parse ``NAME[@VERSION](ARGUMENTS)`` or ``NAME @FILE.json`` into the workflow's code and its input."""
     match = _NEW.fullmatch(text)
     if match is None:
         raise UsageError("usage: new NAME(ARGUMENTS), or new NAME @input.json")
     name, version, arguments, file = match.groups()
-    code = session.draft.workflow(name, int(version or 0))
+    code = draft.workflow(name, int(version or 0))
     if version and code.definition.version != int(version):
-        raise UsageError(f"{session.draft.path} has no version {version} of {name}")
+        raise UsageError(f"{draft.path} has no version {version} of {name}")
     if file:
         return code, from_json(read_source(file.strip()).text.removeprefix("\ufeff"))
     return code, code.arguments(arguments or "")

@@ -1,0 +1,119 @@
+"""Read ``[tool.raftoral]``, the table in pyproject.toml that names an application's code for the commands."""
+
+from __future__ import annotations
+
+import re
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from raftoral.errors import UsageError
+from raftoral.textfiles import NotText, read_text
+
+_KEYS: Final = ("app", "workflows", "histories")
+_HEADER: Final = re.compile(r"^\W*tools?\W+raftoral\b", re.IGNORECASE | re.MULTILINE)
+
+
+class Application(NamedTuple):
+    """The table's values. Its paths are usable from the current folder."""
+
+    root: Path
+    """The absolute path of the folder with pyproject.toml."""
+    app: str
+    """The Python registry, or empty."""
+    workflows: tuple[str, ...]
+    """`.rwf` files and folders."""
+    histories: str
+
+    @property
+    def targets(self) -> list[str]:
+        """All code of the application."""
+        return [*filter(None, [self.app]), *self.workflows]
+
+
+def find_application() -> Application | None:
+    """Return the table of the nearest pyproject.toml in or above the current folder, if it has one.
+
+    Raises `UsageError` if the table is invalid.
+    """
+    cwd = Path.cwd()
+    for depth, folder in enumerate((cwd, *cwd.parents)):
+        if (folder / "pyproject.toml").is_file():
+            file = Path(*[".."] * depth, "pyproject.toml")
+            table = _read_table(file)
+            return None if table is None else _validate(table, file)
+    return None
+
+
+def _read_table(file: Path) -> object:
+    """Return the table, or None. An invalid file that lacks the table is left to the tools that it is for."""
+    import tomllib
+
+    text = ""
+    try:
+        text = read_text(file, "replace")
+        document = tomllib.loads(read_text(file))
+    except OSError as error:
+        raise UsageError(f"cannot read {file}: {error.strerror}") from None
+    except (ValueError, RecursionError) as error:
+        if not _HEADER.search(text):
+            return None
+        cause = error if isinstance(error, NotText) else f"is not valid TOML: {error}"
+        raise UsageError(f"{file} {cause}") from None
+    tables = dict(document)
+    for name, table in document.items():
+        if isinstance(table, dict):
+            tables.update({f"{name}.{key}": value for key, value in table.items()})
+    if "tool.raftoral" in tables:
+        return tables["tool.raftoral"]
+    for name, table in tables.items():
+        is_similar = get_close_matches(name.lower(), ["tool.raftoral", "raftoral"], cutoff=0.9)
+        if is_similar and isinstance(table, dict) and table.keys() & _KEYS:
+            raise UsageError(f"{file} has the table {name!r}; did you mean [tool.raftoral]?")
+    return None
+
+
+def _validate(table: Any, file: Path) -> Application:
+    where = f"[tool.raftoral] in {file}"
+    if not isinstance(table, dict):
+        raise UsageError(f"{where} must be one table, not a {type(table).__name__}")
+    for key in sorted(table.keys() - _KEYS):
+        similar = get_close_matches(key.lower(), _KEYS, 1)
+        hint = f"did you mean {similar[0]}?" if similar else f"its keys are {', '.join(_KEYS)}"
+        raise UsageError(f"{where} has an unknown key {key!r:.60}; {hint}")
+    app = _app(table["app"], file.parent, f"`app` of {where}") if "app" in table else ""
+    listed = table.get("workflows", [])
+    workflows = tuple(
+        _workflows(each, file.parent, f"`workflows` of {where}")
+        for each in (listed if isinstance(listed, list) else [listed])
+    )
+    if not app and not workflows:
+        raise UsageError(f'{where} names no code; add app = "MODULE:NAME" or workflows = "FOLDER"')
+    histories = _path(table.get("histories", "histories"), file.parent, f"`histories` of {where}")
+    return Application(file.parent.resolve(), app, workflows, str(histories))
+
+
+def _app(value: object, folder: Path, label: str) -> str:
+    match = isinstance(value, str) and re.fullmatch(r"(.+\.py)(:\w+)?|\w+(\.\w+)*:\w+", value)
+    if not match:
+        raise UsageError(
+            f'{label} must be "MODULE:NAME" or "FILE.py", such as "shop.app:registry", not {value!r:.100}'
+        )
+    if not match[1]:
+        return match[0]
+    if not (path := _path(match[1], folder, label)).is_file():
+        raise UsageError(f"{label} names {match[1]!r}, which is not a file")
+    return f"{path}{match[2] or ''}"
+
+
+def _workflows(value: object, folder: Path, label: str) -> str:
+    path = _path(value, folder, label)
+    if not (path.is_dir() or (path.suffix == ".rwf" and path.is_file())):
+        raise UsageError(f"{label} names {value!r}, which is neither a folder nor a .rwf file")
+    return str(path)
+
+
+def _path(value: object, folder: Path, label: str) -> Path:
+    if not (isinstance(value, str) and value and value == value.strip() and value.isprintable()):
+        raise UsageError(f'{label} must be a path, such as "shop/files", not {value!r:.100}')
+    return folder / value.replace("\\", "/")  # The file is shared between operating systems.

@@ -1,0 +1,129 @@
+"""Interpret the arguments that name code, without running any of it.
+
+A *target* is ``FILE.py``, ``FILE.py:NAME``, ``MODULE:NAME``, ``FILE.rwf``, or a folder of `.rwf` files.
+"""
+
+from __future__ import annotations
+
+import ast
+import sys
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+from raftoral.errors import UsageError
+from raftoral.registry.pyproject import find_application
+
+
+def is_python(target: str) -> bool:
+    """Return whether a target names Python code."""
+    if target.endswith(".py"):
+        return True
+    return ":" in Path(target).name and not target.endswith(".rwf") and not Path(target).exists()
+
+
+def split_target(target: str) -> tuple[str, str]:
+    """Split a Python target into its file or module, and the name in it, which is empty for a bare file."""
+    if target.endswith(".py"):
+        return target, ""
+    location, _, name = target.rpartition(":")
+    return location, name
+
+
+def rwf_files(path: Path) -> list[Path]:
+    """Return the `.rwf` files below a folder, sorted and without hidden ones. Any other path stands for itself."""
+    if not path.is_dir():
+        return [path]
+    return [
+        file
+        for file in sorted(path.rglob("*.rwf"))
+        if not file.is_dir()
+        and not any(part.startswith(".") for part in file.relative_to(path).parts)
+    ]
+
+
+def python_file(target: str) -> Path | None:
+    """Return the source file of a Python target, or None if its module cannot be found."""
+    location, _ = split_target(target)
+    if location.endswith(".py"):
+        return Path(location)
+    top, *below = parts = location.split(".")
+    if not all(part.isidentifier() for part in parts):
+        return None
+    stems = [root.joinpath(*parts) for root in import_roots(location)]
+    with suppress(ImportError, ValueError):
+        # Only the lookup of a dotted name would run code.
+        if top not in sys.stdlib_module_names and (spec := find_spec(top)):
+            stems += (Path(each, *below) for each in spec.submodule_search_locations or ())
+            if spec.origin and not below:
+                stems.append(Path(spec.origin).with_suffix(""))
+    files = (file for stem in stems for file in (stem / "__init__.py", stem.with_suffix(".py")))
+    return next((file for file in files if file.is_file()), None)
+
+
+def defines_name(target: str) -> bool:
+    """Return whether the source of ``MODULE:NAME`` binds that name, or is too broken to tell."""
+    from raftoral.lint.modules import read_module
+
+    module, name = split_target(target)
+    if not name.isidentifier() or (file := python_file(target)) is None:
+        return False
+    try:
+        return name in read_module(file, module).names
+    except (OSError, SyntaxError, ValueError):
+        return True
+
+
+def import_roots(module: str) -> list[Path]:
+    """Return the folders to search for a module before ``sys.path``.
+
+    These are the current folder, as with ``python -m``, and for the package that ``[tool.raftoral]`` names, the
+    project's folder and its ``src``.
+    """
+    roots = [Path.cwd()]
+    with suppress(UsageError):  # A command that names its code does not depend on the table.
+        application = find_application()
+        package = application and split_target(application.app)[0].partition(".")[0]
+        if application and package == module.partition(".")[0]:
+            roots += (application.root / "src", application.root)
+    return roots
+
+
+def package_module(path: Path) -> tuple[Path, str] | None:
+    """Return the import root and the dotted name of a file that imports from its own package.
+
+    Return None for any other file: it is a script, whose imports are found next to it.
+    """
+    imported, level = _imports(path)
+    root = package_root(path, level)
+    parts = path.relative_to(root).with_suffix("").parts
+    has_namesake = (path.parent / f"{parts[0]}.py").is_file() or _is_package(path.parent / parts[0])
+    uses_package = "" in imported or (parts[0] in imported and not has_namesake)
+    if len(parts) == 1 or not uses_package or any("." in part for part in parts):
+        return None
+    return root, ".".join(parts).removesuffix(".__init__")
+
+
+def package_root(path: Path, level: int = 0) -> Path:
+    """Return the folder above a file's packages, of which the innermost ``level`` need no ``__init__.py``."""
+    root = path.parent
+    while root != root.parent and (level > 0 or _is_package(root)):
+        root, level = root.parent, level - 1
+    return root
+
+
+def _is_package(folder: Path) -> bool:
+    return folder.name.isidentifier() and (folder / "__init__.py").is_file()
+
+
+def _imports(path: Path) -> tuple[set[str], int]:
+    """Return the top-level names that a file imports ("" for relative imports), and its highest relative level."""
+    names: set[str] = set()
+    level = 0
+    for node in ast.walk(ast.parse(path.read_bytes(), str(path))):
+        if isinstance(node, ast.Import):
+            names.update(alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            names.add("" if node.level else node.module or "")
+            level = max(level, node.level)
+    return {name.partition(".")[0] for name in names}, level
