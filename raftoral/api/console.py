@@ -133,6 +133,8 @@ class Console:
         request.state.caller.require("read")
         render, read = await self._load_renderer(), partial(self._read, request)
         variables = _common_variables(request, live=live)
+        variables["clock"] = clock = await read("show_clock")
+        variables["now"] += clock.offset_ms
         subject = path_param(request) if request.path_params else ""
         variables |= await getattr(render.pages, name)(read, subject, request.query_params)
         with suppress(Unavailable, TimeoutError):
@@ -245,6 +247,7 @@ def _common_variables(request: Request, *, live: bool) -> dict[str, Any]:
         "query": {name: text for name, text in request.query_params.items() if name != "top"},
         "now": time.time_ns() // 10**6,
         "nodes": [],
+        "clock": None,
         "live": live,
     }
 

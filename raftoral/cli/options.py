@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
@@ -281,19 +282,31 @@ def report_success(text: str, as_json: bool, result: object = None) -> None:
     render.json({"ok": True} if result is None else result)
 
 
-def parse_optional_time(text: str | None, option: str) -> datetime | None:
+def now_of(http: Client) -> int:
+    """Return the milliseconds since 1970, including any advance of a development node's clock."""
+    from raftoral.errors import RaftoralError
+
+    offset = 0
+    # A node before release 0.6 has no such call, and a token may lack the scope.
+    with suppress(RaftoralError):
+        offset = http.show_clock().offset_ms
+    return time.time_ns() // 10**6 + offset
+
+
+def parse_optional_time(text: str | None, option: str, http: Client) -> datetime | None:
     """Parse an optional timestamp option; see `parse_time`."""
-    return None if text is None else parse_time(text, option)
+    return None if text is None else parse_time(text, option, http)
 
 
-def parse_time(text: str, option: str) -> datetime:
+def parse_time(text: str, option: str, http: Client) -> datetime:
     """Parse an ISO 8601 timestamp (UTC unless it has a zone), or a duration before now such as ``2h``."""
     from datetime import UTC, datetime
 
-    from raftoral.values import parse_span
+    from raftoral.values import instant_of, parse_span
 
     try:
-        return datetime.now(UTC) - parse_span(text)
+        ago = parse_span(text)
+        return instant_of(now_of(http)) - ago
     except ValueError:
         pass
     try:

@@ -27,6 +27,7 @@ from raftoral.cli.options import (
     fail,
     notation_for,
     notations_for,
+    now_of,
     parse_attributes,
     parse_optional_time,
     print_error,
@@ -261,8 +262,8 @@ def list_(
             limit,
             after,
             version=version,
-            started_after=parse_optional_time(since, "--since"),
-            started_before=parse_optional_time(until, "--until"),
+            started_after=parse_optional_time(since, "--since", http),
+            started_before=parse_optional_time(until, "--until", http),
             attributes=parse_attributes(attribute),
             where=where,
         )
@@ -305,13 +306,14 @@ def show(
         if as_json:
             render.json(view)
             return
-        children = [] if view.unconfirmed else [*_child_lines(http, view.id, CHILDREN_DEPTH)]
+        now = now_of(http)
+        children = [] if view.unconfirmed else [*_child_lines(http, view.id, CHILDREN_DEPTH, now)]
         notation = notation_for(http, view.name, view.version)
-    render.fields([*_main_fields(view, children, notation), *_detail_fields(view, notation)])
+    render.fields([*_main_fields(view, children, notation, now), *_detail_fields(view, notation)])
 
 
 def _main_fields(
-    view: RunView, children: list[str], notation: Notation
+    view: RunView, children: list[str], notation: Notation, now: int
 ) -> Iterator[tuple[str, str]]:
     """Yield the most important fields of a run: its status, the cause, and suggested commands."""
     from raftoral.runtime.explanations import progress_text, why
@@ -327,7 +329,7 @@ def _main_fields(
         yield "error", _error_line(view)
         if view.error.details:
             yield "details", notation.value(view.error.details, "error", view.error.name, TEXT_MAX)
-    yield "why", str(why(view, time.time_ns() // 10**6, notation))
+    yield "why", str(why(view, now, notation))
     if view.progress:
         yield "progress", "\n".join(f"{p.path}: {progress_text(p)}" for p in view.progress)
     yield from (("attempt", _attempt_line(each, notation)) for each in view.attempts)
@@ -374,7 +376,7 @@ def _detail_fields(view: RunView, notation: Notation) -> Iterator[tuple[str, str
         yield "traceback", f"of the last attempt of {traced.path}\n{traced.traceback}"
 
 
-def _child_lines(http: Client, run_id: str, depth: int) -> Iterator[str]:
+def _child_lines(http: Client, run_id: str, depth: int, now: int) -> Iterator[str]:
     """Yield a run's descendants as an indented tree. Completed children are listed last and not expanded."""
     from raftoral.errors import RaftoralError
     from raftoral.replay.history import ChildEnded, decode, is_kind
@@ -396,10 +398,10 @@ def _child_lines(http: Client, run_id: str, depth: int) -> Iterator[str]:
             yield f"{request.id}  {request.name}  {error}"
             continue
         notation = notation_for(http, child.name, child.version)
-        reason = why(child, time.time_ns() // 10**6, notation).line
+        reason = why(child, now, notation).line
         yield f"{child.id}  {child.name}@{child.version}  {child.status}  {reason}"
         if depth > 1 and child.status != "completed":
-            yield from (f"  {line}" for line in _child_lines(http, child.id, depth - 1))
+            yield from (f"  {line}" for line in _child_lines(http, child.id, depth - 1, now))
     if len(children) > CHILDREN_SHOWN:
         yield f"and {len(children) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
 

@@ -150,8 +150,8 @@ def put(
             zone=zone,
             version=version,
             overlap=chosen,
-            start=parse_optional_time(start, "--start"),
-            end=parse_optional_time(end, "--end"),
+            start=parse_optional_time(start, "--start", http),
+            end=parse_optional_time(end, "--end", http),
             catch_up=catch_up,
         )
     if view.warning:
@@ -261,8 +261,8 @@ def backfill(
     Prints their ids. The schedule's own --start and --end do not apply. Runs that already exist are not
     started again; a warning names those that have failed or expired.
     """
-    first, last = parse_time(start, "--from"), parse_time(end, "--to")
     with client(node) as http:
+        first, last = parse_time(start, "--from", http), parse_time(end, "--to", http)
         run_ids = http.backfill_schedule(schedule, first, last)
         if run_ids or as_json:
             report_success("\n".join(run_ids), as_json, {"runs": run_ids})

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, TypeAlias
 import typer
 
 from raftoral.cli import render
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client, notations_for
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client, notations_for, now_of
 from raftoral.errors import Unavailable
 from raftoral.runtime.canary_views import rollback_line
 from raftoral.runtime.explanations import cause_line, duration_text, headline, waiting_line, why
@@ -32,11 +32,11 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     With --json each cause has a filter (`where`) for `raftoral list` and `raftoral bulk`.
     """
     with client(node) as http:
-        report = http.attention()
+        report, now = http.attention(), now_of(http)
     if as_json:
         render.json(report)
         return
-    for title, columns, rows in _cause_tables(report, len(report.causes)):
+    for title, columns, rows in _cause_tables(report, len(report.causes), now):
         print(title)
         if rows:
             render.table(columns, rows)
@@ -75,7 +75,7 @@ def _poll_screens(http: Client, where: str, every: float) -> Iterator[list[Table
 def _build_screen(http: Client, where: str) -> list[Table]:
     """Fetch the tables of one screen: cluster warnings, causes of problems, and runs that match ``where``."""
     cluster, runs = http.status(), http.list(limit=50, where=where)
-    notations = notations_for(http, runs)
+    notations, now = notations_for(http, runs), now_of(http)
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
     return [
         (
@@ -83,7 +83,7 @@ def _build_screen(http: Client, where: str) -> list[Table]:
             ("severity", "message"),
             [(each.severity, each.text) for each in cluster.warnings[:3]],
         ),
-        *_cause_tables(http.attention(), 8),
+        *_cause_tables(http.attention(), 8, now),
         (
             f"Runs: {totals or 'none'}",
             ("id", "workflow", "node", "pending step"),
@@ -92,7 +92,7 @@ def _build_screen(http: Client, where: str) -> list[Table]:
                     r.id,
                     f"{r.name} v{r.version}",
                     str(r.owner),
-                    why(r, _now(), notations[r.name, r.version]).line,
+                    why(r, now, notations[r.name, r.version]).line,
                 )
                 for r in runs
             ],
@@ -100,18 +100,14 @@ def _build_screen(http: Client, where: str) -> list[Table]:
     ]
 
 
-def _cause_tables(report: AttentionView, limit: int) -> Iterator[Table]:
+def _cause_tables(report: AttentionView, limit: int, now: int) -> Iterator[Table]:
     """Yield a table of problems, and one of waits if there are any. Together they have ``limit`` causes at most."""
     rows: dict[bool, list[tuple[str, ...]]] = {False: [], True: []}
     for c in report.causes[:limit]:
-        age = duration_text(_now() - c.since)
+        age = duration_text(now - c.since)
         row = f"{c.runs:,}", f"{c.workflow} v{c.version}", c.examples[0], age, cause_line(c)
         rows[c.kind == "waits"].append(row)
     columns = "runs", "workflow", "first", "since", "cause"
     yield headline(report), columns, rows[False]
     if title := waiting_line(report):
         yield title, columns, rows[True]
-
-
-def _now() -> int:
-    return time.time_ns() // 10**6

@@ -120,6 +120,8 @@ class PeerClocks:
     """
 
     def __init__(self, clock: Clock) -> None:
+        self.dev_offset = 0
+        """The milliseconds that development mode adds to the median. A change is followed at once."""
         self._clock = clock
         self._monotonic = clock.monotonic
         self._boottime = clock.boottime
@@ -171,12 +173,13 @@ class PeerClocks:
 
         The group's time is at least ``lower_bound``. Jumps are measured from it.
         """
-        median = now * 1_000 + self._median
-        return median if median - lower_bound <= JUMP_MS else now * 1_000 + self._steady
+        base = now * 1_000 + self.dev_offset
+        median = base + self._median
+        return median if median - lower_bound <= JUMP_MS else base + self._steady
 
     def wall(self) -> Millis:
-        """Return the median of the wall clocks."""
-        return Millis(int(self._boottime() * 1_000 + self._median))
+        """Return the median of the wall clocks, plus `dev_offset`."""
+        return Millis(int(self._boottime() * 1_000 + self._median) + self.dev_offset)
 
     def offsets(self) -> dict[NodeId, int]:
         """Return by how many milliseconds each peer's clock is ahead of ours."""

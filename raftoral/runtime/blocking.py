@@ -230,6 +230,8 @@ class BlockingCalls(ABC):
     set_queue = blocking(Calls.set_queue)
     set_replicas = blocking(Calls.set_replicas)
     set_time_back = blocking(Calls.set_time_back)
+    show_clock = blocking(Calls.show_clock)
+    advance_clock = blocking(Calls.advance_clock)
     finish_upgrade = blocking(Calls.finish_upgrade)
     create_token = blocking(Calls.create_token)
     add_token = blocking(Calls.add_token)

@@ -24,6 +24,7 @@ from raftoral.runtime.facade import Calls
 from raftoral.runtime.operations import cluster, definitions, runs, schedules
 from raftoral.runtime.views import (
     AttemptView,
+    ClockView,
     ClusterView,
     DefinitionView,
     ErrorView,
@@ -124,6 +125,8 @@ class FakeNode(AnyType):
             case cluster.PutQueue():
                 queue = Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key, op.fair)
                 return await self.set_queue(queue, request=op.request)
+            case cluster.ShowClock():
+                return ClockView(9_000)
             case definitions.Definition():
                 raise UnknownDefinition("this node keeps no sources")
         return await self._stream(op)

@@ -85,6 +85,7 @@ COMMANDS = [
     "nodes leave",
     "upgrade",
     "set-time-back",
+    "advance-clock",
     "backup",
     "restore",
     "recover",

@@ -301,7 +301,9 @@ def test_a_replay_that_diverges_says_what_the_page_lacks(day: Shop, end: str) ->
         common = {"base": "", "query": {}, "now": 0, "nodes": [], "live": True}
         reader = Caller("test", ("read", "values"))
         variables = await pages.run(read, "o-7712", {})
-        return await render.render_page("run", {**common, **variables, "reader": reader})
+        return await render.render_page(
+            "run", {**common, **variables, "reader": reader, "clock": None}
+        )
 
     expected = "would set <code>stage</code> next. Some source lines and values cannot be shown."
     assert expected in asyncio.run(rendered())

@@ -143,6 +143,11 @@ async function call(url, body) {
       const more = result.children.length > 3 ? `, and ${result.children.length - 3} more` : "";
       return `The run is paused. These children keep running: ${result.children.slice(0, 3).join(", ")}${more}.`;
     }
+    if (result.due_count) {
+      const due = result.due.slice(0, 5).map(one => one.step ? `${one.id} (${one.kind})` : `schedule ${one.id}`);
+      const more = result.due_count > due.length ? `, and ${result.due_count - due.length} more` : "";
+      return `The clock has advanced. Now due: ${due.join(", ")}${more}.`;
+    }
     if (!result.answered) return `${form.dataset.label}: done.${form.wasRepeated ? " This repeated your earlier request, which takes effect once." : ""}`;
     if (result.hidden) return "The run responded. Its response is hidden: it needs the scope values.";
     // The value is cut from the text, because parsing would round its numbers.

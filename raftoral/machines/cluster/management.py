@@ -10,6 +10,7 @@ Keys::
 
     C          the cluster
     c          clock
+    A          how far the clock was advanced in development
     f          the cluster's data format, unless it is the first
     R          the number of replicas, unless it is three
     K          the codec's fingerprint, if values are encrypted
@@ -59,7 +60,7 @@ from raftoral.formats import NEWEST, OLDEST, supports
 from raftoral.ids import MANAGEMENT, NO_NODE, SLOTS, GroupId, Index, Millis, NodeId
 from raftoral.machines import commands, group_time
 from raftoral.machines.base import Unreadable
-from raftoral.machines.cluster import encryption_keys, tokens
+from raftoral.machines.cluster import dev_clock, encryption_keys, tokens
 from raftoral.registry import catalog
 from raftoral.registry.canary import Outcomes
 from raftoral.registry.definition import Definition
@@ -123,7 +124,12 @@ class Amended:
     definition: Definition
 
 
-Event: TypeAlias = Deployed | Amended | TopologyChanged | NodeForgotten | Unreadable
+@dataclass(frozen=True, slots=True)
+class ClockAdvanced:
+    """The clock of a development node was advanced."""
+
+
+Event: TypeAlias = Deployed | Amended | ClockAdvanced | TopologyChanged | NodeForgotten | Unreadable
 
 
 # ------------------------------------------------------------------ reading
@@ -417,9 +423,12 @@ class Management:
                     return ["ok"], ()
                 case commands.SetTimeBack(to):
                     if by := group_time.set_back(txn, to):
-                        tokens.set_back(txn, to, by)
+                        tokens.set_back(txn, to - dev_clock.offset(txn), by)
                         catalog.set_back(txn, to, by)
                     return ["ok", by], ()
+                case commands.AdvanceClock() as advance:
+                    dev_clock.advance(txn, advance, len([*nodes(txn)]))
+                    return ["ok"], (ClockAdvanced(),)
                 case commands.UseFormat() as use:
                     return _use_format(txn, use)
                 case commands.AddNode() as add:
@@ -457,7 +466,7 @@ class Management:
                     catalog.enact(txn, name, version, now)
                     return ["ok"], ()
                 case commands.AddToken() as token:
-                    tokens.add(txn, now, token)
+                    tokens.add(txn, now - dev_clock.offset(txn), token)
                     return ["ok"], ()
                 case commands.UseCodec(mark):
                     if codec_mark(txn) not in (b"", mark):
@@ -560,6 +569,10 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
     if len(command.name) > NAME_LENGTH_MAX or len(command.address) > NAME_LENGTH_MAX:
         raise UsageError(f"a node's name and address have at most {NAME_LENGTH_MAX} characters")
     present = list(nodes(txn))
+    if present and dev_clock.offset(txn):
+        raise UsageError(
+            "no node can join a development node whose clock was advanced; start the cluster with empty data folders"
+        )
     new_id = NodeId(max((*(each.id for each in present), *departed_nodes(txn)), default=0) + 1)
     remaining = staying_nodes(txn)
     former = node(txn, command.replaces) if command.replaces in remaining else None

@@ -10,9 +10,16 @@ from datetime import timedelta
 from typing import Annotated, Any, get_args
 
 from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Duration, Kind, Name, NewId, RequestId
+from raftoral.runtime.operations.arguments import Duration, Kind, Name, NewId, RequestId, RunId
 from raftoral.runtime.operations.base import Operation, Stream
-from raftoral.runtime.views import ClusterView, NodeView, QueueView, TokenView
+from raftoral.runtime.views import (
+    AdvanceView,
+    ClockView,
+    ClusterView,
+    NodeView,
+    QueueView,
+    TokenView,
+)
 from raftoral.security.tokens import checked_scopes, digest_of
 
 _DURATION: Kind = get_args(Duration)[1]
@@ -91,6 +98,25 @@ class SetTimeBack(
 
     Timers keep their remaining time, and schedules are computed again. Check the clocks first.
     """
+
+
+class ShowClock(Operation[ClockView], route="GET /v1/clock", scope="read"):
+    """Show the node's time, and how far it was advanced in development."""
+
+
+class AdvanceClock(Operation[AdvanceView], route="POST /v1/clock/advance", scope="operate"):
+    """Advance the clock of a single development node `by` a duration, or `to` the next timer of a run.
+
+    This cannot be undone; `dry_run` only lists what would become due. Requests with the same `request` id take effect
+    only once.
+    """
+
+    by: Duration | None = None
+    to: RunId | None = None
+    dry_run: bool = False
+    request: RequestId = None
+
+    slow = True
 
 
 class Queues(

@@ -1,0 +1,55 @@
+"""How far the clock of a development node has been advanced, stored in group 0.
+
+Storage keys: ``A`` the total in milliseconds, ``A/<request>`` each advance, for deduplication.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import UsageError
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import AdvanceClock
+
+KEY: Final = b"A"
+YEARS_MAX: Final = 100
+
+
+def offset(reader: Reader) -> int:
+    """Return by how many milliseconds the clock has been advanced in total."""
+    return int.from_bytes(reader.get(KEY) or b"", "big")
+
+
+def find(reader: Reader, request: str) -> tuple[int, str] | None:
+    """Return ``by`` and ``run`` of the `AdvanceClock` with this request id, if it was applied."""
+    data = reader.get(_request_key(request))
+    if data is None:
+        return None
+    by, run = unpack_record(data)
+    return by, run
+
+
+def check(reader: Reader, by: int, nodes: int) -> None:
+    """Raise `UsageError` unless a cluster of that many ``nodes`` may advance its clock ``by`` milliseconds."""
+    if nodes != 1:
+        raise UsageError(
+            f"only a single node can advance its clock, and this cluster has {nodes}; "
+            "use `raftoral dev` with a data folder of its own"
+        )
+    if not 0 <= by <= YEARS_MAX * 365 * 86_400_000 - offset(reader):
+        raise UsageError(f"the clock can be advanced by at most {YEARS_MAX} years in total")
+
+
+def advance(txn: Transaction, command: AdvanceClock, nodes: int) -> None:
+    """Add to the offset, once for each request id."""
+    if find(txn, command.request) is None:
+        check(txn, command.by, nodes)
+        txn.put(KEY, (offset(txn) + command.by).to_bytes(8, "big"))
+        txn.put(_request_key(command.request), pack_record([command.by, command.run]))
+
+
+def _request_key(request: str) -> bytes:
+    return KEY + b"/" + request.encode()

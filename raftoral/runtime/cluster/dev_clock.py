@@ -1,0 +1,173 @@
+"""Advances the clock of a development node.
+
+All groups follow the wall clock plus one offset, which group 0 stores (`raftoral.machines.cluster.dev_clock`). To runs
+and schedules, an advance therefore looks like downtime. Tokens, certificates and leases keep the real time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import InvalidInput, RunConflict, UsageError
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.ids import MANAGEMENT, Millis
+from raftoral.machines import outbox
+from raftoral.machines.cluster import dev_clock, management
+from raftoral.machines.commands import AdvanceClock
+from raftoral.machines.records import runs
+from raftoral.runtime.explanations import duration_text
+from raftoral.runtime.views import AdvanceView, ClockView
+from raftoral.runtime.visibility.timers import Timers
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftoral.groups.host import Host
+    from raftoral.ids import GroupId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.cluster.group_times import GroupTimes
+    from raftoral.runtime.config import NodeConfig
+    from raftoral.runtime.execution.driver.executor import Executor
+    from raftoral.runtime.visibility.lookup import Lookup
+
+POLL_S: Final = 0.01
+POLLS_MAX: Final = 200
+"""How often an advance checks whether the work in flight has finished."""
+DUE_LISTED_MAX: Final = 100
+
+
+def load_offset(host: Host, config: NodeConfig) -> None:
+    """Give the groups' clocks the stored offset. Raises `UsageError` if there is one outside development mode."""
+    offset = dev_clock.offset(host.groups[MANAGEMENT].state)
+    if offset and not config.dev:
+        raise UsageError(
+            f"the clock of the data in {config.data} was advanced by {duration_text(offset)} in development, so it "
+            "opens only under `raftoral dev` or `Node(dev=True)`; otherwise use an empty data folder"
+        )
+    host.peer_clocks.dev_offset = offset
+
+
+class DevClock:
+    """Shows and advances the clock of one node. Call all methods on the node's loop."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        routing: Routing,
+        host: Host,
+        times: GroupTimes,
+        lookup: Lookup,
+        executors: Mapping[GroupId, Executor],
+    ) -> None:
+        self._config = config
+        self._routing = routing
+        self._host = host
+        self._times = times
+        self._lookup = lookup
+        self._executors = executors
+        self._timers = Timers(routing, executors)
+        self._lock = asyncio.Lock()
+
+    def real_now(self) -> Millis:
+        """Return the time of group 0 without the offset."""
+        return Millis(self._times.now() - self._host.peer_clocks.dev_offset)
+
+    async def show(self) -> ClockView:
+        """Return the node's time and its offset."""
+        return ClockView(self._times.now(), self._host.peer_clocks.dev_offset, self._config.dev)
+
+    async def advance(self, by: int, run_id: str, request: str, *, dry_run: bool) -> AdvanceView:
+        """Advance the clock ``by`` milliseconds, or to the next timer of a run; see `Node.advance_clock`."""
+        if bool(by) == bool(run_id):
+            raise InvalidInput("give either a positive duration (by) or the id of a run (to)")
+        self._check_allowed(by)
+        async with self._lock:
+            await self._routing.barrier(MANAGEMENT)
+            if earlier := dev_clock.find(self._routing.topology, request):
+                if earlier != (by or earlier[0], run_id):
+                    raise InvalidInput(
+                        f"the request id {request!r} was used for another advance; use a new one"
+                    )
+                return AdvanceView(await self.show(), earlier[0])
+            # A run that has just started or received a message has yet to set its timer.
+            await self._wait_until(lambda: self._is_idle() and not self._running_attempt())
+            self._check_no_attempt()
+            by = by or await self._time_to_next_timer(run_id)
+            due = await self._timers.due_by(self._host.peer_clocks.wall() + by)
+            self._check_allowed(by)
+            self._check_no_attempt()
+            if not dry_run:
+                await self._commit(AdvanceClock(by, run_id, request))
+                await self._wait_until(self._is_idle)
+            return AdvanceView(await self.show(), by, due[:DUE_LISTED_MAX], len(due))
+
+    async def _commit(self, command: AdvanceClock) -> None:
+        # The clock moves before the commit, so that no attempt can start between the check and the jump. All groups
+        # share one synced batch, so no later timestamp reaches the disk before this command.
+        self._host.peer_clocks.dev_offset += command.by
+        try:
+            await self._routing.propose(MANAGEMENT, command.encode())
+        finally:
+            load_offset(self._host, self._config)
+        for executor in self._executors.values():
+            executor.tick()
+
+    def _check_allowed(self, by: int) -> None:
+        if not self._config.dev:
+            raise UsageError(
+                "only a development node can advance its clock; start it with `raftoral dev` or `Node(dev=True)`"
+            )
+        topology = self._routing.topology
+        dev_clock.check(topology, by, len([*management.nodes(topology)]))
+        if not self._routing.supports(AdvanceClock.tag):
+            raise UsageError(upgrade_required_message(first_format(AdvanceClock.tag)))
+        self._routing.check_room(MANAGEMENT)
+
+    def _running_attempt(self) -> str:
+        """Describe one attempt in flight; return an empty string if there is none."""
+        for executor in self._executors.values():
+            for cached in executor.cached.values():
+                for path in cached.attempts:
+                    return f"step {path} of run {cached.id}"
+        return ""
+
+    def _check_no_attempt(self) -> None:
+        if attempt := self._running_attempt():
+            raise RunConflict(
+                f"the clock cannot advance while an activity runs, since it could time out: {attempt}. "
+                "Try again when it has finished, or cancel that run"
+            )
+
+    def _is_idle(self) -> bool:
+        """Return whether no entry, run or message between groups is waiting to be processed."""
+        return all(
+            each.store.applied >= each.store.last_index() for each in self._host.groups.values()
+        ) and all(
+            executor.is_idle() and not any(outbox.messages(self._routing.state(group), 0))
+            for group, executor in self._executors.items()
+        )
+
+    async def _wait_until(self, is_done: Callable[[], bool]) -> None:
+        """Wait briefly for a condition to hold twice in a row, since one commit may lead to the next."""
+        was_done = False
+        for _ in range(POLLS_MAX):
+            if (done := is_done()) and was_done:
+                return
+            was_done = done
+            await asyncio.sleep(POLL_S)
+
+    async def _time_to_next_timer(self, run_id: str) -> int:
+        """Return the milliseconds until just after the next timer of a run or of one of its descendants."""
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
+        run = await self._lookup.find(group, checked_id)
+        at = await self._timers.next_of(checked_id)
+        if at is None:
+            why = "has no timer" if run.status == runs.RUNNING else f"is {run.status}"
+            raise RunConflict(
+                f"the clock cannot advance to the next timer of run {run_id}, which {why}; "
+                "see `raftoral show`, or give a duration"
+            )
+        # The two differ after the machine's clock was set. Readings of either vary by a millisecond.
+        return max(0, at - min(self._times.now(group), self._host.peer_clocks.wall())) + 2

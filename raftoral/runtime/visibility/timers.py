@@ -1,0 +1,97 @@
+"""Finds the times that a single node's runs and schedules are waiting for."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import takewhile
+from typing import TYPE_CHECKING
+
+from raftoral.ids import RunId
+from raftoral.machines import group_time
+from raftoral.machines.children.children import parent_of
+from raftoral.machines.records import runs
+from raftoral.machines.schedules import schedules
+from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, TimerWait
+from raftoral.runtime.views import DueView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftoral.ids import GroupId
+    from raftoral.owner.core import RunOwner
+    from raftoral.replay.waits import Wait
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.driver.executor import Executor
+
+
+class Timers:
+    """Reads the timers of a node that owns all runs. Times are those of the groups."""
+
+    def __init__(self, routing: Routing, executors: Mapping[GroupId, Executor]) -> None:
+        self._routing = routing
+        self._executors = executors
+
+    async def next_of(self, run_id: RunId) -> int | None:
+        """Return the time of the earliest timer of a run and its descendants, or None."""
+        times = []
+        for group, run in self._running():
+            if run_id in self._ancestry(run):
+                times += [each.at for each in await self._of_run(group, run)]
+            await asyncio.sleep(0)
+        return min(times, default=None)
+
+    async def due_by(self, until: int) -> list[DueView]:
+        """Return the timers and the schedules that are due by a time, earliest first."""
+        due = []
+        for group, run in self._running():
+            if run.idle_until - group_time.offset(self._routing.state(group)) <= until:
+                due += [each for each in await self._of_run(group, run) if each.at <= until]
+            await asyncio.sleep(0)
+        for group in self._executors:
+            by_due = schedules.by_due(self._routing.state(group))
+            for at, schedule in takewhile(lambda each: each[0] <= until, by_due):
+                due.append(DueView(at, "schedule", schedule))
+        return sorted(due, key=lambda each: (each.at, each.id, each.step))
+
+    def _running(self) -> Iterator[tuple[GroupId, runs.Run]]:
+        for group, executor in [*self._executors.items()]:
+            for run_id in [*executor.cached, *executor.evicted]:
+                run = runs.find(self._routing.state(group), run_id)
+                if run is not None and run.status == runs.RUNNING:
+                    yield group, run
+
+    def _ancestry(self, run: runs.Run | None) -> Iterator[RunId]:
+        """Yield the ids of a run and of its stored ancestors."""
+        while run is not None:
+            yield run.id
+            if "/" not in run.id or (parent := parent_of(run.parent)) is None:
+                return
+            state = self._routing.state(self._routing.group_of(parent.id))
+            run = runs.find(state, RunId(parent.id))
+
+    async def _of_run(self, group: GroupId, run: runs.Run) -> list[DueView]:
+        executor = self._executors[group]
+        executor.load_evicted(run.id)
+        await executor.wait_until_decrypted(run.id)
+        cached = executor.cached.get(run.id)
+        if cached is None or cached.core.replay is None:
+            return []
+        ahead = runs.clock_ahead(self._routing.state(group), run)
+        return [
+            DueView(at - ahead, kind, run.id, wait.path)
+            for wait in cached.core.replay.active_waits()
+            for kind, at in _times_of(wait, cached.core)
+            if at
+        ]
+
+
+def _times_of(wait: Wait, core: RunOwner) -> Iterator[tuple[str, int | None]]:
+    """Yield the kind of each timer that a wait can have, with its time if it is set."""
+    if isinstance(wait, TimerWait):
+        yield "sleep", wait.due
+    if isinstance(wait, SignalWait | CallbackWait | ComputeWait):
+        yield "timeout", wait.due
+    if isinstance(wait, CallbackWait) and wait.beat:
+        yield "heartbeat timeout", core.last_beat(wait.path) + wait.beat
+    if isinstance(wait, ComputeWait) and (wait.not_before or 0) > core.now():
+        yield "retry", wait.not_before
