@@ -58,11 +58,12 @@ def convert_arguments(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     *,
-    unconverted: frozenset[str],
+    read: Callable[[Any, Any, str], Any],
+    unconverted: frozenset[str] = frozenset(),
 ) -> Arguments:
     """Return the arguments of a call by name, with plain data converted. Raises `InvalidInput` for invalid data.
 
-    The parameters in ``unconverted`` keep their plain data.
+    ``read(argument, its stored form, parameter)`` converts one. The parameters in ``unconverted`` are skipped.
     """
     names = converted_parameters(function) - unconverted
     if not names or not _binds(function, args, kwargs):
@@ -75,7 +76,7 @@ def convert_arguments(
             stored = EXACT_VALUES.encode(value)
         except InvalidInput:
             return value  # An object from a Python workflow, which need not be storable.
-        return value if holds_objects(stored) else read_argument(function, stored, name)
+        return value if holds_objects(stored) else read(value, stored, name)
 
     return map_arguments(function, args, kwargs, convert)
 

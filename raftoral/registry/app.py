@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from contextlib import contextmanager
 from contextvars import ContextVar
+from copy import copy
 from typing import TYPE_CHECKING, Any, overload
 from weakref import WeakKeyDictionary
 
@@ -18,7 +19,7 @@ from raftoral.registry.deprecated.sources import keep_source
 from raftoral.registry.mail import Mailboxes
 from raftoral.registry.unresolved import unresolved
 from raftoral.replay.effects import Activity, Queue, Workflow, activity, workflow
-from raftoral.replay.effects.activities import as_bound
+from raftoral.replay.effects.activities import as_bound, check_form
 from raftoral.replay.transactional import MARK, Mark
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from raftoral.lint.mail import Mail
     from raftoral.lint.modules import Project
     from raftoral.registry.interceptors import Interceptor
-    from raftoral.replay.effects.activities import Invocation
+    from raftoral.replay.effects.activities import ArgumentForm, Invocation
     from raftoral.replay.transactional import Attachment
 
 log = logging.getLogger("raftoral.registry")
@@ -56,7 +57,8 @@ class Registry:
     Pass them as ``Registry(workflows=[order], activities=[charge, ship])``, or use the decorators
     ``@registry.activity("payments.charge")`` and ``@registry.workflow("order", version=1)``. ``queues`` declares
     additional queues that no activity declares; ``interceptors`` are plugins. ``databases`` lists
-    `raftoral.sqlalchemy.Transactions` with an outbox or a purge, if no activity belongs to them.
+    `raftoral.sqlalchemy.Transactions` with an outbox or a purge, if no activity belongs to them. ``arguments``
+    is the default for that option of `raftoral.activity`; new applications should state ``"converted"``.
 
     Registering a name twice raises `UsageError`. Registering a workflow whose code is not deterministic raises
     `DefinitionRefused` with the offending lines (see `raftoral lint`). To suppress a false positive, comment the
@@ -72,7 +74,9 @@ class Registry:
         interceptors: Iterable[Interceptor] = (),
         lint: bool = True,
         databases: Iterable[Attachment] = (),
+        arguments: ArgumentForm | None = None,
     ) -> None:
+        self._arguments = check_form(arguments)
         self.databases = list(databases)
         for each in self.databases:
             if not callable(getattr(each, "serve", None)):
@@ -182,7 +186,11 @@ class Registry:
         ):
             raise UsageError(f"activity {one.name} is registered twice")
         one.check_process()
-        keep_source(one.function)
+        if one.arguments is None and self._arguments is not None:
+            one = copy(one)  # Another registry may have it too.
+            one.arguments = self._arguments
+        if one.arguments is None:
+            keep_source(one.function)
         self.activities[one.name] = one
         # `place` is the activity's queue, which its decorator may also declare.
         if one.place is not None and one.place.declared is not None:
@@ -207,16 +215,28 @@ class Registry:
     def activity(self, name: Callable[..., Any], /) -> Activity[..., Any]: ...
     @overload
     def activity(
-        self, name: str | None = None, *, process: bool = False, queue: Queue | str | None = None
+        self,
+        name: str | None = None,
+        *,
+        process: bool = False,
+        queue: Queue | str | None = None,
+        arguments: ArgumentForm | None = None,
     ) -> Callable[[Callable[..., Any]], Activity[..., Any]]: ...
     def activity(
-        self, name: Any = None, *, process: bool = False, queue: Queue | str | None = None
+        self,
+        name: Any = None,
+        *,
+        process: bool = False,
+        queue: Queue | str | None = None,
+        arguments: ArgumentForm | None = None,
     ) -> Any:
         """Register the decorated function as an activity. See `raftoral.activity` for the options."""
         is_bare = not (name is None or isinstance(name, str))
 
         def add(function: Callable[..., Any]) -> Activity[..., Any]:
-            decorated = activity(None if is_bare else name, process=process, queue=queue)(function)
+            decorated = activity(
+                None if is_bare else name, process=process, queue=queue, arguments=arguments
+            )(function)
             self.add_activity(decorated)
             return decorated
 

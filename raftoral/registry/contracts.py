@@ -37,7 +37,7 @@ from raftoral.lang import ast, boundary
 from raftoral.lang.diagnostics import Diagnostic, Diagnostics
 from raftoral.lang.parse import parse
 from raftoral.lang.source import Source, Span
-from raftoral.registry.deprecated import plain_data_warning
+from raftoral.registry.deprecated import STATE_THE_FORM, needs_class, plain_data_warning
 from raftoral.values import Money
 
 if TYPE_CHECKING:
@@ -176,16 +176,23 @@ def _parameter_breaches(
         yield Breach("RWF0702", name, message, help_)
         return
     hints = hints_of(function)
+    is_inferred = activity.arguments is None and not activity.process
     for (declared, kind, _), parameter in zip(params, positional, strict=False):
         annotation = hints.get(parameter.name, Any)
         annotated = f"its annotation is `{type_text(annotation)}`"
-        if not activity.process and (warning := plain_data_warning(function, parameter.name)):
+        if is_inferred and (warning := plain_data_warning(function, parameter.name)):
             yield Breach(_DEPRECATED, name, warning.message, warning.advice)
         elif not _accepts(kind, annotation):
             message = f"`{name}` receives `{declared}` as `{boundary.show(kind)}`, but {annotated}"
             yield Breach("RWF0702", name, message, _type_help(kind))
-        elif reason := _why_not_convertible(unit, kind, annotation):
+        elif activity.arguments != "plain" and (
+            reason := _why_not_convertible(unit, kind, annotation)
+        ):
             message = f"`{name}` receives `{declared}` as `{boundary.show(kind)}`, but {reason}"
+            if is_inferred and not needs_class(function, parameter.name):
+                hint = f"such a value is passed as plain data; {STATE_THE_FORM}"
+                yield Breach(_DEPRECATED, name, message, hint)
+                continue
             hint = (
                 "the argument is converted to its annotation; change the class or the declaration, or annotate "
                 f"`{parameter.name}` as `Any` to get plain data"

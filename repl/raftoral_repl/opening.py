@@ -32,11 +32,11 @@ from raftoral_repl.python import Project
 from raftoral_repl.rwf import RwfCode, read_source
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from raftoral.client.clients import Client
     from raftoral.registry.definition import Definition
-    from raftoral.replay.effects import Workflow
+    from raftoral.replay.effects import Activity, Workflow
     from raftoral.runtime.views import HistoryView, RunView
     from raftoral.testing.blocks import Verdict
     from raftoral_repl.code import Code
@@ -182,13 +182,13 @@ class Sources:
         draft = self.draft
         return draft if draft and not draft.problem and draft.spec == on else None
 
-    def activity(self, name: str) -> Callable[..., Any]:
-        """Return the function of an activity of the application."""
+    def activity(self, name: str) -> Activity[Any, Any]:
+        """Return an activity of the application."""
         with suppress(KeyError), self._importing():
             if self.draft and self.draft.registry:
-                return self.draft.registry.activities[name].function
+                return self.draft.registry.activities[name]
             if self.app is not None:
-                return load_app(self.app).activities[name].function
+                return load_app(self.app).activities[name]
         raise UsageError(
             f"the activity {name} is not loaded; name the file that has it: --app FILE.py"
         )

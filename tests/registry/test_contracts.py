@@ -62,7 +62,7 @@ def keyword(claim: str, *, strict: bool) -> int:
     return len(claim) + strict
 
 
-def declared(kind: str, function: Any) -> tuple[Unit, Registry]:
+def declared(kind: str, function: Any, form="converted") -> tuple[Unit, Registry]:
     """Return a workflow that passes a ``kind`` to `fraud.score`, and a registry with ``function``."""
     text = f"""
         record Claim {{ id: string }}
@@ -77,7 +77,17 @@ def declared(kind: str, function: Any) -> tuple[Unit, Registry]:
         }}
     """
     unit = decode(compile_source(Source("w.rwf", text)).units[0].ir)
-    return unit, Registry(activities=[activity("fraud.score")(function)])
+    return unit, Registry(activities=[activity("fraud.score")(function)], arguments=form)
+
+
+@pytest.mark.parametrize(("form", "codes"), [(None, ["RWF0507"]), ("plain", [])])
+def test_a_case_without_a_member_deploys_if_the_function_can_take_its_text(form, codes):
+    """Release 0.4 ran such a program."""
+
+    def score(claim: Grade) -> int:
+        return 1
+
+    assert [each.code for each in breaches(*declared("Grade", score, form))] == codes
 
 
 @pytest.mark.parametrize(

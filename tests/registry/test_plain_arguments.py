@@ -21,6 +21,7 @@ from raftoral.lang.source import Source
 from raftoral.lang.verify import decode
 from raftoral.registry.contracts import breaches, mismatch
 from raftoral.registry.deprecated import arguments_by_name, plain_parameters
+from raftoral.replay.effects.activities import invocation_of
 from raftoral.testing import run, rwf
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is annotated as :DeprecationWarning")
@@ -138,6 +139,7 @@ PLAIN = [
     (list[Box], [BOX], "return [*map(key, x)] == [2]"),
     (dict[str, list[Box]], {"a": [BOX]}, "for k, v in x.items():\n return v[0]['items'] == 2"),
     (Size, "L", "return x == 'L'"),
+    (Size, "L", "return x is not None and select(x) == 'L'"),
     (Size, "L", "return Size.L.value == x"),
     (Size, "L", "return x in ('S', 'L')"),
     (Size, "L", "return BY_TEXT.get(x) == 2"),
@@ -178,6 +180,8 @@ CLASS = [
     (list[Box], [BOX], "return sorted(x, key=field)[0].items == 2"),
     (dict[str, Box], {"a": BOX}, "return 'a' in x and [k.upper() for k in x] and x['a'].items == 2"),
     (Size, "L", "return x is Size.L"),
+    (Size, "L", "return [*BY_MEMBER][0] is x"),
+    (Size, "L", "return not any(x is not each for each in BY_MEMBER)"),
     (Size, "L", "return BY_MEMBER[x] == 2"),
     (Size, "L", "return f'{x}' == 'Size.L' and x.value == 'L'"),
     (Size, "L", "assert isinstance(x, Size)\nreturn format(x) == 'Size.L'"),
@@ -205,7 +209,7 @@ def defined(folder, kind, body):
 
 def call(function, *args):
     """Call a function as a workflow does by name."""
-    converted, _ = arguments_by_name(function, args, {})
+    converted, _ = arguments_by_name(function, args, {}, invocation_of("a", args, {}), None)
     return function(*converted)
 
 

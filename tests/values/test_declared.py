@@ -177,8 +177,7 @@ def test_a_tightened_limit_does_not_affect_a_stored_value():
 def test_a_validator_outside_of_a_class_must_accept_its_own_output():
     """Otherwise each generation would convert the value again."""
     assert received(list[Lower], ["Bo"]) == ["bo"]
-    with pytest.raises(InvalidInput, match="move it to a field of a model"):
-        received(Scaled, 5)
+    assert received(Scaled, 5) == 5
 
 
 @pytest.mark.parametrize(
@@ -399,10 +398,9 @@ class Payment(pydantic.BaseModel):
 
 
 def test_a_validator_that_converts_in_place_is_not_applied_twice():
-    """Outside of a class it is refused, unless a second call leaves its output as it is."""
+    """Outside of a class it is skipped, unless a second call leaves its output as it is."""
     for kind, raw in (ScaledInPlace, {"amount": 1}), (list[ScaledInPlace], [{"amount": 1}]):
-        with pytest.raises(InvalidInput, match="its own output"):
-            received(kind, raw)
+        assert received(kind, raw) in ({"amount": 1}, [{"amount": 1}])
     assert received(Payment, {"price": {"amount": 1}}).price == {"amount": 100}
     rename = pydantic.BeforeValidator(lambda data: data.update(new=data.pop("old")) or data)
     assert received(Annotated[dict, rename], {"old": 1}) == {"new": 1}
@@ -416,8 +414,7 @@ def test_a_run_of_0_5_replays_with_the_input_that_it_converted_twice():
         lambda rules: PythonBody(flow.function(None), flow, True, rules).new_input(given),
     ):
         assert validate(RELEASE_0_5) == {"value": {"amount": 10_000}}
-        with pytest.raises(InvalidInput, match="its own output"):
-            validate(CURRENT)
+        assert validate(CURRENT) == {"value": {"amount": 1}}
 
 
 @pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_4, EARLIER], ids=lambda each: each.number)

@@ -1,7 +1,8 @@
 """Keeps passing plain data to an activity that is annotated with a class, but was written to read plain data.
 
 Up to release 0.4, a call by name ignored the annotations. No object can serve both kinds of code: ``plan == "Pro"``
-and ``plan is Plan.Pro`` exclude each other. So the function's source decides, before it is called
+and ``plan is Plan.Pro`` exclude each other. So unless the activity states its ``arguments``, the function's source
+decides, before it is called. Programs depend on each verdict of that analysis: do not change it
 (docs/design/values.md).
 """
 
@@ -10,20 +11,29 @@ from __future__ import annotations
 import logging
 import re
 import warnings
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.convert import hints_of, signature_of, type_text
-from raftoral.convert.arguments import convert_arguments, converted_parameters
+from raftoral.convert.arguments import convert_arguments, converted_parameters, read_argument
 from raftoral.convert.classes import cached
+from raftoral.convert.exact import RELEASE_0_4_VALUES
+from raftoral.errors import InvalidInput
 from raftoral.registry.deprecated.shapes import shape_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftoral.convert.arguments import Arguments
-    from raftoral.registry.deprecated.uses import Place
+    from raftoral.registry.deprecated.shapes import Shape
+    from raftoral.registry.deprecated.uses import Place, Uses
+    from raftoral.replay.effects.activities import ArgumentForm, Invocation
 
 log = logging.getLogger("raftoral.registry")
+
+STATE_THE_FORM: Final = (
+    'state `arguments="converted"` or `arguments="plain"` on the activity or its Registry'
+)
 
 _WRONG_TYPE: Final = re.compile(
     r"not subscriptable|item assignment|not iterable|must be a mapping|not JSON serializable|concatenate"
@@ -40,8 +50,8 @@ class PlainUse(NamedTuple):
 
 
 @cached
-def plain_parameters(function: Callable[..., Any]) -> Mapping[str, PlainUse]:
-    """Return the parameters that get plain data despite their annotations."""
+def _analyse(function: Callable[..., Any]) -> Mapping[str, tuple[Any, Shape, Uses]]:
+    """Return the type, shape and uses of each parameter that is annotated with a class."""
     from raftoral.registry.deprecated.uses import uses_of
 
     found = {}
@@ -54,22 +64,28 @@ def plain_parameters(function: Callable[..., Any]) -> Mapping[str, PlainUse]:
         if (shape := shape_of(kind)) is None:
             continue
         is_positional = parameter.kind <= parameter.POSITIONAL_OR_KEYWORD
-        uses = uses_of(function, position if is_positional else -1, name, shape)
+        found[name] = kind, shape, uses_of(function, position if is_positional else -1, name, shape)
+    return found
+
+
+@cached
+def plain_parameters(function: Callable[..., Any]) -> Mapping[str, PlainUse]:
+    """Return the parameters that get plain data despite their annotations."""
+    found = {}
+    for name, (kind, shape, uses) in _analyse(function).items():
         subject = f"`{name}` of {_name_of(function)} is annotated as `{type_text(kind)}`, but"
         annotate = f"annotate it as `{shape.plain.__name__}`"
         if uses.plain is not None:
             found[name] = PlainUse(
                 uses.plain,
                 f"{subject} is read as plain data. It still gets that, which is deprecated",
-                f"{annotate}, or use it as its class",
+                f'{annotate}, or state `arguments="plain"` on the activity',
             )
         elif uses.passed_on is not None and not uses.needs_class:
-            leaf = shape.leaves()[0].classes[0].__name__
-            value = "each" if shape.is_container else name
             found[name] = PlainUse(
                 uses.passed_on,
                 f"{subject} is only passed to code that may expect plain data. It still gets that, which is deprecated",
-                f"{annotate}, or add `assert isinstance({value}, {leaf})` to get the class",
+                f"{annotate}, or {STATE_THE_FORM}",
             )
     return found
 
@@ -79,13 +95,68 @@ def plain_data_warning(function: Callable[..., Any], name: str) -> PlainUse | No
     return plain_parameters(function).get(name) if _has_classes(function) else None
 
 
+def needs_class(function: Callable[..., Any], name: str) -> bool:
+    """Return whether a function uses a parameter as its class, so that it did not work with plain data."""
+    found = _analyse(function).get(name) if _has_classes(function) else None
+    return found is not None and found[2].needs_class
+
+
 def arguments_by_name(
-    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    call: Invocation,
+    form: ArgumentForm | None,
 ) -> Arguments:
-    """Return the arguments for a call by name: converted, except for the `plain_parameters`."""
-    if not _has_classes(function):
+    """Return the arguments for a call by name, in the ``form`` that the activity states.
+
+    Without one they are converted, except for the `plain_parameters` and for values that are not of their type.
+    """
+    if form == "plain" or not _has_classes(function):
         return tuple(args), dict(kwargs)
-    return convert_arguments(function, args, kwargs, unconverted=_warn_once(function))
+    if form == "converted":
+        return convert_arguments(
+            function,
+            args,
+            kwargs,
+            read=lambda _, stored, name: read_argument(function, stored, name),
+        )
+
+    def read(value: Any, stored: Any, name: str) -> Any:
+        try:
+            converted = read_argument(function, stored, name)
+        except InvalidInput:
+            if needs_class(function, name) or _breaks_only_limits(function, stored, name):
+                raise
+            _log_once(function, call.activity, name, "got plain data that cannot be converted to")
+            return value
+        is_from_python = call.errors is None
+        if is_from_python and (name in _analyse(function) or converted != value):
+            _log_once(function, call.activity, name, "is converted to")
+        return converted
+
+    return convert_arguments(function, args, kwargs, read=read, unconverted=_warn_once(function))
+
+
+def _breaks_only_limits(function: Callable[..., Any], stored: Any, name: str) -> bool:
+    """Return whether a refused value is valid apart from what `Annotated` declares, which is always enforced."""
+    try:
+        RELEASE_0_4_VALUES.read_unchecked(stored, hints_of(function).get(name, Any))
+    except InvalidInput:
+        return False
+    return True
+
+
+@lru_cache(maxsize=16_384)
+def _log_once(function: Callable[..., Any], activity: str, name: str, what: str) -> None:
+    log.warning(
+        "activity %s is called by name, and its parameter `%s` %s `%s`. Release 0.4 always passed plain data; %s",
+        activity,
+        name,
+        what,
+        type_text(hints_of(function).get(name, Any)),
+        STATE_THE_FORM,
+    )
 
 
 @cached
@@ -112,7 +183,8 @@ def add_advice(error: BaseException, function: Callable[..., Any] | None) -> Non
         if shape and {*classes} & {*re.findall(r"\w+", text)}:
             error.args = (
                 f"{text}. `{name}` is converted to its annotation; to get plain data as in release 0.4, annotate "
-                f"it as `{shape.plain.__name__}` in {_name_of(function)}",
+                f"it as `{shape.plain.__name__}` in {_name_of(function)}, or "
+                'state `arguments="plain"` on the activity',
             )
             return
 

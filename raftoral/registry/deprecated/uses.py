@@ -474,6 +474,11 @@ class _Reader:
                     self._look_up(node, left, second)
                 elif left is None and right.is_container:
                     self._compare(node, right.element, [first])
+            elif isinstance(operator, ast.Is | ast.IsNot) and any(
+                shape and shape.is_enum and other is UNKNOWN
+                for shape, other in ((left, second), (right, first))
+            ):
+                self._uses.needs_class = True  # Only members are compared by identity.
             elif not (left and right):
                 self._compare(node, left or right, self._contents(operands[index + bool(left)]))
 

@@ -18,6 +18,7 @@ from typing import (
     Concatenate,
     Final,
     Generic,
+    Literal,
     ParamSpec,
     Self,
     TypeAlias,
@@ -151,6 +152,17 @@ def _matches(names: Sequence[str], failure: str, classes: Sequence[str], exact: 
     return False
 
 
+ArgumentForm: TypeAlias = Literal["converted", "plain"]
+"""What an activity gets when it is called by name: its annotated types, or the data as it was passed."""
+
+
+def check_form(arguments: ArgumentForm | None) -> ArgumentForm | None:
+    """Return the value of an ``arguments`` option, or raise `UsageError`."""
+    if arguments not in (None, "converted", "plain"):
+        raise UsageError(f'`arguments` is "converted" or "plain", not {arguments!r:.60}')
+    return arguments
+
+
 class Activity(Generic[P, R]):
     """A function that may do I/O, and the name that histories and `.rwf` files use for it.
 
@@ -165,12 +177,14 @@ class Activity(Generic[P, R]):
         *,
         process: bool = False,
         queue: Queue | str | None = None,
+        arguments: ArgumentForm | None = None,
     ) -> None:
         if isinstance(function, staticmethod):
             function = function.__func__
         self.name = check_key(name)
         self.function = function
         self.process = process
+        self.arguments = check_form(arguments)
         self.place = None if queue is None else place_in(queue)
         """The queue in which calls wait, with the default key and priority; None if there is no queue."""
         if process:
@@ -243,9 +257,19 @@ def as_bound(value: Any) -> Any:
 def activity(name: Callable[P, R], /) -> Activity[P, R]: ...
 @overload
 def activity(
-    name: str | None = None, *, process: bool = False, queue: Queue | str | None = None
+    name: str | None = None,
+    *,
+    process: bool = False,
+    queue: Queue | str | None = None,
+    arguments: ArgumentForm | None = None,
 ) -> Callable[[Callable[P, R]], Activity[P, R]]: ...
-def activity(name: Any = None, *, process: bool = False, queue: Queue | str | None = None) -> Any:
+def activity(
+    name: Any = None,
+    *,
+    process: bool = False,
+    queue: Queue | str | None = None,
+    arguments: ArgumentForm | None = None,
+) -> Any:
     """Declare a function as the activity ``name``, for example ``@activity("payments.charge")``.
 
     Without a name, as in a bare ``@activity``, it has the function's qualified name, like an undecorated function.
@@ -256,11 +280,14 @@ def activity(name: Any = None, *, process: bool = False, queue: Queue | str | No
 
     ``queue`` limits the calls across the whole cluster. It is a `Queue`, or the name of a queue that is declared
     elsewhere. `Compute.queue` overrides it for a single call.
+
+    ``arguments`` applies to calls by name, as from `.rwf`: ``"converted"`` validates plain data and converts it to
+    the annotated types, and ``"plain"`` passes it unchanged. The default is that of the `Registry`.
     """
 
     def wrap(function: Callable[P, R]) -> Activity[P, R]:
         chosen = name if isinstance(name, str) else _default_name(function)
-        return Activity(chosen, function, process=process, queue=queue)
+        return Activity(chosen, function, process=process, queue=queue, arguments=arguments)
 
     return wrap if name is None or isinstance(name, str) else wrap(name)
 

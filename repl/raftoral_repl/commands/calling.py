@@ -42,9 +42,9 @@ if TYPE_CHECKING:
 def activity_function(session: Session, wait: ComputeWait) -> Callable[..., Any]:
     """Return the function of a step's activity. Raises `UsageError` if the application lacks it."""
     invocation = wait.effect.call
-    return (None if invocation.unbound else invocation.function) or session.sources.activity(
-        invocation.activity
-    )
+    if invocation.function is None or invocation.unbound:
+        return session.sources.activity(invocation.activity).function
+    return invocation.function
 
 
 def call_activity(session: Session, step: PendingStep) -> Generator[Line | str, None, Outcome]:
@@ -68,7 +68,8 @@ def call_activity(session: Session, step: PendingStep) -> Generator[Line | str, 
     try:
         args, kwargs = deepcopy((invocation.args, dict(invocation.kwargs)))
         if invocation.function is None:
-            args, kwargs = arguments_by_name(function, args, kwargs)
+            form = session.sources.activity(invocation.activity).arguments
+            args, kwargs = arguments_by_name(function, args, kwargs, invocation, form)
         result = context_vars.run(function, *args, **kwargs)
         if inspect.iscoroutine(result):
             result = context_vars.run(asyncio.run, result)

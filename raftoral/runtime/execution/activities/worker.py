@@ -200,9 +200,9 @@ class Worker:
         """Call one activity, and send its result, failure or refusal to the node.
 
         ``pulse`` carries heartbeats and the cancellation flag. ``location`` is the function's module, file and
-        qualified name. ``result`` is the activity's name, its declared errors, and whether to check the return
-        type. ``attempt`` identifies the run, step and attempt. ``extras`` packs the last heartbeat, the idempotency
-        key and the run's serialization rules.
+        qualified name. ``result`` is the activity's name, its declared errors, whether to check the return
+        type, and whether it takes plain data. ``attempt`` identifies the run, step and attempt. ``extras`` packs
+        the last heartbeat, the idempotency key and the run's serialization rules.
         """
         run_id, generation, path, number, epoch, labels = attempt
         heartbeat, key, rules_number, is_exact = cast("list[Any]", unpack(extras))
@@ -218,13 +218,15 @@ class Worker:
             pulse,
             rules=rules,
         )
-        name, errors, typed = result
+        name, errors, typed, plain = result
         token, labelled = attempt_context.set(context), attempting.set(Attempting(*labels))
         try:
             function = _find(*location)
             args, kwargs = _split_arguments(arguments)
             _check_binds(function, args, kwargs)
-            args, kwargs = _convert_arguments(function, rules, args, kwargs, by_name=not typed)
+            args, kwargs = _convert_arguments(
+                function, rules, args, kwargs, by_name=not typed, plain=plain
+            )
             call = partial(function, *args, **kwargs)
             value = (
                 django_support.with_request_cleanup(call)() if django_support.in_use() else call()
@@ -309,12 +311,15 @@ def _convert_arguments(
     kwargs: Mapping[str, Any],
     *,
     by_name: bool,
+    plain: bool,
 ) -> Arguments:
     """Convert packed arguments to the types that the function declares. Those of a call ``by_name`` are raw data."""
     hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
 
     def convert(data: bytes, name: str) -> Any:
-        if name in raw and not holds_objects(value := unpack_trusted(data)):
+        if (plain or name in raw) and not holds_objects(value := unpack_trusted(data)):
+            if plain:
+                return fast.read_unchecked(data, Any, rules.values, name)
             return read_argument(function, value, name)
         return fast.read_unchecked(data, hints.get(name, Any), rules.values, name)
 

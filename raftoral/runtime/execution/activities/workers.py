@@ -133,10 +133,12 @@ def request_of(
     attempt: Attempting,
     *,
     typed: bool,
+    plain: bool,
 ) -> bytes:
     """Encode the message that requests an attempt. Raises an error for arguments that cannot be serialized.
 
-    If ``typed`` is set, the result is checked against the function's return type. ``attempt`` labels log records.
+    If ``typed`` is set, the result is checked against the function's return type. With ``plain``, the arguments are
+    not converted. ``attempt`` labels log records.
     """
     values = context.rules.values
     heartbeat = EXACT_VALUES.encode(context.last_heartbeat)
@@ -146,7 +148,12 @@ def request_of(
         "run",
         None if results is None else [*results.info],
         [*location_of(function)],
-        [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
+        [
+            call.activity,
+            [[name, [*each]] for name, each in (call.errors or {}).items()],
+            typed,
+            plain,
+        ],
         _pack_arguments([*call.args], dict(call.kwargs), values),
         [
             context.run_id,

@@ -1,0 +1,178 @@
+"""Programs that were correct on an earlier release keep their results."""
+
+from datetime import date
+from typing import Annotated
+
+import pydantic
+import pytest
+
+from raftoral import (
+    BlockingNode,
+    CallWorkflow,
+    Compute,
+    ContinueAsNew,
+    ReceiveSignal,
+    Registry,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
+from raftoral.convert.exact import _warn_unconverted
+from raftoral.errors import InvalidInput, UsageError
+from raftoral.registry.python import PythonBody
+from raftoral.replay.rules import RELEASE_0_5
+from raftoral.testing import World, run
+
+DAY = "2030-05-06"
+
+
+@workflow("twice", version=1)
+def twice(name: str, given):
+    """Call an activity by name, two times."""
+    yield from Compute(None, name, given)
+    return (yield from Compute(None, name, given))
+
+
+def called(function, given, own=None, shared=None):
+    """Return the result of a call by name, with the options of the activity and of the registry."""
+    activities = [activity("diary.add", arguments=own)(function)]
+    registry = Registry(workflows=[twice], activities=activities, arguments=shared)
+    return run(twice, "diary.add", given, real=True, registry=registry).result
+
+
+def shown(day: date) -> str:
+    """Work with either form."""
+    return repr(day)
+
+
+@pytest.mark.parametrize(
+    ("own", "shared", "given", "expected", "warnings"),
+    [
+        (None, None, DAY, date(2030, 5, 6), 1),
+        (None, None, "soon", "soon", 1),
+        (None, None, None, None, 1),
+        (None, "converted", DAY, date(2030, 5, 6), 0),
+        (None, "plain", DAY, DAY, 0),
+        ("plain", "converted", "soon", "soon", 0),
+        ("converted", "plain", DAY, date(2030, 5, 6), 0),
+    ],
+)
+def test_a_call_by_name_gets_the_stated_form_or_one_warning(
+    own, shared, given, expected, warnings, caplog
+):
+    """The warning names the activity, the parameter and the option."""
+
+    def add(day: date) -> str:
+        return repr(day)
+
+    assert called(add, given, own, shared) == repr(expected)
+    assert len(caplog.messages) == warnings
+    for message in caplog.messages:
+        assert all(each in message for each in ("diary.add", "`day`", 'arguments="plain"'))
+
+
+def test_the_stated_form_overrides_the_source():
+    """This function looks as if it wanted text."""
+
+    def add(day: date) -> bool:
+        return day == DAY
+
+    assert called(add, DAY, "converted") is False
+
+
+def test_invalid_data_stays_refused_where_no_correct_program_passed_it():
+    """The function uses the class, declares a limit, or has asked for the conversion."""
+
+    def year(day: date) -> int:
+        return day.year
+
+    def pages(count: pydantic.PositiveInt) -> int:
+        return count
+
+    for case in (year, "soon"), (pages, -1), (shown, "soon", "converted"):
+        with pytest.raises(WorkflowFailed) as failed:
+            called(*case)
+        assert failed.value.name == "InvalidInput"
+
+
+def test_an_unknown_form_is_refused():
+    """On a registry and on an activity."""
+    for options in ("raw", None), (None, True):
+        with pytest.raises(UsageError, match='"converted" or "plain"'):
+            called(shown, DAY, *options)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_node_passes_the_stated_form_to_threads_and_processes():
+    """The registry's default reaches both."""
+    activities = [
+        activity(f"{form}.{process}", process=process, arguments=form)(shown)
+        for form in (None, "converted")
+        for process in (False, True)
+    ]
+    registry = Registry(workflows=[twice], activities=activities, arguments="plain")
+    with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
+        results = [node.run(twice, each.name, DAY) for each in activities]
+    assert results == [repr(DAY)] * 2 + [repr(date(2030, 5, 6))] * 2
+
+
+# ------------------------------------------------------------------ converting aliases
+Grams = Annotated[int, pydantic.Field(gt=0), pydantic.AfterValidator(lambda kilos: kilos * 1000)]
+
+
+class Parcel(pydantic.BaseModel):
+    """Where the alias converts."""
+
+    weight: Grams
+
+
+def weigh(weight: Grams) -> Grams:
+    """Return a converted value."""
+    return weight
+
+
+@workflow("carry", version=1)
+def carry(weight: Grams, legs: int):
+    """Pass a converted value to an activity and to the next generations."""
+    if legs:
+        yield from ContinueAsNew((yield from Compute("weigh", weigh, weight)), legs - 1)
+    return weight
+
+
+@workflow("post", version=1)
+def post(parcel: Parcel):
+    """Pass a converted value to a child."""
+    extra = yield from ReceiveSignal("extra", Grams)
+    return extra + (yield from CallWorkflow("carry", carry, parcel.weight, 2))
+
+
+def test_an_alias_converts_only_in_a_model(caplog):
+    """Elsewhere the value is passed as it is, with one warning, and its limits still hold."""
+    _warn_unconverted.cache_clear()
+    world = World(Registry(workflows=[post, carry]))
+    posted = world.start(post, Parcel(weight=2))
+    world.signal(posted, "extra", 30)
+    world.run()
+    assert world.result(posted) == 2030
+    assert caplog.text.count("input.weight of carry is passed unconverted") == 1
+    with pytest.raises(InvalidInput, match="greater than 0"):
+        world.start(carry, -1, 0)
+
+
+def test_a_run_that_0_5_parked_at_an_alias_continues():
+    """A run that may have caught the refusal replays it."""
+
+    def catching():
+        try:
+            yield
+        except InvalidInput:
+            yield
+
+    def new_input(generator):
+        next(generator)
+        return PythonBody(generator, carry, False, RELEASE_0_5).new_input([2000, 0])
+
+    assert new_input(each for each in "a") == {"weight": 2000, "legs": 0}
+    with pytest.raises(InvalidInput, match="its own output"):
+        new_input(catching())
