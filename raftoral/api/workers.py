@@ -18,10 +18,11 @@ import importlib
 import logging
 import os
 import time
-from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from raftoral.api.exits import announcing_stop, server_drain_s, wait_for_sibling
 from raftoral.errors import (
     CorruptionError,
     DefinitionRefused,
@@ -464,6 +465,8 @@ class SharedNode(node.Node):
             data = str(self.config.data)
             if not has_data(data) or (self.command and last_command(data) != self.command):
                 continue
+            if server_drain_s() is not None:
+                continue  # The server would cut off the attempts that this process starts.
             try:
                 if await self._try_to_become_node() is None:
                     break
@@ -501,14 +504,19 @@ class SharedNode(node.Node):
     async def stop(self) -> None:
         """See `raftoral.runtime.node.Node.stop`.
 
-        In a process that only calls the node, this returns immediately, and calls in flight raise `NodeStopped`.
+        In a process that only calls the node, calls in flight raise `NodeStopped`. It waits only if another worker of
+        the same server is stopping the node, because a server may end all workers when the first has exited.
         """
         if self._process != os.getpid():
             return  # A forked child has nothing to stop.
-        await super().stop()
+        data, is_worker = self.config.data, self._forwards and self.role != "client"
+        with announcing_stop(data) if data and self._engine else nullcontext():
+            await super().stop()
         holder, self._holder, self._forwards, self.url = self._holder, None, False, ""
         if holder is not None:
             await holder.close()
+        if data and is_worker and can_open():
+            await wait_for_sibling(data, self.config.stop_grace.total_seconds())
 
     async def _stop_supervising(self) -> None:
         try:
