@@ -21,12 +21,12 @@ from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect
 from starlette.responses import Response, StreamingResponse
-from starlette.routing import Route
 
 from raftoral.api import access, bodies, console, serving
 from raftoral.api.endpoints import ENDPOINTS, EncodedSlashMiddleware, loggable_path, path_param
 from raftoral.api.failures import error_response, rejection_response
 from raftoral.api.guard import Guard
+from raftoral.api.privacy import RestoreQuery, route
 from raftoral.api.streams import stopping, stream_response, wait_seconds
 from raftoral.codec import MEDIA_TYPE, TAGS_HEADER, pack_message, strip_tags
 from raftoral.convert import to_json, to_plain
@@ -75,8 +75,7 @@ def application(
     ]
     table += [("GET", path, handler) for path, handler in probes.items()]
     routes = [
-        Route(path, partial(_respond, node, handler), methods=[method])
-        for method, path, handler in table
+        route(path, partial(_respond, node, handler), method) for method, path, handler in table
     ]
     routes += console.console_routes(node)
     allowed = ["content-type", *serving.HEADERS]
@@ -89,6 +88,7 @@ def application(
             *([cors] if origins else []),
             Middleware(Guard, bound_to=None if trust == "none" else bound_to),
             Middleware(EncodedSlashMiddleware),
+            Middleware(RestoreQuery),
         ],
         exception_handlers={HTTPException: _handle_unknown_path},
         lifespan=lifespan,

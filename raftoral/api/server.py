@@ -20,6 +20,7 @@ import uvicorn
 
 from raftoral.api.app import application
 from raftoral.api.connections import ConnectionLimiter, Handshake, Protocol
+from raftoral.api.privacy import HideQuery
 from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
 from raftoral.system import working_folder
@@ -135,7 +136,7 @@ async def serve(
         on_refusal=node._count_refusal,  # noqa: SLF001
     )
     config = uvicorn.Config(
-        app,
+        HideQuery(app),
         http=cast(
             "type[asyncio.Protocol]",
             partial(Handshake, https, limiter) if https else partial(Protocol, limiter),

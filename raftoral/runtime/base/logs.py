@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 from datetime import UTC, datetime
-from traceback import format_exception
+from traceback import format_exception, format_tb
 from typing import Final
 
 from raftoral.registry.interceptors import log_fields
@@ -65,6 +65,35 @@ def escape_record(record: logging.LogRecord) -> bool:
         if (escaped := visible(trace, keep="\n\t")) != trace:
             record.exc_text = escaped
     return True
+
+
+class WithoutFrames(logging.Filter):
+    """Turns the tracebacks of failed requests into text, because error trackers export the variables of frames."""
+
+    _LOGGERS: Final = ("raftoral.api", "raftoral.transport.rpc")
+
+    def install(self) -> None:
+        """Filter until `remove`."""
+        for name in self._LOGGERS:
+            logging.getLogger(name).addFilter(self)
+
+    def remove(self) -> None:
+        """Stop filtering."""
+        for name in self._LOGGERS:
+            logging.getLogger(name).removeFilter(self)
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Apply `drop_frames`."""
+        drop_frames(record)
+        return True
+
+
+def drop_frames(record: logging.LogRecord) -> None:
+    """Replace a record's exception with the text of its traceback and its type, which quote no value."""
+    if record.exc_info:
+        _, error, trace = record.exc_info
+        record.exc_text = "".join(format_tb(trace)) + type(error).__name__
+        record.exc_info = None
 
 
 def _escape(value: object) -> object:
