@@ -24,7 +24,7 @@ class Batch(Protocol):
         ...
 
     def delete_range(self, low: bytes, high: bytes) -> None:
-        """Remove every key with low <= key < high."""
+        """Remove every key with low <= key < high. ``low`` must be less: RocksDB does not number an empty range."""
         ...
 
 
@@ -75,6 +75,10 @@ class Disk(View, Protocol):
 
     def view(self) -> View:
         """Return a view of the current state that later writes do not affect."""
+        ...
+
+    def has_outdated_views(self) -> bool:
+        """Return whether an open view still keeps files that `compact` has replaced."""
         ...
 
     def compact(self, keys: tuple[bytes, bytes] | None = None) -> int:

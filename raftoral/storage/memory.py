@@ -120,6 +120,10 @@ class MemoryDisk(MemoryView):
         self._may_fail()
         self._undo.clear()
 
+    def has_outdated_views(self) -> bool:
+        """Return False: there are no files."""
+        return False
+
     def compact(self, keys: tuple[bytes, bytes] | None = None) -> int:
         """Do nothing: deleted values are gone at once, and there are no files."""
         return 0

@@ -15,9 +15,9 @@ bits in, and truncating, a write-ahead log of 20 synced records (RocksDB as of r
 
 No mode is enough on its own: the engine sees a single file, in which a length may be corrupt and a torn sector
 may hold anything. We use point in time, which accepts every torn tail. To distinguish a torn tail from a damaged
-log, `Folder` stores the number of the last synced write outside the database. A database that reopens with fewer
-writes has lost acknowledged data and is refused. Before the database is opened, `wal` truncates any damage that
-every mode would crash on or skip.
+log, `Folder` stores the number of the last synced write outside the database. A database with fewer writes, or with
+a gap in them, has lost acknowledged data. It is refused before the engine deletes the files that it cannot use.
+Otherwise `wal` truncates any damage that every mode would crash on or skip.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Final, cast
 from weakref import WeakSet
 
 from rocksdict import (
+    AccessType,
     BlockBasedIndexType,
     BlockBasedOptions,
     BottommostLevelCompaction,
@@ -50,11 +51,11 @@ from raftoral.storage.base import MigrationNeeded, NodeStore
 from raftoral.storage.disk_space import disk_space_of
 from raftoral.storage.folder import MIGRATING, Folder
 from raftoral.storage.records import corruption_error
-from raftoral.storage.wal import Preallocator, logs_after_gap, truncate_logs
+from raftoral.storage.wal import Preallocator, survey, truncate_logs
 from raftoral.system import after_fork
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
+    from collections.abc import Callable, Iterator
 
     from rocksdict import RdictIter
 
@@ -117,6 +118,9 @@ class RocksDisk:
             self._folder.close()
             raise
         self._views: WeakSet[RocksView] = WeakSet()
+        self._scans: dict[object, RdictIter] = {}
+        """The only references to the iterators of scans. One in a frame would keep the database open and locked."""
+        self._compactions = 0
         self._preallocator = Preallocator(Path(self._folder.database))
         self._write_options = WriteOptions()
         self._compacting = threading.Lock()
@@ -133,7 +137,32 @@ class RocksDisk:
         self, low: bytes, high: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs with low <= key < high in key order, or backwards."""
-        return _scan(self._folder.path, self._db, low, high, reverse=reverse)
+        # No lower bound is set: in rocksdict 0.3.29 that call sets the upper one.
+        bounds = ReadOptions()
+        bounds.set_iterate_upper_bound(high)
+        scans, this = self._scans, object()
+        try:
+            scans[this] = self._db.iter(bounds)
+            if reverse:
+                scans[this].seek_to_last()
+                while (key := scans[this].key()) is not None and key >= low:
+                    yield key, scans[this].value()
+                    scans[this].prev()
+            else:
+                scans[this].seek(low)
+                while (key := scans[this].key()) is not None:
+                    yield key, scans[this].value()
+                    scans[this].next()
+            # An iterator stops in the same way at the last key and at an unreadable block.
+            scans[this].status()
+        except RaftoralError:
+            raise
+        except KeyError:
+            raise StorageFailed("the store was closed while it was read") from None
+        except Exception as error:
+            raise _translate_error(self._folder.path, error) from error
+        finally:
+            scans.pop(this, None)
 
     def batch(self) -> WriteBatch:
         """Return an empty batch."""
@@ -164,9 +193,13 @@ class RocksDisk:
 
     def view(self) -> RocksView:
         """Return a view of the current state. While it is open, overwritten data keeps using disk space."""
-        view = RocksView(self._folder.path, self._db)
+        view = RocksView(self._folder.path, self._db, self._compactions)
         self._views.add(view)
         return view
+
+    def has_outdated_views(self) -> bool:
+        """Return whether an open view still keeps files that `compact` has replaced."""
+        return any(each.is_open and each.compactions < self._compactions for each in self._views)
 
     def compact(self, keys: tuple[bytes, bytes] | None = None) -> int:
         """Rewrite all files, or those of a range of ``keys``, without deleted values. Return the database's size.
@@ -193,6 +226,7 @@ class RocksDisk:
                     self._check_not_closing()
                 if keys:
                     self._compact_skipped({each["name"] for each in files}, keys, options)
+                self._compactions += 1
                 remaining = {each["name"]: each["size"] for each in self._db.live_files()}
             except RaftoralError:
                 raise
@@ -224,10 +258,11 @@ class RocksDisk:
             raise StorageFailed("the store was closed while it was compacted")
 
     def close(self) -> None:
-        """Close all views, the database and the folder."""
+        """Close all views and scans, the database and the folder."""
         # An open view would keep the database open and locked.
         for view in list(self._views):
             view.close()
+        self._scans.clear()
         self._is_closing = True
         interrupts = self._compacting.locked()
         try:
@@ -250,11 +285,18 @@ class RocksView:
     The snapshots of rocksdict 0.3.29 cannot be used for this: their iterators show the current state.
     """
 
-    def __init__(self, path: str, database: Rdict) -> None:
+    def __init__(self, path: str, database: Rdict, compactions: int) -> None:
+        self.compactions = compactions
+        """How many compactions of the disk had finished when this view was taken."""
         self._path = path
         self._pairs: RdictIter | None = database.iter()
         self._seeks = 0
         """Counts the seeks of the shared iterator, so that a suspended scan notices that it was moved."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the view still has its iterator."""
+        return self._pairs is not None
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
@@ -275,12 +317,10 @@ class RocksView:
                 if self._seeks != seeks:  # Another scan has moved the iterator.
                     self._seek(key, reverse=reverse)
                     seeks = self._seeks
-                pairs = self._iterator()
                 if reverse:
-                    pairs.prev()
+                    self._iterator().prev()
                 else:
-                    pairs.next()
-                del pairs  # Otherwise a suspended scan would keep the database open.
+                    self._iterator().next()
             # An iterator stops in the same way at the last key and at an unreadable block.
             self._iterator().status()
         except RaftoralError:
@@ -328,62 +368,52 @@ class RocksNodeStore(NodeStore):
             raise
 
 
-def _scan(
-    path: str, source: Rdict, low: bytes, high: bytes, *, reverse: bool
-) -> Generator[tuple[bytes, bytes]]:
-    """Yield the pairs with low <= key < high from a new iterator. ``path`` is for error messages."""
-    # No lower bound is set: in rocksdict 0.3.29 that call sets the upper one.
-    bounds = ReadOptions()
-    bounds.set_iterate_upper_bound(high)
-    try:
-        pairs: RdictIter = source.iter(bounds)
-        if reverse:
-            pairs.seek_to_last()
-            while (key := pairs.key()) is not None and key >= low:
-                yield key, pairs.value()
-                pairs.prev()
-        else:
-            pairs.seek(low)
-            while (key := pairs.key()) is not None:
-                yield key, pairs.value()
-                pairs.next()
-        # An iterator stops in the same way at the last key and at an unreadable block.
-        pairs.status()
-    except RaftoralError:
-        raise
-    except Exception as error:
-        raise _translate_error(path, error) from error
-
-
 def _open(folder: Folder) -> Rdict:
     """Open the folder's database. Raises `CorruptionError` if it has lost writes that were synced."""
     try:
-        _truncate_logs(folder)
-        options = _options(create=folder.synced == 0)
-        _fit_compactions(options, disk_space_of(folder.path).reserve)
-        # Without the column family, rocksdict loads the previous options file, which has no bloom filter.
-        database = Rdict(folder.database_in_utf8(), options, column_families={"default": options})
+        _prepare_recovery(folder)
+        return _recover(folder, AccessType.read_write())
     except RaftoralError:
         raise
     except Exception as error:
         raise _translate_error(folder.path, error) from error
-    last_write = database.latest_sequence_number()
-    if last_write < folder.synced:
-        database.close()
+
+
+def _prepare_recovery(folder: Folder) -> None:
+    """Remove what must not be recovered. Raises `CorruptionError` instead if synced writes are out of reach."""
+    path = Path(folder.database)
+    if (found := survey(path)) is None:
+        truncate_logs(path, [])
+        return
+    if found.in_tables < found.resumes_at <= folder.synced:
         raise corruption_error(
-            folder.path,
-            f"the database holds the writes up to number {last_write}, but those up to "
-            f"{folder.synced} were synced",
+            folder.path, f"synced writes before number {found.resumes_at} are missing"
         )
+    if found.reachable < folder.synced:
+        raise _lost_writes_error(folder, found.reachable)
+    truncate_logs(path, found.after_gap)
+    if found.in_tables < folder.synced:
+        # Only the engine verifies checksums. If it may write, it deletes a log that it has read in part.
+        _recover(folder, AccessType.read_only()).close()
+
+
+def _recover(folder: Folder, access: AccessType) -> Rdict:
+    """Let the engine open the database, and check that it has reached the last synced write."""
+    options = _options(create=folder.synced == 0)
+    _fit_compactions(options, disk_space_of(folder.path).reserve)
+    # Without the column family, rocksdict loads the previous options file, which has no bloom filter.
+    database = Rdict(folder.database_in_utf8(), options, {"default": options}, access)
+    if (last_write := database.latest_sequence_number()) < folder.synced:
+        database.close()
+        raise _lost_writes_error(folder, last_write)
     return database
 
 
-def _truncate_logs(folder: Folder) -> None:
-    """Remove what must not be recovered. Raises `CorruptionError` instead if synced writes follow a gap."""
-    resumes_at, dropped = logs_after_gap(Path(folder.database))
-    if dropped and resumes_at <= folder.synced:
-        raise corruption_error(folder.path, f"synced writes before number {resumes_at} are missing")
-    truncate_logs(Path(folder.database), dropped)
+def _lost_writes_error(folder: Folder, last_write: int) -> CorruptionError:
+    return corruption_error(
+        folder.path,
+        f"the database holds the writes up to number {last_write}, but those up to {folder.synced} were synced",
+    )
 
 
 def _options(*, create: bool) -> Options:

@@ -5,7 +5,7 @@ disk (ext4), a synced write took 237 us to a growing log, 185 us to a preallocat
 also zero-filled, which writes everything twice. So the current log is extended once, to roughly its final size.
 RocksDB tracks the end of the log itself and is unaffected.
 
-Truncation: RocksDB 9.8 (rocksdict 0.3.29) mishandles three kinds of damage.
+Truncation: RocksDB 9.8 (rocksdict 0.3.29) mishandles four kinds of damage.
 
 - It hangs while opening a log in which a record other than the first has a recycled-log type and another log's
   number. One flipped bit turns the usual type into such a type, and so does one torn tail in fifty. We never
@@ -14,6 +14,8 @@ Truncation: RocksDB 9.8 (rocksdict 0.3.29) mishandles three kinds of damage.
   preallocated block but not an earlier one, recovery would continue past the gap.
 - It continues with the next log if one ends early at a record boundary. A power failure causes that if the kernel
   wrote the newer file first. Sequence numbers reveal the gap.
+- It takes a damaged length in the manifest for a torn tail, deletes the tables that the rest has added, and recovers
+  the newer logs. So the first log must continue where the manifest ends.
 
 The logs are truncated at the first such place, which is where point-in-time recovery must stop. Checksums are left to
 RocksDB. `Folder`, which records the last synced write, then reveals whether any such write was lost.
@@ -25,9 +27,8 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from itertools import pairwise
 from struct import Struct
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,8 +49,9 @@ _FULL, _FIRST, _LAST = 1, 2, 4
 _BATCH: Final = Struct("<QI")
 """The start of a write batch: the sequence number of its first write, and the number of writes."""
 
-_LOG_NUMBER_TAG: Final = b"\x02"
-"""Starts each record of the manifest that changes which logs are needed."""
+_LOG_NUMBER, _LAST_SEQUENCE = 2, 4
+_NUMBER_TAGS: Final = frozenset({_LOG_NUMBER, _LAST_SEQUENCE, 3, 9, 10, 203})
+"""The fields of a manifest's record that hold one number. They precede its lists of tables."""
 
 _RECYCLED: Final = frozenset({5, 6, 7, 8, 11})
 """The record types that RocksDB uses only in recycled (reused) log files."""
@@ -86,20 +88,39 @@ def _number(log: Path) -> int:
     return int(log.stem)
 
 
-def logs_after_gap(database: Path) -> tuple[int, list[Path]]:
-    """Return the logs that follow a gap in the sequence numbers, and the first number in them; else ``(0, [])``."""
+class Survey(NamedTuple):
+    """What recovery can reach in a database's files, in sequence numbers."""
+
+    in_tables: int
+    """The last write that the manifest accounts for."""
+    reachable: int
+    """The last write before any gap. Recovery stops earlier if a checksum is wrong."""
+    after_gap: list[Path]
+    resumes_at: int = 0
+    """The first write in the logs ``after_gap``."""
+
+
+def survey(database: Path) -> Survey | None:
+    """Follow the writes from the manifest through the logs. Return None if there is no manifest to start from."""
+    manifest = _manifest_numbers(database)
+    if _LAST_SEQUENCE not in manifest:
+        return None
+    in_tables = reachable = manifest[_LAST_SEQUENCE]
+    # A log whose writes are in a table is never synced, and may have been deleted only in part.
     logs = sorted(database.glob("*.log"), key=_number)
-    if len(logs) > 1:
-        # A log whose writes are in a table is never synced, and may have been deleted only in part.
-        oldest_needed = _oldest_needed_log(database)
-        logs = [log for log in logs if _number(log) >= oldest_needed]
+    logs = [log for log in logs if _number(log) >= manifest.get(_LOG_NUMBER, 0)]
     ends: set[int] = set()
-    for index, (older, newer) in enumerate(pairwise(logs), 1):
+    for index, log in enumerate(logs):
+        if not (batches := [*_batches(log)]):
+            continue
+        start = batches[0][0]
+        continues = start in ends if ends else start <= in_tables + 1
+        if not continues:
+            return Survey(in_tables, reachable, logs[index:], start)
         # Any batch may be the last: a torn tail can look like further records.
-        ends = {first + count for first, count in _batches(older)} or ends
-        if (first_batch := next(_batches(newer), None)) and first_batch[0] not in ends:
-            return first_batch[0], logs[index:]
-    return 0, []
+        ends = {first + count for first, count in batches}
+        reachable = max(reachable, max(ends) - 1)
+    return Survey(in_tables, reachable, [])
 
 
 def _batches(log: Path) -> Iterator[tuple[int, int]]:
@@ -109,23 +130,30 @@ def _batches(log: Path) -> Iterator[tuple[int, int]]:
             yield _BATCH.unpack_from(record)
 
 
-def _oldest_needed_log(database: Path) -> int:
-    """Return the number of the oldest log that recovery reads, according to the manifest."""
-    manifest = database / (database / "CURRENT").read_text("ascii", "replace").strip()
-    edits = _records(manifest.read_bytes())
-    return max(
-        (_varint(edit[1:11]) for edit in edits if edit.startswith(_LOG_NUMBER_TAG)), default=0
-    )
+def _manifest_numbers(database: Path) -> dict[int, int]:
+    """Return the highest value in the manifest for each of `_NUMBER_TAGS` that it has."""
+    try:
+        name = (database / "CURRENT").read_text("ascii").strip()
+        data = (database / name).read_bytes()
+    except (FileNotFoundError, IsADirectoryError, ValueError):
+        return {}  # The database is new, or RocksDB refuses it.
+    highest: dict[int, int] = {}
+    for edit in _records(data):
+        numbers = _varints(edit)
+        while (tag := next(numbers, 0)) in _NUMBER_TAGS:
+            highest[tag] = max(highest.get(tag, 0), next(numbers, 0))
+    return highest
 
 
-def _varint(data: bytes) -> int:
-    """Decode the unsigned LEB128 number at the start of ``data``."""
-    number = 0
-    for index, byte in enumerate(data):
-        number |= (byte & 0x7F) << (7 * index)
+def _varints(data: bytes) -> Iterator[int]:
+    """Decode consecutive unsigned LEB128 numbers."""
+    number = shift = 0
+    for byte in data:
+        number |= (byte & 0x7F) << shift
+        shift += 7
         if byte < 0x80:
-            break
-    return number
+            yield number
+            number = shift = 0
 
 
 def truncate_logs(database: Path, dropped: list[Path]) -> None:
