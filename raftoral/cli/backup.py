@@ -6,6 +6,7 @@ A *group* is a Raft group: group 0 holds the workflow definitions and other meta
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import sys
@@ -65,6 +66,7 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
                     advance(out.write(part))
                 out.flush()
                 sync_file(descriptor)
+            _sync_name(file)
             groups, size = _verify(file), file.stat().st_size
         except OSError as error:
             file.unlink()
@@ -81,6 +83,22 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
             file.unlink()
             raise
     print(f"{file}: {groups} groups, {size:,} bytes, checked")
+
+
+def _sync_name(file: Path) -> None:
+    """Make a new file's name durable. Warn if its folder is write-only, or its file system cannot sync folders."""
+    from raftoral.system import sync_folder
+
+    try:
+        sync_folder(file.parent)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP):
+            raise
+        print(
+            f"warning: cannot sync the folder of {file} ({error.strerror}), so a power failure may still lose "
+            "the backup; run `sync`",
+            file=sys.stderr,
+        )
 
 
 def _verify(file: Path) -> int:
