@@ -230,4 +230,5 @@ def _is_same_timer(
         return (due if wait.due is None else wait.due) <= now
     if wait.due is not None:
         return wait.due == timer.due
-    return timer.code != core.run.meaning_hash or abs(due - now - timer.span) <= SPAN_TOLERANCE_MS
+    code = (core.replay and core.replay.code_hash) or core.run.meaning_hash
+    return timer.code != code or abs(due - now - timer.span) <= SPAN_TOLERANCE_MS

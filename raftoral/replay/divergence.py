@@ -18,6 +18,7 @@ from raftoral.errors import NonDeterminismError
 from raftoral.replay.history import decode
 from raftoral.replay.interpreter import advance
 from raftoral.replay.packing import UnreadableValue
+from raftoral.replay.recorded_calls import ChangedCall
 from raftoral.replay.steps import (
     CLOSED,
     END,
@@ -99,6 +100,8 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     events = [decode(data) for data in history]
     try:
         advance(run_id, begin, history)
+    except ChangedCall as error:
+        return Divergence("arguments", error.reason, (), (), 0, error.where, ended=False)
     except UnreadableValue as error:
         return Divergence("unreadable", str(error), (), (), 0, "", ended=False)
     except NonDeterminismError:

@@ -47,7 +47,7 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.packing import is_same_call
+from raftoral.replay.recorded_calls import as_called, matches_end, without_compensation
 from raftoral.replay.text import short
 from raftoral.replay.waits import (
     CallbackWait,
@@ -283,11 +283,10 @@ class _Lookahead:
                 self._add_step(step, self._replay.line_of(path))
 
     def _as_recorded(self, wait: Wait) -> Wait:
-        """Return a wait with its recorded call, if the two calls differ only by a safe model change."""
+        """Return a wait with its recorded call, if a replay accepts that in place of its own."""
         for _, event in self._answers.get(wait.path, ()):
             if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
-                is_same = is_same_call(wait.effect, wait.call, event.call, wait.rules)
-                return replace(wait, call=event.call) if is_same else wait
+                return replace(wait, call=event.call) if matches_end(wait, event) else wait
         return wait
 
     def _feed_yielded(self) -> bool:
@@ -325,8 +324,8 @@ class _Lookahead:
         self._answered.add(path)
         _, event = self._answers[path].popleft()
         wait = self._replay.waits[path]
-        if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
-            event = event._replace(call=wait.call)
+        if isinstance(wait, ComputeWait):
+            event = as_called(event, wait.call)
         self._replay.feed(encode(event, floats=True))
         return True
 
@@ -343,7 +342,9 @@ class _Lookahead:
                 ):
                     answers.clear()
                     self._answered.add(path)
-                    self._replay.feed(encode(last._replace(path=path), floats=True))
+                    self._replay.feed(
+                        encode(without_compensation(last)._replace(path=path), floats=True)
+                    )
                     return True
         return False
 

@@ -18,6 +18,7 @@ from raftoral.owner import capacity
 from raftoral.owner.decisions import Begin, SetAside, Settle, attempt_event, decide
 from raftoral.replay import history as h
 from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.recorded_calls import as_called
 from raftoral.replay.rules import CURRENT, rules_of
 from raftoral.replay.waits import (
     CallbackWait,
@@ -343,7 +344,7 @@ class ForkRun:
     def reapply(self, entry: RecordedEvent, wait: Wait | None) -> None:
         """Apply a recorded event again."""
         self._shared.clock = max(self._shared.clock, entry.time)
-        event = entry.event
+        event = as_called(entry.event, wait.call) if isinstance(wait, ComputeWait) else entry.event
         match event, wait:
             case h.UpdateAnswered(), UpdateWait():
                 # Run the handler again: the code may respond differently now.

@@ -19,6 +19,7 @@ from raftoral.ids import RunId
 from raftoral.owner.decisions import Settle, decide
 from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
+from raftoral.replay.recorded_calls import Attempt, as_called
 from raftoral.replay.waits import ComputeWait, UpdateWait
 from raftoral_repl.choices import Choices
 from raftoral_repl.masking import Masker
@@ -147,8 +148,8 @@ def _regenerate(event: h.Event, replay: Replay, masker: Masker) -> bytes:
         for data in replay.outbox:
             if _kind(h.decode(data)) == _kind(event):
                 return data
-    elif isinstance(event, h.ActivityEnded):
-        event = event._replace(call=wait.call if isinstance(wait, ComputeWait) else b"\x90")
+    elif isinstance(event, h.ActivityEnded | Attempt):
+        event = as_called(event, wait.call if isinstance(wait, ComputeWait) else b"\x90")
     elif isinstance(event, h.UpdateAnswered) and isinstance(wait, UpdateWait):
         event = _respond_again(event, wait, masker)
     return h.encode(event, floats=True)

@@ -31,7 +31,7 @@ from raftoral.errors import CodecFailed, UsageError
 from raftoral.machines.retry.truncation import has_unknown_outcome
 from raftoral.replay import history
 from raftoral.replay.effects.sagas import UNKNOWN
-from raftoral.replay.history import SEALED_FAILURE, sealed_in
+from raftoral.replay.history import CALL_FIELDS, SEALED_FAILURE, sealed_in
 from raftoral.security.keys import KeyRing
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ CODEC_TIMEOUT_S: Final = 30.0
 """The timeout for encoding or decoding one value."""
 
 _FIELDS: Final = frozenset({"input", "value", "error", "details", "text", "answer"})
-"""The event fields, besides ``call``, that contain application data."""
+"""The event fields, besides the calls, that contain application data."""
 
 
 class Sealer:
@@ -130,8 +130,8 @@ class Sealer:
         fields: list[Any] = [*event]
         failure = _failure_field(event)
         for index, name in _sealed_fields(event._fields):
-            if name == "call":
-                fields[index] = pack(await self._seal_packed(fields[index]))
+            if name in CALL_FIELDS:
+                fields[index] = fields[index] and pack(await self._seal_packed(fields[index]))
             else:
                 fields[index] = await (self.seal_failure if name == failure else self.seal)(
                     fields[index]
@@ -145,8 +145,8 @@ class Sealer:
         event = history.decode(data)
         fields = event._asdict()
         for name, value in fields.items():
-            if name == "call":
-                fields[name] = pack(await self.open(unpack_trusted(value)), floats=True)
+            if name in CALL_FIELDS:
+                fields[name] = value and pack(await self.open(unpack_trusted(value)), floats=True)
             else:
                 fields[name] = await self.open(value)
         return history.encode(type(event)(**fields), floats=True)
@@ -159,7 +159,7 @@ class Sealer:
 @cache
 def _sealed_fields(names: tuple[str, ...]) -> list[tuple[int, str]]:
     """Return the index and name of each event field that must be sealed."""
-    return [each for each in enumerate(names) if each[1] in ("call", *_FIELDS)]
+    return [each for each in enumerate(names) if each[1] in (*CALL_FIELDS, *_FIELDS)]
 
 
 def _failure_field(event: history.Event) -> str:
@@ -204,11 +204,12 @@ def mask_value(value: Any) -> Any:
 def mask_event(data: bytes) -> bytes:
     """Replace the sealed values in an event with placeholders, for readers without the key."""
     event = history.decode(data)
-    if not any(map(sealed_in, event)):
+    attempted = getattr(event, "attempted", b"")  # A claim has no other encrypted field.
+    if not any(map(sealed_in, (*event, attempted and unpack_trusted(attempted)))):
         return data
     fields = {name: mask_value(value) for name, value in event._asdict().items()}
-    placeholders = {"call": pack([ENCRYPTED, [], {}]), "input": [ENCRYPTED]}
-    fields |= {name: value for name, value in placeholders.items() if name in fields}
+    placeholders = {**dict.fromkeys(CALL_FIELDS, pack([ENCRYPTED, [], {}])), "input": [ENCRYPTED]}
+    fields |= {name: value for name, value in placeholders.items() if fields.get(name)}
     return history.encode(type(event)(**fields))
 
 

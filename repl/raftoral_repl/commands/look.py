@@ -185,7 +185,7 @@ def _show(session: Session, selector: str) -> Output:
     event = session.trace.events[event_number]
     yield f"{type(event).__name__} at {words.format_timestamp(session.run.current.times[event_number])}"
     notation = session.trace.code.notation
-    for name, value in event._asdict().items():
+    for name, value in h.shown_fields(event).items():
         yield f"  {name}: {field_text(event, name, value, notation)}"
 
 

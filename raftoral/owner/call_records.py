@@ -1,0 +1,67 @@
+"""Adds the calls that `raftoral.replay.recorded_calls` compares to the events of a workflow with ``since``."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from raftoral.errors import LimitExceeded
+from raftoral.replay.history import ActivityEnded, decode_for_replay, encode, is_kind
+from raftoral.replay.packing import call_bytes
+from raftoral.replay.recorded_calls import Attempt
+from raftoral.replay.waits import ComputeWait
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.interpreter import Replay
+
+CodeRunner: TypeAlias = "Callable[[Run, Callable[[], ActivityEnded]], ActivityEnded | None]"
+"""Calls application code for a run under a time limit. Returns None if that code raises or is aborted."""
+
+CODE_DIGITS: Final = 12
+
+
+def run_unguarded(_run: Run, function: Callable[[], ActivityEnded]) -> ActivityEnded | None:
+    """The `CodeRunner` without a time limit."""
+    with suppress(Exception):
+        return function()
+    return None
+
+
+def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeRunner) -> bytes:
+    """Return the encoded answer for the wait at ``path``, with its attempted call, compensation and marks."""
+    wait = replay.waits.get(path)
+    if not isinstance(wait, ComputeWait):
+        return data
+    options = wait.effect.options
+    if not options.any_arguments and options.undo is None and is_kind(data, ActivityEnded):
+        return data
+    event = decode_for_replay(data)
+    if isinstance(event, Attempt):
+        event = event._replace(attempted=wait.call, any_arguments=options.any_arguments)
+    elif isinstance(event, ActivityEnded):
+        event = event._replace(any_arguments=options.any_arguments or event.any_arguments)
+        if options.undo is not None and not event.undo:
+            # The result is settled even if this fails. The replay then meets the same error.
+            event = run_code(run, partial(_with_compensation, replay, wait, event, data)) or event
+    with suppress(LimitExceeded):
+        return encode(event, floats=True)
+    return data
+
+
+def _with_compensation(
+    replay: Replay, wait: ComputeWait, event: ActivityEnded, data: bytes
+) -> ActivityEnded:
+    copy = decode_for_replay(data)  # The code may change the result in place.
+    assert isinstance(copy, ActivityEnded)
+    if (compensation := replay.compensation_after(wait, copy)) is None:
+        return event
+    is_concurrent = len(replay.waits) > 1 or replay.unfed
+    return event._replace(
+        undo=call_bytes(compensation, wait.rules),
+        any_undo=compensation.options.any_arguments,
+        undo_code=replay.code_hash[:CODE_DIGITS] if is_concurrent else "",
+    )

@@ -1,0 +1,147 @@
+"""Compares the calls of a workflow with ``since`` with the recorded ones. After an edit, its earlier code is gone.
+
+A history normally has a step's call only once the step has ended. These runs also record the call of each attempt,
+and the compensation of each step (`raftoral.owner.call_records`). The *mark* is `Compute.allow_changed_arguments`.
+It is recorded too, so that the previous release replays what a marked edit has done.
+"""
+
+from __future__ import annotations
+
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
+
+from raftoral.codec import unpack_first, unpack_trusted
+from raftoral.errors import NonDeterminismError
+from raftoral.replay.attempt_outcomes import is_in_doubt
+from raftoral.replay.describe import describe_call
+from raftoral.replay.effects.compute import compensation_for, needs_result
+from raftoral.replay.effects.versions import current_version
+from raftoral.replay.history import ActivityEnded, AttemptClaimed, AttemptFailed, is_kind
+from raftoral.replay.packing import call_bytes, is_same_call
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from raftoral.ids import Position, RunId
+    from raftoral.replay.effects import Compute
+    from raftoral.replay.history import Event
+    from raftoral.replay.rules import Rules
+    from raftoral.replay.waits import ComputeWait
+
+Attempt: TypeAlias = AttemptFailed | AttemptClaimed
+E = TypeVar("E", bound="Event")
+
+
+class ChangedCall(NonDeterminismError):
+    """The code has changed the call of an attempted step, or a recorded compensation. ``reason`` has the remedy."""
+
+    def __init__(self, run_id: RunId, position: Position, reason: str, where: str) -> None:
+        super().__init__(run_id, position, reason, "another call", where)
+        self.reason = reason
+        self._parts = f"run {run_id}, step {position}: the code has changed a recorded call", reason
+        self.args = (f"run {run_id}, step {position}: {reason}\n  at {where}",)
+
+
+# ------------------------------------------------------------------ steps
+def matches_end(wait: ComputeWait, event: ActivityEnded) -> bool:
+    """Return whether a recorded end belongs to the step that the code yields at its path."""
+    if is_same_call(wait.effect, wait.call, event.call, wait.rules):
+        return True
+    options = wait.effect.options
+    # A saga repeats a step in doubt under its old key. And an unrecorded compensation may use the changed values.
+    is_safe = options.undo is None or (bool(event.undo) if event.ok else not is_in_doubt(event))
+    is_marked = options.any_arguments or event.any_arguments
+    return is_safe and is_marked and _has_activity(wait.effect, event.call)
+
+
+def changed_attempt(wait: ComputeWait, event: Attempt) -> str:
+    """Return why a pending step must not take over a recorded attempt and its idempotency key, or ""."""
+    effect = wait.effect
+    if is_same_call(effect, wait.call, event.attempted, wait.rules):
+        return ""
+    if not _has_activity(effect, event.attempted):
+        remedy = "keep its activity, or make the change under `if run_version() >= ...`"
+    elif effect.options.undo is not None:
+        remedy = "it has a compensation, so keep its arguments until it has ended"
+    elif effect.options.any_arguments or event.any_arguments:
+        return ""
+    else:
+        remedy = "if that is the same work, add `.allow_changed_arguments()`"
+    return (
+        f"step `{wait.path}` has attempted {describe_call(event.attempted)}, and the code would give its "
+        f"idempotency key to {describe_call(wait.call)}; {remedy}"
+    )
+
+
+def ended_after_attempts(history: Sequence[bytes]) -> Collection[str]:
+    """Return the paths that have both a recorded attempt and an end. Only their ends are compared."""
+    attempted = _paths(history, AttemptFailed) | _paths(history, AttemptClaimed)
+    return attempted & _paths(history, ActivityEnded) if attempted else ()
+
+
+def _paths(history: Sequence[bytes], kind: type[Event]) -> set[str]:
+    return {unpack_first(data, 2)[1] for data in history if is_kind(data, kind)}
+
+
+def _has_activity(effect: Compute[Any], recorded: bytes) -> bool:
+    match unpack_trusted(recorded):
+        case [str(activity), *_]:
+            return str(activity) == effect.call.activity  # Without its tag.
+        case _:
+            return False
+
+
+def as_called(event: E, call: bytes) -> E:
+    """Return an event that fits a step which makes ``call``, and has none of its recorded calls."""
+    if isinstance(event, ActivityEnded):
+        return cast("E", without_compensation(event)._replace(call=call))
+    return cast("E", event._replace(attempted=b"")) if isinstance(event, Attempt) else event
+
+
+# ------------------------------------------------------------------ compensations
+def build_compensation(wait: ComputeWait, result: object, version: int) -> Compute[Any]:
+    """Return the compensation of a step. A function that builds it can call `run_version`."""
+    assert wait.effect.options.undo is not None
+    context = copy_context()
+    context.run(current_version.set, version)
+    return context.run(compensation_for, wait.effect.options.undo, result)
+
+
+def compensation_in_doubt(wait: ComputeWait, version: int) -> Compute[Any] | None:
+    """Return the compensation of a step in doubt, with None for its result; None if only that could build it."""
+    undo = wait.effect.options.undo
+    if undo is None or (callable(undo) and needs_result(undo)):
+        return None
+    try:
+        return build_compensation(wait, None, version)
+    except Exception:  # The saga raises it if it ever needs this compensation.
+        return None
+
+
+def changed_compensation(
+    event: ActivityEnded, now: Compute[Any] | None, rules: Rules, code_hash: str
+) -> str:
+    """Return why ``now`` must not replace the compensation that ``event`` has recorded, or ""."""
+    if event.undo_code and code_hash.startswith(event.undo_code):
+        return ""
+    remedy = "keep it, or make the change under `if run_version() >= ...`"
+    if now is None:
+        change = "has none"
+    else:
+        call = call_bytes(now, rules)
+        if is_same_call(now, call, event.undo, rules):
+            return ""
+        if _has_activity(now, event.undo):
+            if now.options.any_arguments or event.any_undo:
+                return ""
+            remedy += ". To correct it, build it in `undone_by` with `.allow_changed_arguments()`"
+        change = f"would call {describe_call(call)}"
+    return (
+        f"step `{event.path}` has ended with the compensation {describe_call(event.undo)}, and the code "
+        f"{change}; {remedy}"
+    )
+
+
+def without_compensation(event: ActivityEnded) -> ActivityEnded:
+    """Return a step's end without the record of its compensation."""
+    return event._replace(undo=b"", any_undo=False, undo_code="")
