@@ -16,12 +16,12 @@ from urllib.parse import quote
 from weakref import WeakSet
 
 from starlette.responses import HTMLResponse, RedirectResponse, Response
-from starlette.routing import Route
 
 from raftoral.api import access, bodies
 from raftoral.api.endpoints import path_param
 from raftoral.api.failures import error_response, problem_of, status_of
 from raftoral.api.guard import host_of
+from raftoral.api.privacy import route
 from raftoral.api.streams import Message, stopping, stream_response
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
 from raftoral.runtime.history.rhx import write_rhx
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from starlette.requests import Request
+    from starlette.routing import Route
 
     from raftoral.runtime.node import Served
 
@@ -61,11 +62,11 @@ def console_routes(node: Served) -> list[Route]:
     """Return the console's routes."""
     console = Console(node)
     return [
-        *(Route(path, partial(console.page, name)) for path, name in PAGES.items()),
-        Route("/runs", _redirect_to_run),
-        Route("/runs/{id}/export", console.export),
-        Route("/static/{id}", console.asset),
-        Route("/session", console.sign_in, methods=["POST"]),
+        *(route(path, partial(console.page, name)) for path, name in PAGES.items()),
+        route("/runs", _redirect_to_run),
+        route("/runs/{id}/export", console.export),
+        route("/static/{id}", console.asset),
+        route("/session", console.sign_in, "POST"),
     ]
 
 
@@ -201,7 +202,7 @@ class Console:
         try:
             (await access.caller_of(self._node, request)).require("read values")
             data = write_rhx(await self._node.history(path_param(request)))
-        except RaftoralError as error:
+        except Exception as error:
             return error_response(error, "export")
         return Response(data, 200, HEADERS, "application/octet-stream")
 

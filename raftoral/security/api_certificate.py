@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.errors import UsageError
-from raftoral.security.tls import FileWatcher, check_node_files, https_context
+from raftoral.security.tls import FileWatcher, check_node_files, check_started, https_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from ssl import SSLContext
 
-    from raftoral.security.tls import TlsFiles
+    from raftoral.security.certificates import CertificateInfo
+    from raftoral.security.tls import NodeChain, TlsFiles
 
 log = logging.getLogger("raftoral.api")
 
@@ -23,13 +24,18 @@ log = logging.getLogger("raftoral.api")
 class Loaded(NamedTuple):
     """A certificate that passed the checks: as a context for HTTPS, and as the key and chain in PEM for gRPC.
 
-    ``until`` is its expiry time, or None if it is in a form that only OpenSSL reads.
+    ``info`` is None if it is in a form that only OpenSSL reads.
     """
 
     context: SSLContext
     key: bytes
     chain: bytes
-    until: datetime | None
+    info: CertificateInfo | None
+
+    @property
+    def until(self) -> datetime | None:
+        """The expiry time, if it is known."""
+        return self.info.until if self.info else None
 
 
 class ApiCertificate:
@@ -47,39 +53,42 @@ class ApiCertificate:
     ) -> None:
         """Load the files, or raise `UsageError`. With ``of_node``, they are the node's own, and get its checks."""
         self.files, self.of_node, self.refusal = files, of_node, ""
-        self._now, self._name, self._lock = now, "", threading.Lock()
+        self._now, self._lock = now, threading.Lock()
+        self._node_chain: NodeChain | None = None
         self._watched = FileWatcher(files.ca, files.cert, files.key)
         self._loaded = self._load()
 
     def current(self) -> Loaded:
         """Return the certificate for a new connection: the newest one that passed the checks."""
         with self._lock:
-            if self._watched.changed():
+            if self._watched.is_due(self._now()):
                 try:
                     self._loaded, self.refusal = self._load_replacement(), ""
                 except UsageError as error:
                     self.refusal = str(error)
+                    self._watched.refused(error)
                     log.warning("the API keeps using its old certificate: %s", error)
             return self._loaded
 
     def _load_replacement(self) -> Loaded:
         loaded = self._load()
-        if loaded.until is not None and loaded.until <= self._now():
-            raise UsageError(f"{self.files.cert} expired on {loaded.until:%Y-%m-%d}")
+        if (info := loaded.info) is not None:
+            check_started(self.files.cert, info.since, self._now())
+            if info.until <= self._now():
+                raise UsageError(f"{self.files.cert} expired on {info.until:%Y-%m-%d}")
         return loaded
 
     def _load(self) -> Loaded:
         # Imported late, so that only nodes with certificates pay for it.
         from raftoral.security.certificates import inspect, read
 
-        files, name = self.files, self._name
+        files = self.files
         if self.of_node:
-            name = check_node_files(files, self._now(), name)[0].node or ""
+            self._node_chain = check_node_files(files, self._now(), self._node_chain)
         context = https_context(files)
         try:
-            until = inspect(files.cert).until
+            info = inspect(files.cert)
         except (UsageError, ValueError):
-            until = None
+            info = None
             log.warning("the expiry of %s cannot be read, so it is not monitored", files.cert)
-        self._name = name
-        return Loaded(context, read(Path(files.key)), read(Path(files.cert)), until)
+        return Loaded(context, read(Path(files.key)), read(Path(files.cert)), info)

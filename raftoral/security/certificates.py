@@ -24,7 +24,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftoral.errors import UsageError
 from raftoral.security.names import checked_name, dns_name, is_reserved, node_of
-from raftoral.system import sync_file
+from raftoral.system import sync_file, sync_folder
 from raftoral.textfiles import NotText, read_text
 
 if TYPE_CHECKING:
@@ -41,16 +41,22 @@ DEFAULT_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 @dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """A certificate's node name (None unless it names exactly one node), expiry time and serial number.
+    """A certificate's node name (None unless it names exactly one node), period of validity and serial number.
 
     ``hosts`` omits the node's own DNS name and `DEFAULT_HOSTS`. ``is_authority`` is set for the certificate of a CA.
     """
 
     node: str | None
+    since: datetime
     until: datetime
     serial: str
     hosts: tuple[str, ...] = ()
     is_authority: bool = False
+
+    @property
+    def lifetime(self) -> timedelta:
+        """The length of the period of validity."""
+        return self.until - self.since
 
 
 def create_authority(
@@ -143,7 +149,11 @@ def issue(
 
 def inspect(path: str | Path) -> CertificateInfo:
     """Summarize the first certificate in a file. Raises `UsageError` if the file has none."""
-    certificate = _load_certificate(Path(path))
+    return summarize(_load_certificate(Path(path)))
+
+
+def summarize(certificate: x509.Certificate) -> CertificateInfo:
+    """Return what a node needs to know of a certificate."""
     names: list[str] = []
     addresses: list[str] = []
     is_authority = False
@@ -160,6 +170,7 @@ def inspect(path: str | Path) -> CertificateInfo:
     )
     return CertificateInfo(
         node_of(names),
+        certificate.not_valid_before_utc,
         certificate.not_valid_after_utc,
         f"{certificate.serial_number:x}",
         tuple(hosts),
@@ -307,5 +318,6 @@ def write(path: Path, data: bytes, mode: int) -> None:
             file.flush()
             sync_file(file.fileno())
         partial.replace(path)
+        sync_folder(path.parent)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}") from None

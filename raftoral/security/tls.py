@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import NotTrusted, UsageError
 from raftoral.security.names import dns_name, node_of
 from raftoral.system import is_exposed
-from raftoral.textfiles import detect_encoding, read_text
+from raftoral.textfiles import NotText, detect_encoding, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator
@@ -64,7 +64,18 @@ class FileWatcher:
     def __init__(self, *paths: str) -> None:
         self._paths = [Path(each) for each in paths if each]
         self._stamps: object = None
+        self._retry_at: datetime | None = None
         self.changed()
+
+    def refused(self, error: UsageError) -> None:
+        """Note why the files could not be loaded."""
+        self._retry_at = error.since if isinstance(error, NotYetValid) else None
+
+    def is_due(self, now: datetime) -> bool:
+        """Return whether to load the files: they have changed, or have become valid since they were refused."""
+        if is_due := self.changed() or (self._retry_at is not None and self._retry_at <= now):
+            self._retry_at = None
+        return is_due
 
     def changed(self) -> bool:
         """Return whether any of the files has changed since the last call."""
@@ -105,12 +116,43 @@ def client_context(folder: str | Path) -> ssl.SSLContext:
     return context
 
 
-def check_node_files(
-    files: TlsFiles, now: datetime, name: str
-) -> tuple[CertificateInfo, CertificateInfo]:
-    """Return a node's certificate and its CA's. ``name`` is the node's name, or empty if it has none yet.
+@dataclass(frozen=True, slots=True)
+class NodeChain:
+    """A node's name and certificate, and the CAs that the certificate depends on.
 
-    Raises `UsageError` if a file is missing, has expired at ``now``, or is not for that node.
+    ``distrust`` says why a peer with the same CAs would refuse the certificate, or is empty.
+    """
+
+    name: str
+    certificate: CertificateInfo
+    issuers: tuple[CertificateInfo, ...]
+    distrust: str
+
+    @property
+    def authority(self) -> CertificateInfo:
+        """The issuer that expires first; the certificate itself if none is known."""
+        return min(self.issuers, key=lambda each: each.until, default=self.certificate)
+
+
+class NotYetValid(UsageError):
+    """A new certificate is valid only from ``since``, for example because its issuer's clock is ahead."""
+
+    since: datetime
+
+
+def check_started(path: str, since: datetime, now: datetime) -> None:
+    """Raise `NotYetValid` if a certificate's period of validity starts after ``now``."""
+    if since > now:
+        error = NotYetValid(f"{path} is not valid before {since:%Y-%m-%d %H:%M:%S} UTC")
+        error.since = since
+        raise error
+
+
+def check_node_files(files: TlsFiles, now: datetime, old: NodeChain | None) -> NodeChain:
+    """Return the chain of a node's certificate. ``old`` is the one that it would replace, if any.
+
+    Raises `UsageError` if a file is missing, or the chain has expired at ``now``. A replacement must also be for the
+    same node, already valid, and trusted if the old one was.
     """
     for path in (files.ca, files.cert, files.key):
         if not Path(path).is_file():
@@ -120,33 +162,65 @@ def check_node_files(
             )
     # Imported late, so that only nodes with certificates pay for it.
     from raftoral.security.certificates import inspect
+    from raftoral.security.chains import issuers_of
 
-    certificate, authority = inspect(files.cert), inspect(files.ca)
+    certificate = inspect(files.cert)
     if certificate.node is None:
         raise UsageError(
             f"{files.cert} does not name exactly one node (such as {dns_name('n1')}); use one "
-            "from `raftoral certs issue NAME`"
+            f"from `raftoral certs issue NAME`, or have your issuer add the DNS name {dns_name('NAME')}"
         )
-    if name not in ("", certificate.node):
-        raise UsageError(f"{files.cert} is for {certificate.node!r}, but this node is {name!r}")
-    if authority.until <= now:
-        raise UsageError(
-            f"{files.ca} expired on {authority.until:%Y-%m-%d}; create {NEW_AUTHORITY}"
-        )
+    if old is not None and old.name != certificate.node:
+        raise UsageError(f"{files.cert} is for {certificate.node!r}, but this node is {old.name!r}")
+    client = _context(ssl.PROTOCOL_TLS_CLIENT, files)
+    issuers = issuers_of(Path(files.cert), client.get_ca_certs(binary_form=True), now)
+    for issuer, is_trusted in issuers:
+        if issuer.until <= now:
+            raise UsageError(
+                f"this node's CA in {files.ca if is_trusted else files.cert} expired on "
+                f"{issuer.until:%Y-%m-%d}; have your issuer renew it, or create {NEW_AUTHORITY}"
+            )
     if certificate.until <= now:
         hosts = f" --host {','.join(certificate.hosts)}" * bool(certificate.hosts)
         raise UsageError(
             f"{files.cert} expired on {certificate.until:%Y-%m-%d}; issue a new certificate with "
-            f"`raftoral certs issue {certificate.node} --force{hosts}`"
+            f"`raftoral certs issue {certificate.node} --force{hosts}`, or with your own issuer"
         )
-    return certificate, authority
+    distrust = _why_distrusted(client, files, certificate.node)
+    chain = NodeChain(certificate.node, certificate, tuple(each for each, _ in issuers), distrust)
+    if old is not None:
+        check_started(files.cert, max(each.since for each in (certificate, *chain.issuers)), now)
+        if distrust and not old.distrust:
+            raise UsageError(distrust)
+    return chain
+
+
+def _why_distrusted(client: ssl.SSLContext, files: TlsFiles, name: str) -> str:
+    """Let OpenSSL connect a node to itself in memory. Return its objection, unless that is about the time."""
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = (
+        client.wrap_bio(down, up, server_hostname=dns_name(name)),
+        _context(ssl.PROTOCOL_TLS_SERVER, files).wrap_bio(up, down, server_side=True),
+    )
+    try:
+        for end in ends * 3:  # A handshake takes at most three round trips.
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except ssl.SSLError as error:
+        if getattr(error, "verify_code", None) not in _WRONG_TIME:
+            return (
+                f"a peer that trusts {files.ca} refuses {files.cert}: "
+                f"{getattr(error, 'verify_message', error.reason)}. The certificate must allow both server and "
+                "client authentication, and be followed by its intermediate CAs up to a trusted root"
+            )
+    return ""
 
 
 class Tls:
     """A node's loaded certificates. Creates a `Channel` for each connection.
 
-    ``name`` is the node name in its certificate. ``until`` and ``authority_until`` are the expiry times of that
-    certificate and of the CA's. ``refusal`` says why the files now on disk are not in use, or is empty.
+    ``name`` is the node name in its certificate, and ``loaded`` its chain. ``until`` and ``authority_until`` are the
+    expiry times of that certificate and of its CAs. ``refusal`` says why the files on disk are not in use, or is empty.
     """
 
     def __init__(self, files: TlsFiles, now: datetime, mode: str = "require") -> None:
@@ -161,31 +235,29 @@ class Tls:
         """The serial numbers of the certificates that are refused."""
         self._files = files
         self._watched = FileWatcher(files.ca, files.cert, files.key)
-        self._load(files, now)
+        self._load(files, now, None)
 
     def renew(self, now: datetime) -> None:
         """Reload changed files for new connections. If they are invalid, keep the old ones and raise `UsageError`."""
-        if self._watched.changed():
+        if self._watched.is_due(now):
             try:
-                self._load(self._files, now)
+                self._load(self._files, now, self.loaded)
             except UsageError as error:
                 self.refusal = str(error)
+                self._watched.refused(error)
                 raise
             self.refusal = ""
 
-    def _load(self, files: TlsFiles, now: datetime) -> None:
-        certificate, authority = check_node_files(files, now, self.name)
+    def _load(self, files: TlsFiles, now: datetime, old: NodeChain | None) -> None:
+        chain = check_node_files(files, now, old)
         self._server, self._client = (
             _context(ssl.PROTOCOL_TLS_SERVER, files),
             _context(ssl.PROTOCOL_TLS_CLIENT, files),
         )
         self._server.num_tickets = 0  # No session resumption: every connection is authenticated.
-        self.name, self.until, self.authority_until = (
-            certificate.node or "",
-            certificate.until,
-            authority.until,
-        )
-        self.authority_serial = authority.serial
+        self.loaded: NodeChain = chain
+        self.name, self.until = chain.name, chain.certificate.until
+        self.authority_until = chain.authority.until
         self.key_is_exposed = is_exposed(files.key)
         """Whether others on this machine can read the key."""
 
@@ -371,6 +443,13 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
         if files.ca:
             with _plain_pem(files.ca) as ca:
                 context.load_verify_locations(ca)
+    except NotText as error:
+        raise UsageError(f"{files.ca} {error}") from None
+    except (ssl.SSLError, ValueError):
+        raise UsageError(f"{files.ca} holds no certificate (PEM), or a damaged one") from None
+    except OSError as error:
+        raise UsageError(f"cannot read {files.ca}: {error.strerror}") from None
+    try:
         _load_chain(context, files)
     except (ssl.SSLError, OSError, ValueError):
         raise UsageError(
@@ -398,6 +477,7 @@ _VERIFY_MESSAGES: Final = {
     20: _OTHER_CA,
     21: _OTHER_CA,
 }
+_WRONG_TIME: Final = frozenset({9, 10})
 _OTHER_NAME: Final = frozenset({62, 64})  # host name mismatch, IP address mismatch
 _ALERT_MESSAGES: Final = {
     "CERTIFICATE_REQUIRED": "it requires a certificate, and this node presented none",

@@ -48,13 +48,15 @@ class Condition(NamedTuple):
     """The report of one node. Certificate expiry times are in milliseconds since 1970, or 0 without TLS.
 
     ``authority_until`` is the expiry of the CA's certificate. ``stops`` means that the node is being stopped on
-    purpose, so its silence is not a failure.
+    purpose, so its silence is not a failure. ``lifetimes`` are the whole periods of validity of both certificates, in
+    milliseconds, or None if they are unknown.
     """
 
     disk: DiskSpace = DiskSpace()
     certificate_until: int = 0
     authority_until: int = 0
     stops: bool = False
+    lifetimes: tuple[int, int] | None = None
 
 
 class NodeReports:
@@ -105,6 +107,8 @@ class NodeReports:
     def _measure_local(self) -> Condition:
         """Measure this node's condition, and update the groups' levels immediately if its own has changed."""
         before, own = self._disk_space(self._host.node), self._measure()
+        if own.lifetimes and not self._routing.supports("certificate_lifetimes"):
+            own = own._replace(lifetimes=None)
         self.known[self._host.node] = own
         if own.disk.level != before.level:
             self._update_levels()
@@ -170,7 +174,9 @@ class NodeReports:
         match fields:
             case [int(free), int(size), int(certificate), int(authority), *more]:
                 stops = more[:1] == [True]  # Older releases omit this field.
-                self.known[node] = Condition(DiskSpace(free, size), certificate, authority, stops)
+                self.known[node] = Condition(
+                    DiskSpace(free, size), certificate, authority, stops, _lifetimes_in(more)
+                )
                 self._update_levels()
             case _:
                 raise UsageError("malformed node report")
@@ -227,7 +233,15 @@ class NodeReports:
 
 
 def _to_wire(condition: Condition) -> list[Value]:
-    return [*condition.disk, *condition[1:]]
+    return [*condition.disk, *condition[1:4], *(condition.lifetimes or ())]
+
+
+def _lifetimes_in(more: object) -> tuple[int, int] | None:
+    match more:
+        case [_, int(certificate), int(authority), *_]:
+            return certificate, authority
+        case _:
+            return None
 
 
 def _has_changed(reported: Condition, current: Condition) -> bool:
