@@ -13,6 +13,7 @@ from raftoral.cli.options import print_error, refuse
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftoral.client.clients import Client
     from raftoral.registry.bundles import Bundle
     from raftoral.registry.definition import Definition
     from raftoral.replay.effects import Workflow
@@ -60,6 +61,20 @@ def load_candidates(files: Sequence[str]) -> list[Candidate]:
     if not candidates:
         refuse(f"there is no workflow in {', '.join(files)}, so there is nothing to deploy")
     return candidates
+
+
+def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:
+    """Return a candidate in its `Definition.earlier_form`, if its version was deployed in that form."""
+    from raftoral.errors import UnknownDefinition
+
+    local = candidate.definition
+    if local.earlier_form() is local:
+        return candidate
+    try:
+        deployed = http.definition(local.name, local.version)
+    except UnknownDefinition:
+        return candidate
+    return candidate._replace(definition=local.comparable_to(deployed))
 
 
 def _load_bundle(path: str) -> Bundle:

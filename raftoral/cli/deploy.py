@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from raftoral.cli.canary import MaxFailed, MinRuns, Share  # noqa: TC001 - typer reads the annotations
-from raftoral.cli.candidates import Candidate, bundle_signature, load_candidates
+from raftoral.cli.candidates import Candidate, as_first_deployed, bundle_signature, load_candidates
 from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,
@@ -150,7 +150,9 @@ def deploy(
     from raftoral.cli import render
 
     with failover_client(node) as http:
-        if any(each.definition.reach for each in candidates) and (sign or not signature):
+        has_forms = any(d.reach or d.earlier_form() is not d for d, _ in candidates)
+        candidates = [as_first_deployed(http, each) for each in candidates]
+        if has_forms and (sign or not signature):
             # Nodes of release 0.3 verify the signature against the definition in their own format.
             format_ = http.status().format
             candidates = [

@@ -171,6 +171,8 @@ def _import_file(path: Path, prefix: str) -> ModuleType:
 
 def _import_in_package(path: Path, root: Path, name: str) -> ModuleType:
     """Import the module ``name`` from ``root``, even if another copy of its package is installed or imported."""
+    from raftoral.replay.failures import MODULE_ALIASES
+
     package = name.partition(".")[0]
     _add_to_path(root)
     if not _is_found_at(package, root / package):
@@ -184,6 +186,7 @@ def _import_in_package(path: Path, root: Path, name: str) -> ModuleType:
     module = importlib.import_module(name)
     if _is_found_at(path.stem, path):
         sys.modules.setdefault(path.stem, module)
+        MODULE_ALIASES.update({path.stem: name, name: path.stem})
     return module
 
 

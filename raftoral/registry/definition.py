@@ -11,7 +11,7 @@ text. A *format* is the cluster-wide number that limits what nodes may write, so
 from __future__ import annotations
 
 import inspect
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 from textwrap import dedent
@@ -69,6 +69,21 @@ class Definition:
         interface = Interface.of(self)
         return replace(self, meaning_hash=_meaning_hash(interface, interface.pieces), reach=b"")
 
+    def earlier_form(self) -> Definition:
+        """Return the definition that release 0.5 computed from the same files."""
+        return self
+
+    def comparable_to(self, deployed: Definition) -> Definition:
+        """Return the `earlier_form` if ``deployed`` is the same code in that form, else this definition."""
+        earlier = self.earlier_form()
+        if earlier is self or deployed.kind != "python" or deployed.reach == self.reach != b"":
+            return self
+        stored, known, found = (
+            dict(Reach.of(each).specials).keys() for each in (deployed, earlier, self)
+        )
+        has_sibling_classes = stored & (found - known)
+        return self if has_sibling_classes or describe_changes(deployed, earlier) else earlier
+
     def runs(self, meaning_hash: str) -> bool:
         """Return whether this definition can run a run that is pinned to ``meaning_hash``."""
         return meaning_hash == self.meaning_hash or meaning_hash in self.amends
@@ -104,6 +119,16 @@ class Definition:
 
     def __str__(self) -> str:
         return f"{self.name} version {self.version}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SpanningPackages(Definition):
+    """A local workflow that uses several packages of one installed distribution. ``earlier`` is never stored."""
+
+    earlier: Definition
+
+    def earlier_form(self) -> Definition:
+        return replace(self.earlier, version=self.version)
 
 
 def rwf_definition(unit: WorkflowUnit) -> Definition:
@@ -170,26 +195,36 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
     if cached is None:
         from raftoral.lint.check import check_workflow
 
-        source, pieces, reach = _read_code(workflow, checked or check_workflow(workflow))
-        interface = Interface(
-            tuple(workflow.signature.parameters),
-            workflow.search,
-            workflow.retention_ms,
-            workflow.id_retention_ms,
-            pieces,
-            tuple(error.__name__ for error in workflow.raises),
-        )
-        cached = _definition_cache[workflow] = Definition(
-            workflow.name,
-            workflow.version,
-            "python",
-            _meaning_hash(interface, reach.pieces),
-            sha256(source.encode()).hexdigest(),
-            source,
-            interface.encode(),
-            reach=b"" if reach == Reach(pieces) else pack_record(reach),
-        )
+        checked = checked or check_workflow(workflow)
+        cached = _define(workflow, checked)
+        if checked.read and (project := checked.read[0].project).siblings:
+            earlier = _define(workflow, check_workflow(workflow, project.without_siblings()))
+            if earlier != cached:
+                cached = _SpanningPackages(*astuple(cached), earlier=earlier)
+        _definition_cache[workflow] = cached
     return cached
+
+
+def _define(workflow: Workflow[Any, Any], checked: Checked) -> Definition:
+    source, pieces, reach = _read_code(workflow, checked)
+    interface = Interface(
+        tuple(workflow.signature.parameters),
+        workflow.search,
+        workflow.retention_ms,
+        workflow.id_retention_ms,
+        pieces,
+        tuple(error.__name__ for error in workflow.raises),
+    )
+    return Definition(
+        workflow.name,
+        workflow.version,
+        "python",
+        _meaning_hash(interface, reach.pieces),
+        sha256(source.encode()).hexdigest(),
+        source,
+        interface.encode(),
+        reach=b"" if reach == Reach(pieces) else pack_record(reach),
+    )
 
 
 def _meaning_hash(interface: Interface, pieces: Pieces) -> str:
@@ -288,6 +323,7 @@ def describe_changes(deployed: Definition, local: Definition) -> str:
     A piece that exists only locally is not a change: identical code references the same things, so an extra piece
     only means that a later release follows more references.
     """
+    local = local.comparable_to(deployed)
     old, new = Interface.of(deployed), Interface.of(local)
     if not old.pieces and deployed.source:  # Deployed by commit a8fbda7, which stored no pieces.
         from raftoral.registry.legacy import is_same_code

@@ -7,6 +7,8 @@ from pathlib import PurePath
 from traceback import walk_tb
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftoral.installed import SITE_FOLDERS, is_same_distribution
+
 if TYPE_CHECKING:
     from types import FrameType
 
@@ -24,7 +26,7 @@ class Frame(NamedTuple):
 
 def is_library(module: str, file: str) -> bool:
     """Return whether a module is an installed package or part of the standard library."""
-    installed = "site-packages" in file or "dist-packages" in file
+    installed = any(folder in file for folder in SITE_FOLDERS)
     return installed or module.partition(".")[0] in sys.stdlib_module_names
 
 
@@ -48,12 +50,18 @@ def own_frames(error: BaseException, package: str) -> list[Frame]:
 
 
 def is_own_frame(frame: FrameType, package: str) -> bool:
-    """Return whether a frame belongs to ``package`` or to other code that is neither a library nor Raftoral."""
-    module = _module(frame)
+    """Return whether a frame belongs to ``package``, to its distribution, or to code that is no library."""
+    module, file = _module(frame), frame.f_code.co_filename
     top = module.partition(".")[0]
     return top not in ("raftoral", "raftoral_repl") and (
-        top == package or not is_library(module, frame.f_code.co_filename)
+        top == package or not is_library(module, file) or is_installed_with(package, file)
     )
+
+
+def is_installed_with(package: str, file: str) -> bool:
+    """Return whether a file belongs to the installed distribution of an imported package."""
+    home = getattr(sys.modules.get(package), "__file__", None)
+    return home is not None and is_same_distribution(home, file)
 
 
 def _module(frame: FrameType) -> str:

@@ -33,6 +33,7 @@ from raftoral.registry.mail import Mailboxes
 from raftoral.registry.python import caller_input, check_started, screen_input
 from raftoral.registry.screening import Screening
 from raftoral.replay.effects import Activity, Cell, Compute, HistoryIsLong, Workflow, workflow
+from raftoral.replay.frames import is_installed_with
 from raftoral.replay.notation import PYTHON
 from raftoral.replay.packing import pack_result
 from raftoral.replay.rules import CURRENT
@@ -141,8 +142,10 @@ class PythonCode(Code):
         file = frame.f_code.co_filename
         if file not in self._starts:
             package = str(frame.f_globals.get("__name__")).partition(".")[0]
-            is_user_file = not file.startswith(_LIBRARY_PATHS) or (
-                package == self._package and file[0] != "<"
+            is_user_file = (
+                not file.startswith(_LIBRARY_PATHS)
+                or (package == self._package and file[0] != "<")
+                or is_installed_with(self._package, file)
             )
             self._starts[file] = (
                 _statement_starts("\n".join(self.lines(file))) if is_user_file else None

@@ -1,0 +1,43 @@
+"""Which installed files belong to one project.
+
+In ``site-packages`` an application lies among its libraries. Its code is its own package, and the files that the
+``RECORD`` of the same distribution lists. Anywhere else, all code that lies with the application is its own.
+"""
+
+from __future__ import annotations
+
+import csv
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path, PurePath
+from typing import Final
+
+SITE_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})
+
+
+def is_same_distribution(home: str | PurePath, file: str | PurePath) -> bool:
+    """Return whether the distribution that installed the file ``home`` also installed ``file``."""
+    return PurePath(file) in _files_installed_with(Path(home))
+
+
+@lru_cache(1024)
+def _files_installed_with(home: Path) -> frozenset[PurePath]:
+    site = next((folder for folder in home.parents if folder.name in SITE_FOLDERS), None)
+    if site is not None:
+        for record in _records_of(site, home.relative_to(site).parts[0]):
+            if home in record:
+                return record
+    return frozenset()
+
+
+@lru_cache(64)
+def _records_of(site: Path, top: str) -> list[frozenset[PurePath]]:
+    """Return the Python files of each distribution that has installed the file or folder ``top``."""
+    records: list[frozenset[PurePath]] = []
+    for path in sorted(site.glob("*.dist-info/RECORD")):
+        with suppress(OSError, csv.Error):
+            text = "\n" + path.read_text("utf-8", "replace")
+            if any(f"\n{top}{end}" in text for end in "/\\,"):
+                rows = filter(None, csv.reader(text.splitlines()))
+                records.append(frozenset(site / row[0] for row in rows if row[0].endswith(".py")))
+    return records
