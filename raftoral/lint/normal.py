@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 _Comprehension: TypeAlias = ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp
 
 _IGNORED_FIELDS: Final = frozenset(
-    {"annotation", "ctx", "kind", "returns", "simple", "type_comment", "type_params"}
+    {"annotation", "ctx", "is_lazy", "kind", "returns", "simple", "type_comment", "type_params"}
 )
-"""AST fields that have no effect at run time."""
+"""AST fields that do not affect what the code computes."""
 
 _VARIABLES: Final = (
     *(ast.Name, ast.arg, ast.ExceptHandler),

@@ -26,9 +26,11 @@ QUICK = (
 
 
 def supported() -> list[str]:
-    """Return the versions that the package says it runs on."""
+    """Return the versions on which the package installs its storage engine."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    return re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
+    (limit,) = re.findall(r"rocksdict.*< '(3\.\d+)'", "\n".join(project["dependencies"]))
+    versions = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
+    return [version for version in versions if version < limit]
 
 
 def interpreter(version: str) -> Path | None:
