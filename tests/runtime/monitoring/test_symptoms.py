@@ -1,6 +1,7 @@
 """What doctor concludes from the symptoms that nodes report."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -91,5 +92,26 @@ def test_refusals_are_reported_for_a_minute():
             assert "has refused 7 HTTP connections" in (await node.status()).warnings[0].text
             await asyncio.sleep(RECENT_S + 3)
             assert [each.code for each in (await node.status()).warnings] == ["few_nodes"]
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_slow"),
+    [([30], False), ([9, 0, 0.3, 0, 9], False), ([4, 4], True), ([2, 0, 2, 0, 2], True)],
+)
+def test_a_pause_during_a_sync_is_no_slow_disk(seconds, is_slow):
+    """A pause prolongs one sync. A slow disk prolongs the next too, or does so again and again."""
+
+    async def main():
+        async with virtual_node(Registry()) as node:
+            host = node.engine.host
+            with patch.object(type(host._store), "sync_logs"):
+                for each in seconds:
+                    host._store.sync_seconds = each
+                    host._sync()
+            await asyncio.sleep(3)
+            codes = [each.code for each in (await node.status()).warnings]
+            assert ("disk_slow" in codes) == is_slow
 
     run(main())
