@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import re
 import time
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -17,13 +19,15 @@ from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, has_sub
 from raftoral.storage.disk_space import format_size
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from raftoral.client.clients import Client
     from raftoral.runtime.views import NodeView
 
 POLL_INTERVAL_S: Final = 0.2
 PLAN_POLL_INTERVAL_S: Final = 1.0
+OTHER_NODE_TIMEOUT_S: Final = 3.0
+_HAS_LEFT: Final = "has left the cluster"
 
 app = typer.Typer(help="List the nodes of the cluster, or remove one.")
 
@@ -119,44 +123,65 @@ def _await_removal(
 
     ``views`` lists all nodes before the removal. With ``no_wait``, only print how to follow the progress.
     """
-    from raftoral.errors import Unauthenticated
-
     label = f"node {leaving.id} ({leaving.name})"
     if no_wait:
         print(f"{label} is leaving the cluster; `raftoral nodes` shows the progress")
         return
+    if leaving.this and not any(each.alive and each.http and not each.this for each in views):
+        print(f"{label} is leaving the cluster; no other node is available to report the progress")
+        return
+    poll = partial(_poll_until_removed, url, leaving, timeout, time.monotonic())
     if leaving.this:
-        # The leaving node cannot report its own removal, so poll another node.
-        others = [each.http for each in views if each.alive and not each.this and each.http]
-        if not others:
-            print(
-                f"{label} is leaving the cluster; no other node is available to report the progress"
-            )
-            return
-        with client(f"http://{others[0]}") as other:
-            try:
-                _poll_until_removed(url, other, leaving, timeout)
-            except Unauthenticated as error:  # This node's socket needed no token.
-                fail(f"{label} is leaving the cluster, but its progress cannot be shown: {error}")
+        print(label, _follow_own_removal(url, http, views, poll))
     else:
-        _poll_until_removed(url, http, leaving, timeout)
-    print(f"{label} has left the cluster")
+        poll(http)
+        print(label, _HAS_LEFT)
 
 
-def _poll_until_removed(url: str, http: Client, leaving: NodeView, timeout: float | None) -> None:
-    """Poll until ``leaving`` is no longer listed, printing its progress. Exits with 1 after ``timeout`` seconds.
+def _follow_own_removal(
+    url: str, http: Client, views: Sequence[NodeView], poll: Callable[[Client], None]
+) -> str:
+    """Follow the removal of the node at ``url``, and return the outcome as the rest of a sentence.
+
+    The node reports its own progress, but stops at the end. Only another node can confirm that, and this command
+    may have no route to it, or no token.
+    """
+    from raftoral.cli.other_nodes import other_urls
+    from raftoral.client.clients import Client
+    from raftoral.errors import NodeRemoved, RaftoralError, Unavailable
+
+    outcome = "has handed over its runs and replicas, and is about to stop"
+    try:
+        poll(http)
+    except NodeRemoved:
+        return _HAS_LEFT
+    except Unavailable:
+        outcome = "no longer responds, and the other nodes finish its removal"
+    if others := other_urls(url, views):
+        with suppress(RaftoralError), Client(others, timeout=OTHER_NODE_TIMEOUT_S) as other:
+            poll(other)
+            return _HAS_LEFT
+    return f"{outcome}; `raftoral nodes` at another node lists it until it has left"
+
+
+def _poll_until_removed(
+    url: str, leaving: NodeView, timeout: float | None, started: float, http: Client
+) -> None:
+    """Poll until ``leaving`` is no longer listed, or itself reports that it is in no group; print its progress.
+
+    Exits with 1 ``timeout`` seconds after ``started``.
 
     While the node still owns runs, the cluster's plan (its next placement moves, as text) is polled for the reason.
     """
     from raftoral.client.wire import without_password
 
-    deadline = None if timeout is None else time.monotonic() + timeout
+    deadline = None if timeout is None else started + timeout
     reported = ""
     next_plan_poll = time.monotonic() + PLAN_POLL_INTERVAL_S
     reasons: list[str] = []
     while True:
         view = next((each for each in http.nodes() if each.id == leaving.id), None)
-        if view is None:
+        if view is None or (view.this and not view.groups):
             return
         runs, groups = count_of(view.owned_runs, "run"), count_of(len(view.groups), "group")
         remaining = f"owns {runs} and is in {groups}"

@@ -163,14 +163,14 @@ def client(url: str) -> Client:
 
 def failover_client(url: str) -> Client:
     """Return a client for the node at ``url`` that fails over to the other nodes."""
+    from raftoral.cli.other_nodes import other_urls
     from raftoral.client.clients import Client
 
     with client(url) as http:
-        others = [each.http for each in http.nodes() if each.alive and each.http and not each.this]
+        others = other_urls(url, http.nodes())
     if url.startswith("unix:"):
         others = []  # Unlike the socket, other nodes would require a token, and perhaps TLS.
-    urls = [url, *(f"{url.partition(':')[0]}://{each}" for each in others)]
-    return _with_tagged_times(Client(urls, patience=RETRY_TIMEOUT_S))
+    return _with_tagged_times(Client([url, *others], patience=RETRY_TIMEOUT_S))
 
 
 def _with_tagged_times(http: Client) -> Client:

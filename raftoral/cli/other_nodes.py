@@ -1,0 +1,33 @@
+"""Derives the URLs of a cluster's other nodes from the addresses that they listen at."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.transport.addresses import ip_of, is_loopback
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.runtime.views import NodeView
+
+
+def other_urls(url: str, views: Sequence[NodeView]) -> list[str]:
+    """Return the URLs of the live nodes other than the one at ``url``, which reported ``views``.
+
+    A wildcard stands for the host at which peers reach the node. The loopback address of another machine is omitted.
+    So is its wildcard if ``url`` is a socket, which does not say whether a token may be sent without TLS.
+    """
+    scheme = "https" if url.startswith("https:") else "http"
+    own_hosts = [each.address.rpartition(":")[0] for each in views if each.this]
+    urls = []
+    for view in views:
+        if view.this or not view.alive or not view.http:
+            continue
+        host, _, port = view.http.rpartition(":")
+        peer_host = view.address.rpartition(":")[0]
+        is_local = is_loopback(peer_host) or peer_host in own_hosts
+        is_wildcard = (ip := ip_of(host)) is not None and ip.is_unspecified
+        if is_local or not (is_loopback(host) or (is_wildcard and url.startswith("unix:"))):
+            urls.append(f"{scheme}://{peer_host if is_wildcard else host}:{port}")
+    return urls
