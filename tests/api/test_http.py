@@ -6,6 +6,7 @@ import base64
 import hashlib
 import json
 import logging
+from dataclasses import replace
 from decimal import Decimal
 from typing import Any
 
@@ -215,6 +216,19 @@ def test_a_node_that_waits_is_live_and_not_ready(node: FakeNode, ask: Ask, path:
     assert answer.status_code == 503
     assert answer.json() == {"ok": False, "node": 0, "reason": "this node is starting"}
     assert ask("GET", "/livez").json() == {"ok": True}
+
+
+def test_only_readyz_waits_until_a_node_has_caught_up(node: FakeNode, ask: Ask) -> None:
+    """The node serves requests before that."""
+    status = node.status
+
+    async def starting():
+        return replace(await status(), starting="it is catching up")
+
+    node.status = starting
+    response = ask("GET", "/readyz")
+    assert (response.status_code, response.json()["reason"]) == (503, "it is catching up")
+    assert ask("GET", "/healthz").status_code == 200
 
 
 def test_openapi_describes_every_endpoint(ask: Ask) -> None:
