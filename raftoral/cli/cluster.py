@@ -271,7 +271,7 @@ def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None
                 f"{g.applied} of {g.commit}" if g.term else "unknown",
                 _format_numbers(g.members),
                 _format_numbers(g.learners),
-                _format_numbers(g.meant) if g.id and g.meant != sorted(g.members) else "",
+                _format_numbers(g.meant) if g.meant != sorted(g.members) else "",
                 str(g.live_runs) if g.term else "",
                 _format_numbers(g.behind) if show_all and any(g.behind) else "",
             )

@@ -84,6 +84,7 @@ EVERY: list[Command] = [
     commands.MoveMember(GroupId(1), NodeId(1), NodeId(4)),
     commands.Seat(GroupId(1), NodeId(7), True),
     commands.SetReplicas(5),
+    commands.SetAbsent([NodeId(2)]),
     commands.AdvanceClock(1_000, "run", "request"),
     commands.Promoted(GroupId(1), NodeId(4)),
     commands.Closed(GroupId(1), NodeId(1), Index(9)),

@@ -9,7 +9,7 @@ import pytest
 from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands
-from raftoral.machines.cluster import management
+from raftoral.machines.cluster import management, zones
 from raftoral.machines.cluster.management import (
     Deployed,
     Management,
@@ -308,7 +308,12 @@ def test_whoever_comes_and_goes_the_topology_makes_sense(seed: int) -> None:
         learning = {each.id for each in management.nodes(state) if each.learns}
         voters = sorted({*stay} - learning)
         assert bool(voters) == bool(stay)
-        assert management.management_voters(state) == voters[:5]
+        chosen, zone_of = management.management_voters(state), management.zones_of(state)
+        if chosen != voters[:5]:
+            assert {*chosen} <= {*voters}
+            assert zones.critical([zone_of[each] for each in voters[:5]])
+            assert len(chosen) >= 3
+            assert not zones.critical([zone_of[each] for each in chosen])
         for members in management.groups(state).values():
             assert len(members) == len(set(members)) <= commands.REPLICAS
             assert set(members) <= set(voters)

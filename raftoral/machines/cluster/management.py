@@ -14,6 +14,7 @@ Keys::
     f          the cluster's data format, unless it is the first
     R          the number of replicas, unless it is three
     K          the codec's fingerprint, if values are encrypted
+    S          absent nodes, which have not responded for a long time
     n/<id>     nodes
     q/<id>     nodes that are leaving
     x/<id>     nodes that have left
@@ -60,7 +61,7 @@ from raftoral.formats import NEWEST, OLDEST, supports
 from raftoral.ids import MANAGEMENT, NO_NODE, SLOTS, GroupId, Index, Millis, NodeId
 from raftoral.machines import commands, group_time
 from raftoral.machines.base import Unreadable
-from raftoral.machines.cluster import dev_clock, encryption_keys, tokens
+from raftoral.machines.cluster import dev_clock, encryption_keys, tokens, zones
 from raftoral.registry import catalog
 from raftoral.registry.canary import Outcomes
 from raftoral.registry.definition import Definition
@@ -76,6 +77,7 @@ REPLICA_COUNTS: Final = (3, 5)
 MANAGEMENT_VOTERS_MAX: Final = 5
 """The size of the largest possible execution group, regardless of the configured number of replicas."""
 _CLUSTER: Final = b"C"
+_ABSENT: Final = b"S"
 FORMAT: Final = b"f"
 REPLICAS: Final = b"R"
 
@@ -230,9 +232,39 @@ def may_vote(reader: Reader) -> list[NodeId]:
     return [each.id for each in nodes(reader) if each.id not in leaving_ids and not each.learns]
 
 
-def management_voters(reader: Reader) -> list[NodeId]:
-    """Return the target voters of group 0: the first five nodes that may vote. The others are learners."""
-    return may_vote(reader)[:MANAGEMENT_VOTERS_MAX]
+def absent_nodes(reader: Reader) -> list[NodeId]:
+    """Return the nodes that are recorded as not having responded for a long time."""
+    data = reader.get(_ABSENT)
+    return [] if data is None else [NodeId(each) for each in unpack_record(data)]
+
+
+def follows_zone_rule(reader: Reader) -> bool:
+    """Return whether the cluster's format allows placement by `raftoral.machines.cluster.zones`."""
+    return supports(cluster_format(reader), "zone_majorities")
+
+
+def zones_of(reader: Reader) -> dict[NodeId, str]:
+    """Return the zone of every node."""
+    return {each.id: each.zone for each in nodes(reader)}
+
+
+def management_voters(reader: Reader, without: NodeId = NO_NODE) -> list[NodeId]:
+    """Return the target voters of group 0, ordered by id. The other nodes are learners.
+
+    They are the five oldest nodes that keep a majority without any one zone, or else as many as an execution group
+    has. If the zones allow neither, they are the five oldest. Absent nodes come last.
+    """
+    candidates = [each for each in may_vote(reader) if each != without]
+    if len(candidates) <= commands.REPLICAS or not follows_zone_rule(reader):
+        return candidates[:MANAGEMENT_VOTERS_MAX]
+    absent, zone_of = absent_nodes(reader), zones_of(reader)
+    present = {each: zone_of[each] for each in candidates if each not in absent}
+    size = min(len(candidates), MANAGEMENT_VOTERS_MAX)
+    return sorted(
+        zones.choose(present, size)
+        or zones.choose(present, replicas(reader))
+        or sorted(candidates, key=lambda each: each in absent)[:size]
+    )
 
 
 def groups(reader: Reader) -> dict[GroupId, list[NodeId]]:
@@ -338,7 +370,7 @@ def voters_after_removal(
 ) -> dict[GroupId, list[NodeId]]:
     """Return the target voters of every group, including group 0, once a node is removed.
 
-    Each vacancy goes to the node in ``living`` that has the fewest replicas and is not leaving.
+    Each vacancy goes to a node in ``living`` that is not leaving.
     """
     rest = [each for each in may_vote(reader) if each != node_id]
     without = {
@@ -346,7 +378,7 @@ def voters_after_removal(
         for group, members in groups(reader).items()
     }
     after = _fill_vacancies(reader, without, [each for each in rest if each in living])
-    return {MANAGEMENT: rest[:MANAGEMENT_VOTERS_MAX], **after}
+    return {MANAGEMENT: management_voters(reader, without=node_id), **after}
 
 
 def voters_after_refill(reader: Reader, living: Collection[NodeId]) -> dict[GroupId, list[NodeId]]:
@@ -362,11 +394,13 @@ def _fill_vacancies(
     candidates: Sequence[NodeId],
     size: int = 0,
 ) -> dict[GroupId, list[NodeId]]:
-    """Fill vacancies from ``candidates``, preferring the fewest replicas, then a seat in the group, then the lowest id.
+    """Fill vacancies from ``candidates``, up to ``size`` or by default up to `refill_size`.
 
-    Groups are filled up to ``size``, by default up to `refill_size`.
+    Prefers the zone with the fewest of the group's voters, then the fewest replicas, then a seat in the group, then
+    the lowest id.
     """
     load = Counter(node_id for members in targets.values() for node_id in members)
+    zone_of = zones_of(reader) if follows_zone_rule(reader) else {}
     filled = {}
     for group, members in targets.items():
         filled[group] = members = list(members)
@@ -379,7 +413,10 @@ def _fill_vacancies(
             ]
             if not free:
                 break
-            chosen = min(free, key=lambda each: (load[each], each not in seated, each))
+            in_zone = Counter(map(zone_of.get, members))
+            *_, chosen = min(
+                (in_zone[zone_of.get(each)], load[each], each not in seated, each) for each in free
+            )
             load[chosen] += 1
             members.append(chosen)
     return filled
@@ -449,6 +486,9 @@ class Management:
                     return _record_closed(txn, closed)
                 case commands.SetZone(node_id, zone):
                     return _set_zone(txn, node_id, zone)
+                case commands.SetAbsent(absent):
+                    txn.put(_ABSENT, pack_record(sorted({*absent}.intersection(may_vote(txn)))))
+                    return ["ok"], (TopologyChanged(),)
                 case commands.ForgetNode(node_id):
                     return _forget_node(txn, node_id)
                 case commands.DeployVersion(definition):

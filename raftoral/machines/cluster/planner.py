@@ -6,7 +6,7 @@ that it returns. A group is *stable* if it has the members that were planned for
 - Nothing moves while a node is leaving, except away from a stalled target (`replace_stalled`).
 - Nothing moves to a node that is down.
 - Only a few groups change at a time.
-- No move reduces the number of zones that a group spans, unless the group shrinks and has to lose one.
+- No move worsens a group's spread over the zones (`zones.spread`), unless it shrinks or replaces a lost member.
 - Groups reach the cluster's number of replicas before anything moves for balance.
 - A node gets a *seat*, a membership without a vote, only if there is no replica for it.
 """
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.formats import supports
 from raftoral.ids import NO_NODE
-from raftoral.machines.cluster import management, shares
+from raftoral.machines.cluster import management, shares, zones
 from raftoral.machines.commands import MoveMember, Seat
 
 if TYPE_CHECKING:
@@ -205,7 +205,11 @@ class _MoveFinder:
         self._up = {*up}
         self._groups = groups
         self._load = load
-        self._zones = {node.id: node.zone for node in management.nodes(reader)}
+        self._zones = management.zones_of(reader)
+        size = management.replicas(reader)
+        is_possible = zones.capacity(self._zones_of(load), size) >= size
+        self._size = size if is_possible and management.follows_zone_rule(reader) else 0
+        """The size that limits a group's voters in each zone; 0 if no limit would let it survive each zone."""
         self._ranked = sorted(load, key=lambda node: (load[node], node))
         self._seats = {*management.seats(reader)}
 
@@ -222,7 +226,7 @@ class _MoveFinder:
                 )
                 return Plan(MoveMember(group, out, NO_NODE), why)
             if management.may_grow(self._reader, members) and (free := self._candidates(group)):
-                into = max(free, key=lambda node: self._zone_count([*members, node]))
+                into = max(free, key=lambda node: self._spread([*members, node]))
                 return Plan(MoveMember(group, NO_NODE, into), why)
         return None
 
@@ -242,15 +246,19 @@ class _MoveFinder:
         return MoveMember(group, out, into) if into else None
 
     def spread_zones(self) -> Plan | None:
-        """Return a move that spreads a group over one more zone."""
+        """Return a move that spreads a group over one more zone, or takes a voter from a zone with too many."""
         count = len({self._zones[node] for node in self._ranked})
         for group, members in self._groups.items():
-            if self._zone_count(members) >= min(count, len(members)):
+            used = self._zones_of(members)
+            if len({*used}) < min(count, len(members)):
+                why = f"group {group} spans {len({*used})} zones and could span more"
+            elif self._size and zones.critical(used):
+                why = f"group {group} would lose its majority with one zone"
+            else:
                 continue
             for into in self._candidates(group):
                 for out in [node for node in reversed(self._ranked) if node in members]:
                     if self._zone_gain(group, out, into) > 0:
-                        why = f"group {group} spans {self._zone_count(members)} zones and could span more"
                         return Plan(MoveMember(group, out, into), why)
         return None
 
@@ -316,7 +324,7 @@ class _MoveFinder:
         )
 
     def _can_move(self, group: GroupId, out: NodeId, into: NodeId) -> bool:
-        """Return whether ``into`` may replace the member ``out``, and the group would lose no zone."""
+        """Return whether ``into`` may replace the member ``out``, and the group's spread would not worsen."""
         return self._can_add(group, into) and self._zone_gain(group, out, into) >= 0
 
     def _can_add(self, group: GroupId, into: NodeId) -> bool:
@@ -324,13 +332,16 @@ class _MoveFinder:
         return is_free and management.may_enter(self._reader, group, into)
 
     def _zone_gain(self, group: GroupId, out: NodeId, into: NodeId) -> int:
-        """Return the number of zones that a group would gain by the move; negative for a loss."""
+        """Return by how much the move would improve a group's spread; negative for a loss."""
         members = self._groups[group]
         after = [into if node == out else node for node in members]
-        return self._zone_count(after) - self._zone_count(members)
+        return self._spread(after) - self._spread(members)
 
-    def _zone_count(self, members: Collection[NodeId]) -> int:
-        return len({self._zones[node] for node in members if node in self._zones})
+    def _spread(self, members: Collection[NodeId]) -> int:
+        return zones.spread(self._zones_of(members), self._size)
+
+    def _zones_of(self, nodes: Collection[NodeId]) -> list[str]:
+        return [self._zones[node] for node in nodes if node in self._zones]
 
 
 def _after(

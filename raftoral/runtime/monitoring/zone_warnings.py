@@ -1,0 +1,67 @@
+"""Warns if the loss of one zone would stop a group; see `raftoral.machines.cluster.zones`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, Literal
+
+from raftoral.ids import NodeId
+from raftoral.machines.cluster import management, zones
+from raftoral.runtime.explanations import with_verb
+from raftoral.runtime.views import WarningView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftoral.kv import Reader
+    from raftoral.runtime.views import GroupView
+
+ZONES_MIN: Final = 3
+"""With fewer zones no placement survives each of them, so that is only a note."""
+
+
+def zone_warnings(topology: Reader, groups: Iterable[GroupView]) -> Iterator[WarningView]:
+    """Warn of zones without which a group's current voters have no majority, and say what helps."""
+    zone_of = management.zones_of(topology)
+    if not any(zone_of.values()):
+        return
+    voting = [zone_of[each] for each in management.may_vote(topology)]
+    if not (named := {*voting} - {""}):
+        return
+    if unnamed := voting.count(""):
+        text = f"{with_verb(unnamed, 'node', 'has', 'have')} no zone; such nodes count as one further zone"
+        yield WarningView("zone_missing", "note", text, "Start every node with --zone")
+    critical = {
+        zone
+        for group in groups
+        for zone in zones.critical([zone_of.get(NodeId(each), "") for each in group.members])
+    }
+    if not critical:
+        return
+    severity: Literal["warning", "note"] = "warning" if len(named) >= ZONES_MIN else "note"
+    text = f"the loss of {_zones(critical, 'or')} would leave a group without a majority"
+    replicas = management.replicas(topology)
+    size = min(replicas, len(voting))
+    if zones.capacity(voting, size) < size:
+        yield WarningView("zones_too_small", severity, text, _what_to_add(voting, replicas))
+        return
+    hint = (
+        "Voters move by themselves while the nodes are up; `raftoral groups --why` shows the progress"
+        if management.follows_zone_rule(topology)
+        else "Voters move once the upgrade is finished; see `raftoral upgrade`"
+    )
+    yield WarningView("zone_critical", severity, text, hint)
+
+
+def _what_to_add(voting: list[str], replicas: int) -> str:
+    """Describe the fewest further nodes with which every zone can be lost."""
+    limit, missing = zones.limit(replicas), replicas - zones.capacity(voting, replicas)
+    advice = f"Add {missing} node{'s' * (missing > 1)} with a data folder"
+    if full := [zone for zone, count in Counter(voting).items() if count >= limit]:
+        advice += f", outside {_zones(full, 'and')}"
+    return f"{advice}. A zone can hold at most {limit} of a group's {replicas} replicas"
+
+
+def _zones(names: Iterable[str], conjunction: str) -> str:
+    described = (f"zone {each!r}" if each else "the nodes without a zone" for each in sorted(names))
+    return f" {conjunction} ".join(described)
