@@ -46,7 +46,8 @@ class Shape(NamedTuple):
     ``example`` is the id of one of the runs. ``divergence`` describes, as lines, where the code diverges from that
     run's history; it is empty if the code is compatible. ``changes_compensation`` means that the history
     replays, but the code would compensate a completed step differently; ``divergence`` is empty if that is
-    allowed. ``has_timer`` means that the runs wait for a timer that has started.
+    allowed. ``has_timer`` means that the runs wait for a timer that has started. ``crashes`` means that the
+    code raises an exception, rather than taking other steps.
     """
 
     version: int
@@ -57,6 +58,7 @@ class Shape(NamedTuple):
     changes_compensation: bool = False
     encrypted: bool = False
     has_timer: bool = False
+    crashes: bool = False
 
     def view(self, kind: str = "live") -> CheckView:
         """Return the result as a view. ``kind`` is "live" or "ended"."""
@@ -70,7 +72,8 @@ class Shape(NamedTuple):
         if not self.divergence:
             return compatible_line([self])
         detail = f"{self.example}, {self.steps} event{'s' * (self.steps != 1)}"
-        return f"{_subject(self.runs, [self.version], detail)} incompatible: {self.divergence[0]}"
+        crash = "the code CRASHES: " * self.crashes
+        return f"{_subject(self.runs, [self.version], detail)} incompatible: {crash}{self.divergence[0]}"
 
 
 def compatible_line(compatible: Sequence[Shape]) -> str:
@@ -249,7 +252,7 @@ def replay_by_shape(
             events = [*map(decode, history.events)]
             steps = _steps_of(events)
             problem = "" if verdict.position else verdict.reason  # A divergence may name its run.
-            key = history.version, steps, not divergence, problem
+            key = history.version, steps, not divergence, problem, verdict.crashes
             first = Shape(
                 history.version,
                 history.run_id,
@@ -259,6 +262,7 @@ def replay_by_shape(
                 verdict.is_compensation,
                 bool(history.stored),
                 has_pending_timer(events),
+                verdict.crashes,
             )
             shape = by_key.get(key, first)
             by_key[key] = shape._replace(runs=shape.runs + runs)

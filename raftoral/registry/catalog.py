@@ -231,6 +231,11 @@ def _versions(reader: Reader, name: str) -> Iterator[tuple[int, bytes]]:
         yield int.from_bytes(key[-4:], "big"), data
 
 
+def version_numbers(reader: Reader, name: str) -> list[int]:
+    """Return the deployed versions of a workflow, newest first."""
+    return [version for version, _ in _versions(reader, name)]
+
+
 def names(reader: Reader) -> list[str]:
     """Return the names of the deployed workflows, without decoding a definition."""
     return [*dict.fromkeys(key.split(b"/")[1].decode() for key, _ in reader.scan(b"d/"))]

@@ -1,0 +1,121 @@
+"""Group 0's record of the code that each node has run, for workflows with ``since``.
+
+Such code is accepted if the live runs replay on it, so the catalog's hash of a version says only what was deployed
+first. A *digest* identifies all of an application's functions for one workflow: their code, models and versions.
+
+The writing functions run in the replicated ``apply``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.registry import catalog
+from raftoral.registry.definition import python_definition
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.effects import Workflow
+
+_BY_DIGEST: Final = b"accepted/digest/"
+_BY_NODE: Final = b"accepted/node/"
+_SOURCES: Final = b"accepted/source/"
+KEPT_ON_RESTORE: Final = (_BY_DIGEST, _SOURCES)
+
+
+class Accepted(NamedTuple):
+    """That code may run. It ``is_forced`` if an operator has overridden its refusal.
+
+    ``last_node`` is the highest node id when it was first recorded, so higher ones have joined later.
+    """
+
+    is_forced: bool
+    last_node: int
+
+
+def editable_functions(
+    workflows: Iterable[Workflow[Any, Any]],
+) -> dict[str, list[Workflow[Any, Any]]]:
+    """Return all functions of each workflow that has one with ``since``, by name."""
+    by_name: dict[str, list[Workflow[Any, Any]]] = {}
+    for function in dict.fromkeys(each.declared for each in workflows):
+        by_name.setdefault(function.name, []).append(function)
+    return {name: found for name, found in by_name.items() if any(each.since for each in found)}
+
+
+def digest_of(functions: Iterable[Workflow[Any, Any]]) -> str:
+    """Return the digest of the functions of one workflow."""
+    parts = []
+    for function in sorted(functions, key=lambda each: each.version):
+        code = python_definition(function)
+        parts.append([function.since or 0, code.version, code.meaning_hash, code.reach])
+    return sha256(pack_record(parts)).hexdigest()
+
+
+def find(reader: Reader, name: str, digest: str, node: int) -> Accepted | None:
+    """Return the record by which a node may run code: it has run it before, or has joined the cluster with it."""
+    own = _node_prefix(node) + f"{name}/".encode()
+    if (found := _read(reader, own + digest.encode())) or any(reader.scan(own)):
+        return found
+    found = _read(reader, _BY_DIGEST + f"{name}/{digest}".encode())
+    return found if found and found.last_node < node else None
+
+
+def add(txn: Transaction, name: str, digest: str, node: int, new: Accepted) -> None:
+    """Record that a node runs code."""
+    key = f"{name}/{digest}".encode()
+    first = _read(txn, _BY_DIGEST + key) or new
+    record = pack_record([new.is_forced, first.last_node])
+    txn.put(_BY_DIGEST + key, record)
+    txn.put(_node_prefix(node) + key, record)
+
+
+def forget_node(txn: Transaction, node: int) -> None:
+    """Delete the records of a node that has left the cluster."""
+    for key, _ in [*txn.scan(_node_prefix(node))]:
+        txn.delete(key)
+
+
+def _node_prefix(node: int) -> bytes:
+    return _BY_NODE + f"{node}/".encode()
+
+
+def _read(reader: Reader, key: bytes) -> Accepted | None:
+    data = reader.get(key)
+    return None if data is None else Accepted(*unpack_record(data))
+
+
+# ------------------------------------------------------------------ sources
+def put_source(txn: Transaction, name: str, since: int, version: int, source: str) -> None:
+    """Store the current source of a range of versions. Earlier sources stay for the other deployed versions."""
+    kept, without_source = [], {*catalog.version_numbers(txn, name)}
+    for first, last, text in [(since, version, source), *_sources(txn, name)]:
+        if served := {each for each in without_source if first <= each <= last}:
+            kept.append([first, last, text])
+            without_source -= served
+    txn.put(_SOURCES + name.encode(), pack_record(kept))
+
+
+def is_editable(reader: Reader, name: str, version: int) -> bool:
+    """Return whether a function with ``since`` has served a version, so that its hash does not identify its code."""
+    return any(first <= version <= last for first, last, _ in _sources(reader, name))
+
+
+def with_current_source(reader: Reader, definition: Definition) -> Definition:
+    """Return a definition for display, with the source that a node has last started with."""
+    for first, last, text in _sources(reader, definition.name):
+        if first <= definition.version <= last and definition.kind == "python":
+            return replace(definition, source=text, text_hash=sha256(text.encode()).hexdigest())
+    return definition
+
+
+def _sources(reader: Reader, name: str) -> list[tuple[int, int, str]]:
+    """Return the first version, the last version and the text of each source, newest first."""
+    data = reader.get(_SOURCES + name.encode())
+    return [] if data is None else unpack_record(data)
