@@ -73,14 +73,21 @@ def compose() -> list[Machine]:
 
 def manifest() -> dict[tuple[str, str], Any]:
     """Return the objects of `kubernetes.yaml`, by kind and name."""
-    parts = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+    return by_name((DEPLOY / "kubernetes.yaml").read_text())
+
+
+def by_name(text: str) -> dict[tuple[str, str], Any]:
+    """Return the objects of a manifest, by kind and name."""
+    parts = yaml.safe_load_all(text)
     return {(each["kind"], each["metadata"]["name"]): each for each in parts}
 
 
-def kubernetes() -> list[Machine]:
-    """Return the pods of `kubernetes.yaml`, in the order in which they start."""
+def kubernetes(objects: Any = None) -> list[Machine]:
+    """Return the pods of `kubernetes.yaml` or of other objects, in the order in which they start."""
     command, variables = image()
-    named = {kind: each for (kind, name), each in manifest().items() if name == "orders"}
+    named = {
+        kind: each for (kind, name), each in (objects or manifest()).items() if name == "orders"
+    }
     service, pods = named["Service"]["metadata"]["name"], named["StatefulSet"]["spec"]
     assert service == pods["serviceName"]
     labels = pods["template"]["metadata"]["labels"]
@@ -90,8 +97,15 @@ def kubernetes() -> list[Machine]:
     for number in range(pods["replicas"]):
         name = f"{named['StatefulSet']['metadata']['name']}-{number}"
         own = dict(variables)
+        downward = {
+            "metadata.name": name,
+            "metadata.labels['topology.kubernetes.io/zone']": f"zone-{number}",
+            "requests.cpu": "1",
+        }
         for each in container["env"]:
-            given: str = each.get("value", name)  # Else it is the name of the pod.
+            given = each.get("value", "")
+            for source in each.get("valueFrom", {}).values():
+                given = downward[source.get("fieldPath") or source["resource"]]
             own[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: own[found[1]], given)  # noqa: B023
         probe = container["readinessProbe"]["exec"]["command"]
         grace_s = pods["template"]["spec"]["terminationGracePeriodSeconds"]
@@ -318,5 +332,5 @@ def test_all_nodes_of_an_example_have_the_same_settings_but_their_address(exampl
         assert found["stop_grace"] + 1 < machine.grace_s
         assert found["advertise"] in found["join"]
         assert found["expect"] == len(found["join"]) == len(example())
-        seen.append({**found, "advertise": "", "name": ""})
+        seen.append({**found, "advertise": "", "name": "", "zone": ""})
     assert all(each == seen[0] for each in seen)

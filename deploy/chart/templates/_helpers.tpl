@@ -1,0 +1,85 @@
+{{/* The labels of the nodes' pods. A StatefulSet cannot change its selector. */}}
+{{- define "raftoral.labels" -}}
+{app: {{ quote .Release.Name }}}
+{{- end }}
+
+{{/* Not empty if the API uses TLS. */}}
+{{- define "raftoral.https" -}}
+{{ if and .Values.tls.enabled .Values.tls.https }}true{{ end }}
+{{- end }}
+
+{{/* A probe of a path. Unlike httpGet, a command puts the node's reason into the pod's events. */}}
+{{- define "raftoral.probe" -}}
+exec:
+  command:
+    - python
+    - -Sc
+    - |
+      {{- if include "raftoral.https" .root }}
+      import http.client, ssl, sys
+      node = http.client.HTTPSConnection("127.0.0.1", 7480, context=ssl._create_unverified_context())
+      {{- else }}
+      import http.client, sys
+      node = http.client.HTTPConnection("127.0.0.1", 7480)
+      {{- end }}
+      node.request("GET", "{{ .path }}")
+      response = node.getresponse()
+      sys.exit(0 if response.status == 200 else response.read().decode())
+timeoutSeconds: 5
+{{- end }}
+
+{{/* The settings of a node. They name at most three seeds, so that growing does not change them. */}}
+{{- define "raftoral.settings" -}}
+{{- $name := .Release.Name }}
+{{- $seeds := list }}
+{{- range until (int (min 3 (max 1 .Values.replicas))) }}
+{{- $seeds = append $seeds (printf "%s-%d.%s:7400" $name . $name) }}
+{{- end -}}
+- name: RAFTORAL_NAME
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+- {name: RAFTORAL_LISTEN, value: "0.0.0.0:7400"}
+- {name: RAFTORAL_HTTP, value: "0.0.0.0:7480"}
+- {name: RAFTORAL_ADVERTISE, value: "$(RAFTORAL_NAME).{{ $name }}:7400"}
+- {name: RAFTORAL_JOIN, value: "{{ join "," $seeds }}"}
+- {name: RAFTORAL_EXPECT, value: "{{ len $seeds }}"}
+{{- if not (and (include "raftoral.https" .) (eq .Values.tls.mode "require")) }}
+- {name: RAFTORAL_INSECURE, value: "true"}
+{{- end }}
+- {name: RAFTORAL_STOP_GRACE, value: "{{ int .Values.stopGraceSeconds }}"}
+{{- with .Values.zoneLabel }}
+- name: RAFTORAL_ZONE
+  valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ . }}']"}}
+{{- end }}
+{{- $resources := default dict .Values.resources }}
+{{- if .Values.activityProcesses }}
+- {name: RAFTORAL_ACTIVITY_PROCESSES, value: "{{ int .Values.activityProcesses }}"}
+{{- else if or ($resources.limits).cpu ($resources.requests).cpu }}
+- name: RAFTORAL_ACTIVITY_PROCESSES
+  valueFrom: {resourceFieldRef: {resource: {{ if ($resources.limits).cpu }}limits{{ else }}requests{{ end }}.cpu, divisor: "1"}}
+{{- end }}
+{{- if .Values.tls.enabled }}
+- {name: RAFTORAL_CA, value: "/etc/raftoral/tls/$(RAFTORAL_NAME)/ca.crt"}
+- {name: RAFTORAL_CERT, value: "/etc/raftoral/tls/$(RAFTORAL_NAME)/tls.crt"}
+- {name: RAFTORAL_KEY, value: "/etc/raftoral/tls/$(RAFTORAL_NAME)/tls.key"}
+- {name: RAFTORAL_TLS_MODE, value: {{ .Values.tls.mode }}}
+- {name: RAFTORAL_HTTPS, value: "{{ .Values.tls.https }}"}
+{{- end }}
+{{- if .Values.encryption.secretName }}
+- {name: RAFTORAL_ENCRYPTION, value: /etc/raftoral/keys/keys.json}
+{{- end }}
+{{- end }}
+
+{{/* The settings, then the user's variables. One with the name of a setting replaces it. */}}
+{{- define "raftoral.env" -}}
+{{- $given := dict }}
+{{- range .Values.env }}
+{{- $_ := set $given .name true }}
+{{- end }}
+{{- $settings := list }}
+{{- range include "raftoral.settings" . | fromYamlArray }}
+{{- if not (hasKey $given .name) }}
+{{- $settings = append $settings . }}
+{{- end }}
+{{- end }}
+{{- concat $settings (default list .Values.env) | toYaml }}
+{{- end }}

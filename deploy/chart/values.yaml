@@ -1,0 +1,66 @@
+# The objects take the name of the release. docs/operate/kubernetes.md is the guide.
+
+# Your application. Like deploy/Dockerfile, it must set RAFTORAL_DATA to a folder below /data.
+image: orders:1
+imagePullSecrets: []
+# The user of the image. Its group owns the volumes.
+user: 10001
+serviceAccountName: ""
+
+# The number of nodes. Before you lower it, remove the last node from the cluster.
+replicas: 3
+
+# The claim of each pod. Kubernetes does not let a StatefulSet change these later.
+storage:
+  size: 10Gi
+  className: ""
+
+resources:
+  requests: {cpu: 500m, memory: 512Mi}
+# Worker processes for activities with process=True. 0 means the CPU limit, or else the request, rounded up.
+activityProcesses: 0
+
+# How long the application's import may take.
+startupSeconds: 600
+# How long activities in flight may take to finish when a pod stops.
+stopGraceSeconds: 8
+
+# The label of a pod that holds its zone. Kubernetes 1.35 and later copy this one from the pod's machine.
+zoneLabel: topology.kubernetes.io/zone
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+
+# More variables, such as the settings in deploy/README.md, and more volumes; all as in a pod.
+env: []
+envFrom: []
+volumes: []
+volumeMounts: []
+
+tls:
+  # Each pod needs a Secret named POD-tls, with ca.crt, tls.crt and tls.key.
+  enabled: false
+  # Lets cert-manager create those Secrets, for example {name: orders-ca, kind: Issuer}.
+  issuerRef: {}
+  # Serve the API with the same certificates.
+  https: true
+  # To change a running cluster to TLS: accept, then prefer, then require.
+  mode: require
+
+encryption:
+  # A Secret whose keys.json is from `raftoral keys create`.
+  secretName: ""
+
+networkPolicy:
+  enabled: true
+  # Who may reach the API, besides pods with the label RELEASE-client: "true".
+  apiFrom:
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
+
+monitoring:
+  # A PodMonitor and alerts, for the Prometheus Operator.
+  enabled: false
+  # A Secret whose key `token` holds a token with the scope read.
+  tokenSecretName: ""
+  # The labels by which your Prometheus selects both objects.
+  labels: {}

@@ -1,0 +1,284 @@
+"""`make chart`: a real Kubernetes API server on loopback validates what the Helm chart renders.
+
+It needs helm, kubectl, kube-apiserver and etcd. No controller and no kubelet runs, so no pod starts. The kinds of
+cert-manager and the Prometheus Operator are declared without their schemas.
+"""
+
+import json
+import re
+import secrets
+import shutil
+import socket
+import subprocess
+import time
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+import yaml
+
+from raftoral.cli import main
+from raftoral.security.certificates import create_authority, issue
+from tests.cli.test_deployments import DEPLOY, Here, begin, by_name, kubernetes
+from tests.waiting import until
+
+CHART, MANIFEST = DEPLOY / "chart", DEPLOY / "kubernetes.yaml"
+RELEASED = Path(__file__).with_name("kubernetes-0.5.0.yaml")
+HEADER = """\
+# Three nodes in Kubernetes: build the image `orders:1` from the Dockerfile, then `kubectl apply -f kubernetes.yaml`.
+# `make chart REWRITE=1` renders this file from the chart's defaults.
+"""
+CUSTOM_KINDS = {
+    "Certificate": "cert-manager.io",
+    "PodMonitor": "monitoring.coreos.com",
+    "PrometheusRule": "monitoring.coreos.com",
+}
+EVERYTHING = yaml.safe_load("""
+replicas: 5
+imagePullSecrets: [{name: pull}]
+serviceAccountName: orders
+storage: {size: 1Ti, className: fast}
+resources: {limits: {cpu: 4, memory: 8Gi}}
+user: 1000680000
+nodeSelector: {pool: stateful}
+tolerations: [{key: stateful, operator: Exists}]
+podAnnotations: {note: "a: b # {{ c }}"}
+env: [{name: RAFTORAL_LISTEN, value: "[::]:7400"}, {name: RAFTORAL_ZONE, value: a}]
+envFrom: [{secretRef: {name: database}}]
+volumes: [{name: scratch, emptyDir: {}}]
+volumeMounts: [{name: scratch, mountPath: /scratch}]
+tls: {enabled: true, issuerRef: {name: orders-ca}}
+encryption: {secretName: orders-keys}
+monitoring: {enabled: true, tokenSecretName: metrics, labels: {release: prometheus}}
+""")
+VALUES = {
+    "defaults": {},
+    "everything": EVERYTHING,
+    "least": {
+        "replicas": 1,
+        "resources": None,
+        "zoneLabel": "",
+        "networkPolicy": {"enabled": False},
+    },
+    "stopped": {
+        "replicas": 0,
+        "activityProcesses": 3,
+        "tls": {"enabled": True, "https": False, "mode": "accept"},
+    },
+}
+
+
+class Failed(Exception):
+    """A program has failed, with this output."""
+
+
+def run(*command, given=None):
+    """Return the output of a program, which reads ``given`` as JSON."""
+    ended = subprocess.run(
+        command, input=json.dumps(given), capture_output=True, text=True, check=False
+    )
+    if ended.returncode:
+        raise Failed(ended.stdout + ended.stderr)
+    return ended.stdout
+
+
+def render(values, release="orders"):
+    """Return the manifest for some values."""
+    return run("helm", "template", release, CHART, "-f", "-", given=values)
+
+
+def free_ports(count):
+    """Return different unused ports on loopback."""
+    with ExitStack() as stack:
+        return [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            for _ in range(count)
+        ]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _api_server(tmp_path_factory):
+    """Run etcd and the API server, and make them the only cluster that kubectl and helm know."""
+    if missing := [
+        each for each in ("helm", "kubectl", "kube-apiserver", "etcd") if not shutil.which(each)
+    ]:
+        pytest.exit(
+            f"put {', '.join(missing)} on the PATH; tests/README.md names their packages", 1
+        )
+    folder, token, now = tmp_path_factory.mktemp("cluster"), secrets.token_hex(), datetime.now(UTC)
+    create_authority(folder, "chart", now)
+    tls = issue(folder, "api", [], now)
+    port, *others = free_ports(3)
+    clients, peers = (f"http://127.0.0.1:{each}" for each in others)
+    (folder / "tokens").write_text(f"{token},admin,admin,system:masters\n")
+    cluster = {"server": f"https://127.0.0.1:{port}", "certificate-authority": str(tls / "ca.crt")}
+    config = {
+        "clusters": [{"name": "test", "cluster": cluster}],
+        "users": [{"name": "test", "user": {"token": token}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        "current-context": "test",
+    }
+    (folder / "config").write_text(json.dumps(config))
+    commands = [
+        f"""etcd --listen-client-urls={clients} --advertise-client-urls={clients} --listen-peer-urls={peers}
+        --initial-advertise-peer-urls={peers} --initial-cluster=default={peers}""",
+        f"""kube-apiserver --etcd-servers={clients} --bind-address=127.0.0.1 --advertise-address=127.0.0.1
+        --secure-port={port} --endpoint-reconciler-type=none --token-auth-file=tokens --authorization-mode=RBAC
+        --tls-cert-file=api/node.crt --tls-private-key-file=api/node.key --disable-admission-plugins=ServiceAccount
+        --service-account-key-file=api/node.crt --service-account-signing-key-file=api/node.key
+        --service-account-issuer={cluster["server"]}""",
+    ]
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("KUBECONFIG", str(folder / "config"))
+        patch.setenv("KUBECACHEDIR", str(folder / "cache"))
+        patch.setenv("HELM_KUBEAPISERVER", cluster["server"])
+        log = stack.enter_context((folder / "log").open("w"))
+        for command in commands:
+            server = subprocess.Popen(command.split(), cwd=folder, stdout=log, stderr=log)
+            stack.callback(server.wait)
+            stack.callback(server.kill)
+
+        def is_ready():
+            time.sleep(1)
+            assert server.poll() is None, (folder / "log").read_text()[-1000:]
+            return subprocess.call(["kubectl", "get", "--raw=/readyz"]) == 0
+
+        until(is_ready, 90)
+        for kind, group in CUSTOM_KINDS.items():
+            declare(kind, group)
+        run("kubectl", "wait", "--for=condition=Established", "crd", "--all")
+        yield
+
+
+def create(version, kind, metadata, **fields):
+    """Create an object, which must cause no warning."""
+    given = {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}
+    run("kubectl", "create", "--warnings-as-errors", "-f", "-", given=given)
+
+
+def declare(kind, group):
+    """Let the API server accept a custom kind, with any fields."""
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    names = {"kind": kind, "plural": f"{kind.lower()}s"}
+    versions = [{"name": "v1", "served": True, "storage": True, "schema": schema}]
+    spec = {"group": group, "scope": "Namespaced", "names": names, "versions": versions}
+    create(
+        "apiextensions.k8s.io/v1",
+        "CustomResourceDefinition",
+        {"name": f"{names['plural']}.{group}"},
+        spec=spec,
+    )
+
+
+def new_namespace():
+    """Return a namespace that admits only pods of the security standard `restricted`."""
+    name = f"test-{secrets.token_hex(4)}"
+    create(
+        "v1",
+        "Namespace",
+        {"name": name, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}},
+    )
+    return name
+
+
+def stateful_set(namespace):
+    """Return the stored StatefulSet."""
+    return json.loads(run("kubectl", "-n", namespace, "get", "statefulset/orders", "-o", "json"))
+
+
+def test_the_manifest_is_what_the_chart_renders(rewrite):
+    """With its defaults."""
+    run("helm", "lint", "--strict", CHART)
+    text = HEADER + re.sub(r"# Source: .*\n|\n(?=\n)", "", render({})).removeprefix("---\n")
+    if rewrite:
+        MANIFEST.write_text(text)
+    assert MANIFEST.read_text() == text
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_the_server_accepts_a_release_its_pod_and_an_upgrade(name, tmp_path):
+    """Unknown fields and warnings are errors. A pod is validated more strictly than its template."""
+    namespace, values = new_namespace(), VALUES[name]
+    (file := tmp_path / "all.yaml").write_text(render(values))
+    run(
+        "kubectl", "-n", namespace, "create", "--dry-run=server", "--warnings-as-errors", "-f", file
+    )
+    run("helm", "-n", namespace, "install", "orders", CHART, "-f", "-", given=values)
+    pod = stateful_set(namespace)["spec"]["template"]["spec"]
+    pod.setdefault("volumes", []).append(
+        {"name": "data", "persistentVolumeClaim": {"claimName": "data-orders-0"}}
+    )
+    create("v1", "Pod", {"name": "orders-0", "namespace": namespace}, spec=pod)
+    run("helm", "-n", namespace, "upgrade", "orders", CHART, "--reuse-values", "--set=replicas=4")
+    assert stateful_set(namespace)["spec"]["replicas"] == 4
+
+
+@pytest.mark.parametrize("options", [[], ["--server-side"]])
+def test_the_manifest_applies_over_that_of_the_last_release(options):
+    """The result equals a new installation."""
+    upgraded, new = new_namespace(), new_namespace()
+    for namespace, file in ((upgraded, RELEASED), (upgraded, MANIFEST), (new, MANIFEST)):
+        run("kubectl", "-n", namespace, "apply", *options, "-f", file)
+    assert stateful_set(upgraded)["metadata"]["generation"] == 2
+    assert stateful_set(upgraded)["spec"] == stateful_set(new)["spec"]
+
+
+def test_helm_adopts_the_objects_of_the_manifest():
+    """With the command in the guide."""
+    namespace = new_namespace()
+    run("kubectl", "-n", namespace, "apply", "-f", MANIFEST)
+    before = stateful_set(namespace)
+    options = ["orders", CHART, "-n", namespace]
+    run("helm", "install", *options, "--take-ownership", "--server-side=false")
+    assert stateful_set(namespace)["spec"] == before["spec"]
+    run("helm", "upgrade", *options, "--set=image=orders:2,replicas=4")
+    assert stateful_set(namespace)["metadata"]["uid"] == before["metadata"]["uid"]
+
+
+@pytest.mark.parametrize(
+    ("release", "values", "message"),
+    [
+        ("orders", {"replica": 3}, "replica"),
+        ("orders", {"tls": {"enabled": "false"}}, "boolean"),
+        ("orders", {"tls": {"issuerRef": {"name": "ca"}}}, "needs tls.enabled"),
+        ("orders", {"monitoring": {"enabled": True}}, "needs monitoring.tokenSecretName"),
+        ("my.orders", {}, "use a letter"),
+    ],
+)
+def test_a_mistake_is_named(release, values, message):
+    """Nothing is rendered."""
+    with pytest.raises(Failed, match=message):
+        render(values, release)
+
+
+def test_nodes_form_a_cluster_with_the_rendered_secrets_and_probes(tmp_path):
+    """They are processes, whose files are where the kubelet would mount them."""
+    objects = by_name(render({key: EVERYTHING[key] for key in ("tls", "encryption")}))
+    pod = objects["StatefulSet", "orders"]["spec"]["template"]["spec"]
+    mounts = {
+        each["name"]: Path(each["mountPath"]).name for each in pod["containers"][0]["volumeMounts"]
+    }
+    secrets_of_pod = {
+        each["secret"]["name"]: each["secret"] for each in pod["volumes"][0]["projected"]["sources"]
+    }
+    machines = kubernetes(objects)
+    here = Here(machines, tmp_path, "127.62.1")
+    here.certify()
+    assert main(["keys", "create", str(tmp_path / "keys.json")]) == 0
+    for machine in machines:
+        name, root = machine.environment["RAFTORAL_NAME"], tmp_path / machine.host
+        certificate = objects["Certificate", name]["spec"]
+        assert {f"{name}.node.raftoral", machine.host} <= {*certificate["dnsNames"]}
+        for item in secrets_of_pod[certificate["secretName"]]["items"]:
+            (target := root / mounts["tls"] / item["path"]).parent.mkdir(exist_ok=True)
+            (root / "tls" / item["key"].replace("tls", "node")).rename(target)
+        (root / mounts["keys"]).mkdir()
+        shutil.copy(tmp_path / "keys.json", root / mounts["keys"])
+        assert "RAFTORAL_INSECURE" not in machine.environment
+    with ExitStack() as stack:
+        for machine in machines:
+            begin(here, machine, stack)
+        until(lambda: all(map(here.is_ready, machines)), 90)
+        here.execute(machines[0], ["raftoral", "run", "hello", "--input", '["you"]', "--wait"])
+        here.execute(machines[0], ["raftoral", "doctor"])
