@@ -316,6 +316,12 @@ class Inspector:
             yield from self.literal(part, for_display=for_display)
         yield closing
 
+    def callee_name(self, written: str) -> str:
+        """Return the name of an activity or a child without the import alias that this file gives it."""
+        children = self._definitions.find("children", written) or [None]
+        callee = self._definitions.find("activities", written) or children[0]
+        return written if callee is None else str(callee.name.text)
+
     def qualified_name(self, table: str, name: str) -> str:
         """Return the name by which this file refers to a definition, with the import alias if it needs one."""
         for alias, other in self._definitions.imports.items():

@@ -109,6 +109,7 @@ def stops_at(trace: Trace, place: str) -> list[int]:
         return [
             at for at, s in stops if s.line == line[1] and s.kind == "statement" and s.file in files
         ]
+    place = trace.code.callee_name(place)
     pairs = zip(trace.event_stops, trace.events, strict=False)
     indexes = [at for at, event in pairs if place in _event_locations(trace, event)]
     called: dict[Frame, int] = {}

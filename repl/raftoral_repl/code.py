@@ -164,6 +164,10 @@ class Code(ABC):
     def callables(self) -> list[str]:
         """Return the functions, activities and workflows that a breakpoint can name even if no run calls them."""
 
+    def callee_name(self, written: str) -> str:
+        """Return the name that histories have for an activity or workflow, given the one in this code."""
+        return written
+
     @abstractmethod
     def mockable(self) -> list[str]:
         """Return the activities and workflows that this workflow may call."""

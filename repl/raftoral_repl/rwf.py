@@ -213,6 +213,10 @@ class RwfCode(Code):
         """Return the functions, activities and workflows that a breakpoint can name even if no run calls them."""
         return [*(each.function.name.text for each, _ in self.functions), *self.mockable()]
 
+    def callee_name(self, written: str) -> str:
+        """Return the name of an activity or workflow without its import alias."""
+        return written if written in self.mockable() else self.inspector.callee_name(written)
+
     def mockable(self) -> list[str]:
         """Return the activities and workflows that this workflow may call."""
         workflow = self.inspector.workflow

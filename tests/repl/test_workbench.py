@@ -189,6 +189,20 @@ def test_a_reload_asks_again_when_a_timeout_or_a_type_has_changed():
     assert "the end after 1h: RunEnded failed" in typed(session, "reload")
 
 
+def test_an_activity_can_be_named_with_the_alias_of_its_import():
+    """Whether its step is pending or not."""
+    Path("lib.rwf").write_text(
+        "".join(f"activity shop.{name}() -> int timeout 1s idempotent\n" for name in "abc")
+    )
+    steps = "".join(f"compute {name} = lib.shop.{name}()\n" for name in "abc")
+    Path("main.rwf").write_text(
+        f'import "lib.rwf" as lib\nworkflow w version 1 () -> int {{\n{steps}return a + b + c\n}}\n'
+    )
+    session = opened("main.rwf", "new w()", "break lib.shop.c", "delete")
+    typed(session, "mock lib.shop.c returns 100", "mock lib.shop.a returns 1")
+    assert "completed 111" in typed(session, "answer lib.shop.b result = 10", "continue")
+
+
 def test_an_import_is_watched_and_its_functions_are_frames():
     """An error is placed in the function."""
     Path("fees.rwf").write_text(

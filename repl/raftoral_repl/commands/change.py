@@ -387,7 +387,7 @@ def _matching_steps(session: Session, name: str | None) -> list[PendingStep]:
         if (each.needs_result or (name and each.wait.path in each.history.children))
         and (
             not name
-            or name == each.name
+            or each.history.trace.code.callee_name(name) == each.name
             or "/".join(("", *each.route, each.wait.path)).endswith(f"/{name}")
         )
     ]
@@ -436,8 +436,9 @@ def _mock(session: Session, rest: str) -> Output:
     With `real`, the activity itself is called each time, after you confirm once.
     """
     if match := re.fullmatch(r"(\S+)\s+real", rest):
-        return _confirm_all_calls(session, match[1])
+        return _confirm_all_calls(session, session.trace.code.callee_name(match[1]))
     selector, fails, text = _parse_outcome("mock ACTIVITY", rest)
+    selector = selector and session.trace.code.callee_name(selector)
     steps = [
         each
         for each in _matching_steps(session, selector)
