@@ -210,6 +210,12 @@ def _merge(args: list[Type]) -> Resolution:
     return Resolution("merge", shared)
 
 
+def _without(args: list[Type]) -> Resolution:
+    _map_value_type(args[0], "without")
+    _require(args[1], STRING, "without")
+    return Resolution("without", args[0])
+
+
 def _split(args: list[Type]) -> Resolution:
     if args[0] == UNKNOWN:
         return Resolution("split", UNKNOWN)
@@ -282,6 +288,7 @@ BUILTINS: Final[dict[str, tuple[int, int, Rule]]] = {
     "any": (1, 1, _any_or_all("any")),
     "all": (1, 1, _any_or_all("all")),
     "merge": (2, 2, _merge),
+    "without": (2, 2, _without),
     "split": (2, 2, _split),
     "distinct": (1, 1, _distinct),
     "abs": (1, 1, _abs),

@@ -160,6 +160,8 @@ def _numbered_kinds(node: ast.Expr) -> set[type]:
     node_types: set[type] = set()
     for part, _ in _walk(node):
         match part:
+            case ast.Call(_, ast.Name(_, "without")):
+                node_types.add(ast.Call)  # A file this old can only mean a function of its own.
             case ast.Call(_, ast.Name(_, name)) if name in NAMES or name == "contains":
                 pass
             case ast.Call(_, ast.TypeName()):

@@ -360,6 +360,8 @@ class _Reader:
             raise corruption_error(f"operation {name!r:.30}")
         if name == "slice":
             self.new_forms.add("xs[a:b]")
+        elif name == "without":
+            self.new_forms.add("without(m, key)")
 
     def function_number(self, number: Any) -> None:
         if not 0 <= _expect(number, int) < self.functions:

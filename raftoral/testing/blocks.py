@@ -41,7 +41,7 @@ from raftoral.replay.history import (
 )
 from raftoral.testing.mocks import Takes, to_mock_function
 from raftoral.testing.world import World
-from raftoral.values import span_of
+from raftoral.values import instant_of, span_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -224,6 +224,7 @@ class _TrialRunner:
         results |= {name: result for each in units for name, _, _, result in each.children}
         self.compiled = compiled
         self.world = self.world_of(self.mocks(results))
+        self.started = instant_of(self.world.clock)
         self.ended_at = 0
         self.children: dict[RunId, tuple[str, Any]] = {}
         """The workflow name and the input of each running child, by run id."""
@@ -248,7 +249,7 @@ class _TrialRunner:
     def value(self, node: Node, frame: list[Any] | None = None) -> Any:
         """Evaluate an expression of the test block. ``frame`` holds the values of its variables, by slot."""
         run = expression(number_calls(node, self.numbers), self.context)
-        meter = Meter(FUEL, Shared({}))
+        meter = Meter(FUEL, Shared({"started": self.started}))
         slots = [meter, *(frame or ())]
         with ErrorBoundary(meter):
             return run(slots + [None] * (self.trial.slots + 1 - len(slots)))

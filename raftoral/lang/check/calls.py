@@ -262,6 +262,10 @@ _HINTS: Final = {
     "format": 'use string interpolation: `"order {id}"`',
     "map": "write `[f(x) for x in xs]`",
     "filter": "write `[x for x in xs if c]`",
+    **dict.fromkeys(
+        ("remove", "delete", "del", "pop", "omit"),
+        "for a map, write `without(m, key)`; for a list, `[x for x in xs if c]`",
+    ),
     "zip": "write `[... ys[i] for i, x in xs]`",
     **dict.fromkeys(
         ("now", "Now", "utcnow", "today", "time"),

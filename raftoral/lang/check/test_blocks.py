@@ -10,7 +10,7 @@ by slot.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.lang import ast
 from raftoral.lang.check.arguments import check_arguments
@@ -26,6 +26,7 @@ from raftoral.lang.types import (
     JSON,
     NOTHING,
     STRING,
+    TIMESTAMP,
     UNKNOWN,
     CallbackType,
     ErrorType,
@@ -43,6 +44,9 @@ if TYPE_CHECKING:
     from raftoral.lang.definitions import Definitions, Field, Function
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.source import Span
+
+_SELF: Final[dict[str, Type]] = {"started": TIMESTAMP}
+"""The fields of `self` in a test."""
 
 ArgumentMatchers: TypeAlias = "tuple[tuple[int, str, Node], ...]"
 """The arguments that a call must match: the position, name and value of each."""
@@ -182,6 +186,7 @@ class _TestChecker(Expressions):
         super().__init__(definitions, diagnostics, Scope(diagnostics, "a test"), pure="a test")
         self.test = test
         self.workflow = workflow
+        self.self_fields = _SELF
         self.workflows = workflows
         self.shapes = workflow.shapes
         self.given: tuple[tuple[str, Node], ...] = ()
@@ -429,6 +434,7 @@ class _ExpectationChecker(Expressions):
     def __init__(self, test: _TestChecker) -> None:
         super().__init__(test.definitions, test.diagnostics, Scope(test.diagnostics, "a test"))
         self.test = test
+        self.self_fields = _SELF
         self.kinds = {name: kind for name, kind, _, _ in test.workflow.queries}
         self.is_before_end = False
         self.counted: list[CallCount] = []

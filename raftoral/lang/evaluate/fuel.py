@@ -108,6 +108,7 @@ _COSTS: Final[dict[str, Callable[..., int]]] = {
     **dict.fromkeys(("concat.list", "merge", "reverse"), _copy_cost),
     **dict.fromkeys(("eq.plain", "ne.plain", "lt", "le", "gt", "ge", "starts"), _shorter_cost),
     "put": lambda entries, key, item: _copy_cost(entries),
+    "without": lambda entries, key: _copy_cost(entries),
     "slice": _slice_cost,
     "concat": lambda *parts: sum(map(len, parts)) // _CHARACTERS_COPIED,
     "keys": len,

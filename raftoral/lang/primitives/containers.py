@@ -75,6 +75,12 @@ def _put(value: dict[str, Any], key: str, item: Any) -> dict[str, Any]:
     return _merge(value, {key: item})
 
 
+def _without(value: dict[str, Any], key: str) -> dict[str, Any]:
+    rest = value.copy()
+    rest.pop(key, None)
+    return rest
+
+
 def _count(items: list[bool]) -> int:
     return sum(items)
 
@@ -105,4 +111,5 @@ PRIMITIVES: Final[Table] = {
     "all": (1, all),
     "merge": (2, _merge),
     "put": (3, _put),
+    "without": (2, _without),
 }

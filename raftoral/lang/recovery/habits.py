@@ -161,6 +161,17 @@ _CHOICE: Final = "a conditional expression is written `if c then a else b`"
 _BRANCHES: Final = "`parallel { branch a { ... } branch b { ... } }`"
 
 SYNTAX: Final = (
+    # Maps
+    Habit(
+        _S + r"(?:del|delete) +(\w+)\[(.+)\]" + _E,
+        "a map never changes; `without` returns a copy that lacks a key",
+        r"\1 = without(\1, \2)",
+    ),
+    _advice(
+        r'\{ *(?:[\w.]+|"_*") *:[^{}]* for [\w, ]+ in [^{}]*\}',
+        "there are no map comprehensions",
+        'remove a key with `without(m, key)`, or build the map in a loop: `m = {...m, "{key}": value}`',
+    ),
     # Comments, strings and numbers
     Habit(r"(?:^|(?<= ))(?://+|--) ?(.*)", _COMMENT, r"# \1"),
     Habit(r"/\*+ *(.*?) *\*/$", _COMMENT, r"# \1", safe=True),
