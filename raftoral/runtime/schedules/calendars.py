@@ -48,6 +48,11 @@ _NICKNAMES: Final = {
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
+_ALIASES: Final = {"@midnight": _NICKNAMES["@daily"], "@annually": _NICKNAMES["@yearly"]}
+_RANGE_TO_SUNDAY: Final = re.compile(
+    r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(?:SUN|0)\b(?=\S*$)", re.IGNORECASE
+)
+"""Matches in the last field. cronsim reads Sunday as 0, and accepts only ascending ranges."""
 
 
 async def preload_libraries() -> None:
@@ -59,9 +64,10 @@ async def preload_libraries() -> None:
 class Calendar:
     """The times of one schedule: ``Calendar("0 9 * * MON-FRI", "Europe/Berlin")``.
 
-    ``when`` is a cron expression with five fields (or six, with seconds first); one of ``@hourly``, ``@daily``,
-    ``@weekly``, ``@monthly`` and ``@yearly``; or an interval such as ``every 15m``, counted from 1970 in UTC.
-    ``every 1h offset 5m`` shifts the interval by five minutes. Anything else raises `UsageError`.
+    ``when`` is a cron expression with five fields (or six, with seconds first); one of ``@hourly``, ``@daily``
+    (``@midnight``), ``@weekly``, ``@monthly`` and ``@yearly`` (``@annually``); or an interval such as ``every 15m``,
+    counted from 1970 in UTC. ``every 1h offset 5m`` shifts the interval by five minutes.
+    Anything else raises `UsageError`.
 
     A time that a clock change skips fires right after the change, and a repeated time fires only at its first
     occurrence. But an expression whose minute or hour starts with ``*`` follows the wall clock: it never fires in
@@ -72,12 +78,16 @@ class Calendar:
         self._zone = _zone_of(zone)
         self._interval: tuple[int, int] | None = None
         self._cron = when.strip()
+        self.uses_aliases = False
+        """Whether ``when`` has a form that releases before 0.6 reject, such as ``@midnight`` or ``SAT-SUN``."""
         if len(when) > WHEN_LENGTH_MAX:
             raise UsageError(f"`when` can have at most {WHEN_LENGTH_MAX} characters")
         if self._cron.lower().startswith("every"):
             self._interval = _parse_interval(self._cron)
             return
-        self._cron = _NICKNAMES.get(self._cron.lower(), self._cron)
+        written = _NICKNAMES.get(self._cron.lower(), self._cron)
+        self._cron = _ALIASES.get(written.lower()) or _RANGE_TO_SUNDAY.sub(r"\1-7", written)
+        self.uses_aliases = self._cron != written
         from cronsim import CronSimError
 
         try:
