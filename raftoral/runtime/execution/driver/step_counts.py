@@ -141,15 +141,26 @@ class StepCounts:
         """Runs whose step may have changed."""
         self.by_step: dict[StepCountKey, dict[RunId, int]] = {}
         """For each step, its runs and the time at which each reached it."""
+        self._due: dict[RunId, int] = {}
         self._unsorted: set[StepCountKey] = set()
         self._bucket_of: dict[RunId, dict[RunId, int]] = {}
 
-    def put(self, run_id: RunId, key: StepCountKey, since: int) -> None:
-        """Count a run under ``key``, which it reached at time ``since``. The run must not be counted already."""
+    def put(self, run_id: RunId, key: StepCountKey, since: int, due: int) -> None:
+        """Count a run under ``key``, which it reached at time ``since``. The run must not be counted already.
+
+        ``due`` is the time of its next timer, or 0.
+        """
+        if due:
+            self._due[run_id] = due
         self._bucket_of[run_id] = bucket = self.by_step.setdefault(key, {})
         if bucket and since < next(iter(bucket.values())):
             self._unsorted.add(key)
         bucket[run_id] = since
+
+    def earliest_due(self, key: StepCountKey) -> int:
+        """Return the earliest timer of the runs that need attention under ``key``, or 0."""
+        run_ids = self.by_step[key] if key.need else ()
+        return min(filter(None, map(self._due.get, run_ids)), default=0)
 
     def sort(self) -> None:
         """Sort the runs of each step, oldest first. Needed for runs taken over from a lost owner."""
@@ -162,5 +173,6 @@ class StepCounts:
     def drop(self, run_id: RunId) -> None:
         """Remove a run from the counts, if it is present."""
         self.stale.discard(run_id)
+        self._due.pop(run_id, None)
         if (bucket := self._bucket_of.pop(run_id, None)) is not None:
             del bucket[run_id]
