@@ -124,11 +124,13 @@ def export(
     `raftoral deploy FILE.bundle` deploys them to another cluster.
     """
     from raftoral.registry.bundles import SUFFIX, Bundle
+    from raftoral.registry.helpers import trim_helpers
 
     if file.suffix != SUFFIX:
         refuse(f"{file}: the name of a bundle must end with {SUFFIX}")
     with client(node) as http:
         definitions = [http.definition(*parse_name_and_version(each)) for each in versions]
+    definitions = trim_helpers(definitions)
     try:
         file.write_bytes(Bundle(definitions, signature_of(sign, definitions)).encode())
     except OSError as error:
@@ -143,14 +145,17 @@ def diff(
     new: Annotated[int, typer.Argument(metavar="NEW", min=1, help="The new version.")],
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Show how the sources of two versions differ, as a unified diff."""
-    from difflib import unified_diff
+    """Show how the sources of two versions differ, as a unified diff.
+
+    For Python, this includes the functions, classes and constants that the workflow uses.
+    """
+    from raftoral.registry.helpers import diff_lines
 
     with client(node) as http:
-        before, after = (http.definition(name, each).source.splitlines() for each in (old, new))
+        before, after = (http.definition(name, each) for each in (old, new))
     from raftoral.cli import render
 
-    for line in unified_diff(before, after, f"{name}@{old}", f"{name}@{new}", lineterm=""):
+    for line in diff_lines(before, after):
         render.line(line)
 
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress
-from difflib import unified_diff
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from raftoral.console import actions
 from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable, UsageError
+from raftoral.registry.helpers import diff_lines
 from raftoral.registry.notation import notation_of
 from raftoral.replay.notation import PYTHON
 from raftoral.runtime.canary_views import pinned_callers
@@ -189,9 +189,10 @@ async def workflows(read: Read, name: str, query: Query) -> Variables:
         by_step = await read("count", "workflow", "version", "step", max_age_s=3)
         causes = (await read("attention", max_age_s=3)).causes
     before = next((each.version for each in versions[name] if each.version < workflow.version), 0)
-    old = (
-        (await read("describe", name, before, max_age_s=60, cache_key=code)) if before else workflow
-    )
+    old, new = [
+        await read("definition", name, each, max_age_s=60, cache_key=code)
+        for each in (before or workflow.version, workflow.version)
+    ]
     comparison = None
     if any(0 < each.share < 100 or each.rollback for each in versions[name][:2]):
         with suppress(UsageError):  # The older version is removed, or a node has an older release.
@@ -205,9 +206,7 @@ async def workflows(read: Read, name: str, query: Query) -> Variables:
         "by_step": [c for c in by_step if (c.workflow, c.version) == (name, workflow.version)],
         "causes": [c for c in causes if (c.workflow, c.version) == (name, workflow.version)],
         "before": before,
-        "changes": [
-            *unified_diff(old.source.splitlines(), workflow.source.splitlines(), lineterm="")
-        ][2:],
+        "changes": diff_lines(old, new)[2:],
     }
 
 

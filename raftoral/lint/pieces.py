@@ -49,17 +49,22 @@ def pieces_of(read: Sequence[Names]) -> _Digests:
     return _named(_direct_pieces(read))
 
 
-def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
-    """Return a workflow's pieces including indirect ones, its classes' special methods, and its models.
+def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, dict[str, str]]:
+    """Return a workflow's pieces including indirect ones, its classes' special methods, its models, and sources.
 
     In the first result, a model is several pieces (see `raftoral.lint.models`). The second holds a digest of each
     class's special method names, to detect an added method. The third holds the fields of every model that the
-    workflow can encounter.
+    workflow can encounter. The fourth maps the name of each piece but the workflow to its source.
     """
     project, digests = read[0].project, _direct_pieces(read)
     reach = Reach(read[0], digests)
     digests |= {piece: _digest_of(project, piece) for piece in reach.pieces if piece not in digests}
     extra_lines = tuple((name, _digest(line)) for name, line in reach.lines)
+    sources: dict[str, str] = {}
+    for piece in [*digests][1:]:
+        sources[f"{piece.module.name}.{_name(piece)}"] = _source_of_piece(project, piece)
+    for name, line in reach.lines:
+        sources[name] = f"{sources.get(name, '')}{line}\n"
     specials = {
         (owner.node.name, _digest(" ".join(names))): None
         for owner, names in reach.specials.items()
@@ -78,7 +83,7 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
         for field in _fields(project, owner, max(positional[owner.node.name], positional["cls"]))
     )
     listed = tuple((owner.node.name, members) for owner, members in models.items())
-    return _named(digests) + extra_lines + fields, tuple(specials), listed
+    return _named(digests) + extra_lines + fields, tuple(specials), listed, sources
 
 
 @per_project
@@ -158,6 +163,13 @@ def source_of(function: Function) -> str:
     last = function.node.end_lineno or function.node.lineno
     lines = range(first_line(function), last + 1)
     return dedent("".join(f"{function.module.source.line(number)}\n" for number in lines))
+
+
+@per_project
+def _source_of_piece(_project: Project, piece: Piece) -> str:
+    if isinstance(piece, Function):
+        return source_of(piece)
+    return "".join(f"{ast.unparse(node)}\n" for node in _code(piece))
 
 
 def _decorators(names: Names) -> list[ast.expr]:

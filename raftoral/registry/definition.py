@@ -11,7 +11,7 @@ text. A *format* is the cluster-wide number that limits what nodes may write, so
 from __future__ import annotations
 
 import inspect
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
 from textwrap import dedent
@@ -32,6 +32,7 @@ Kind: TypeAlias = Literal["rwf", "python"]
 KINDS: Final[tuple[str, ...]] = get_args(Kind)
 
 SOURCE_BYTES_MAX: Final = 256 * 1024
+HELPERS_BYTES_MAX: Final = 64 * 1024
 
 Pieces: TypeAlias = tuple[tuple[str, bytes], ...]
 """(name, digest) of each piece of code: a function, class or constant."""
@@ -43,7 +44,7 @@ class Definition:
 
     ``amends`` lists the meaning hashes of the revisions that this one replaced; their runs continue on it.
     ``reach`` is the encoded `Reach` of a Python workflow (since format 3), or empty if that would add nothing to
-    the `Interface`.
+    the `Interface`. ``helpers`` has the source of those pieces (since format 5); see `raftoral.registry.helpers`.
     """
 
     name: str
@@ -55,9 +56,12 @@ class Definition:
     ir: bytes
     amends: tuple[str, ...] = ()
     reach: bytes = b""
+    helpers: bytes = field(default=b"", compare=False)
 
     def in_format(self, format_: int) -> Definition:
         """Return this definition as a cluster in ``format_`` stores it. Below format 3, that is as in release 0.3."""
+        if self.helpers and not supports(format_, "helper_sources"):
+            return replace(self, helpers=b"").in_format(format_)
         has_reach = supports(format_, "code_reach")
         if not has_reach and self.kind == "rwf":
             from raftoral.lang.verify import decode
@@ -99,8 +103,9 @@ class Definition:
                 self.text_hash,
                 self.source,
                 self.ir,
-                *([self.amends] if self.amends or self.reach else ()),
-                *([self.reach] if self.reach else ()),
+                *([self.amends] if self.amends or self.reach or self.helpers else ()),
+                *([self.reach] if self.reach or self.helpers else ()),
+                *([self.helpers] if self.helpers else ()),
             ]
         )
 
@@ -113,7 +118,7 @@ class Definition:
             ]:  # fmt: skip
                 amends = cast("list[str]", more[0]) if more else ()
                 head = name, version, cast("Kind", kind), meaning, text, src, ir
-                return cls(*head, tuple(amends), cast("bytes", more[1]) if more[1:] else b"")
+                return cls(*head, tuple(amends), *cast("list[bytes]", more[1:3]))
             case _:
                 raise CorruptionError("these bytes hold no definition")
 
@@ -206,7 +211,7 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
 
 
 def _define(workflow: Workflow[Any, Any], checked: Checked) -> Definition:
-    source, pieces, reach = _read_code(workflow, checked)
+    source, pieces, reach, helpers = _read_code(workflow, checked)
     interface = Interface(
         tuple(workflow.signature.parameters),
         workflow.search,
@@ -224,7 +229,17 @@ def _define(workflow: Workflow[Any, Any], checked: Checked) -> Definition:
         source,
         interface.encode(),
         reach=b"" if reach == Reach(pieces) else pack_record(reach),
+        helpers=_pack_helpers(helpers),
     )
+
+
+def _pack_helpers(sources: dict[str, str]) -> bytes:
+    """Pack the source of each piece by its name. The longest are left empty if all would exceed the limit."""
+    rows, size = [], sum(len(name.encode()) for name in sources)
+    for name, text in sorted(sources.items(), key=lambda each: len(each[1])):
+        size += len(text.encode())
+        rows.append([name, text if size <= HELPERS_BYTES_MAX else ""])
+    return pack_record(rows) if any(text for _, text in rows) else b""
 
 
 def _meaning_hash(interface: Interface, pieces: Pieces) -> str:
@@ -233,13 +248,16 @@ def _meaning_hash(interface: Interface, pieces: Pieces) -> str:
     return sha256(pack_record(meaning)).hexdigest()
 
 
-def _read_code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, Reach]:
-    """Return a workflow's source, the pieces that it references directly, and its full `Reach`."""
+def _read_code(
+    workflow: Workflow[Any, Any], checked: Checked
+) -> tuple[str, Pieces, Reach, dict[str, str]]:
+    """Return a workflow's source, the pieces that it references directly, its `Reach`, and its helpers' sources."""
     from raftoral.lint import pieces
 
     if read := checked.read:
-        reach = Reach(*pieces.all_pieces_of(read))
-        return pieces.source_of(read[0].function), pieces.pieces_of(read), reach
+        digests, specials, models, helpers = pieces.all_pieces_of(read)
+        reach = Reach(digests, specials, models)
+        return pieces.source_of(read[0].function), pieces.pieces_of(read), reach, helpers
     function = inspect.unwrap(workflow.function)
     advice = "the file has changed since the program started: restart the program"
     try:
@@ -250,7 +268,7 @@ def _read_code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pie
             # Code from `exec` has the file name "<string>", and since Python 3.13 so does `python -c`.
             if f"def {function.__name__}(" in source:
                 only_piece = (pieces.piece_from_source(function.__qualname__, source),)
-                return source, only_piece, Reach(only_piece)
+                return source, only_piece, Reach(only_piece), {}
     except (OSError, TypeError, SyntaxError):
         pass
     raise UsageError(

@@ -233,7 +233,8 @@ def test_a_version_of_release_0_3_keeps_running_and_gains_the_pieces_by_amend(de
     expression = "shop.total(order.lines)"
     here, edited = define(expression), define(expression, "<cost>", "edited")
     stored = here.in_format(2)
-    assert here.in_format(3) is here
+    assert here.in_format(5) is here
+    assert here.in_format(3).encode() == replace(here, helpers=b"").encode()
     assert (stored.reach, stored.ir) == (b"", here.ir)
     assert "shop.Priced.cost" not in dict(Interface.of(stored).pieces)
     assert stored.meaning_hash == edited.in_format(2).meaning_hash != here.meaning_hash

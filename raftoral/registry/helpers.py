@@ -1,0 +1,63 @@
+"""The source of a Python workflow's helpers, which is stored only to show how two versions differ.
+
+A *helper* is any piece that is hashed besides the workflow itself: a function, class or constant.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from difflib import unified_diff
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import DECODE_ERRORS, record_reader
+from raftoral.errors import CorruptionError
+from raftoral.registry.definition import Reach
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.registry.definition import Definition
+
+BATCH_BYTES_MAX: Final = 384 * 1024
+"""Definitions of this total size fit into a request and a log entry."""
+
+_read_helpers: Final = record_reader(list[tuple[str, str]])
+
+
+def trim_helpers(definitions: Sequence[Definition]) -> list[Definition]:
+    """Drop the source of helpers, from the first definition on, until it cannot make a deploy too large."""
+    excess = sum(len(each.encode()) for each in definitions) - BATCH_BYTES_MAX
+    trimmed = []
+    for each in definitions:
+        trimmed.append(replace(each, helpers=b"") if excess > 0 else each)
+        excess -= len(each.helpers)
+    return trimmed
+
+
+def diff_lines(old: Definition, new: Definition) -> list[str]:
+    """Return the unified diff of two versions: of their sources, and of the helpers whose digests differ."""
+    sides = [old.source.splitlines(), new.source.splitlines()]
+    if old.kind == new.kind == "python":
+        before, after = _helpers(old), _helpers(new)
+        shared = {digest for _, digest, _ in before} & {digest for _, digest, _ in after}
+        changed = {name for name, digest, _ in (*before, *after) if digest not in shared}
+        for lines, helpers in zip(sides, (before, after), strict=True):
+            for _, text in sorted({(name, text) for name, _, text in helpers if name in changed}):
+                lines.extend(["", *text.splitlines()])
+    labels = f"{old.name}@{old.version}", f"{new.name}@{new.version}"
+    return [*unified_diff(sides[0], sides[1], *labels, lineterm="")]
+
+
+def _helpers(definition: Definition) -> list[tuple[str, bytes, str]]:
+    """Return the unqualified name, the digest and the text of each piece. A model's field has those of its class."""
+    try:
+        sources = dict(_read_helpers(definition.helpers)) if definition.helpers else {}
+    except DECODE_ERRORS as error:
+        raise CorruptionError(f"the helpers of {definition} cannot be read: {error}") from None
+    helpers = []
+    for piece, digest in Reach.of(definition).pieces[1:]:
+        owner = piece.rpartition(".")[0]
+        name = owner if piece not in sources and owner in sources else piece
+        text = sources.get(name) or f"# {name}: digest {digest.hex()}; its source is not stored"
+        helpers.append((name.rpartition(".")[2], digest, text))
+    return helpers

@@ -1,0 +1,65 @@
+"""The diff of two Python versions covers all that is hashed."""
+
+import runpy
+from dataclasses import replace
+
+import pytest
+
+from raftoral.codec import unpack_record
+from raftoral.registry.definition import Definition, python_definition
+from raftoral.registry.helpers import BATCH_BYTES_MAX, diff_lines, trim_helpers
+
+SOURCE = """\
+from dataclasses import dataclass
+from raftoral import Compute, workflow
+FEE = 5
+@dataclass
+class Bill:
+    days: int = 14
+    def total(self):
+        return 2 * FEE
+def greeting():
+    return "Dear"
+@workflow("m", version=1)
+def m():
+    yield from Compute("mail", "send", greeting(), Bill().total(), Bill().days)
+"""
+
+
+def stored(path, text):
+    """Return the definition of a file's workflow, as read from a catalog."""
+    path.write_text(text)
+    return Definition.decode(python_definition(runpy.run_path(str(path))["m"]).encode())
+
+
+def changes(old, new):
+    """Return the lines that differ."""
+    return [line for line in diff_lines(old, new)[2:] if line[0] in "+-"]
+
+
+@pytest.mark.parametrize(
+    ("was", "now"), [("Dear", "Hello"), ("FEE = 5", "FEE = 6"), ("2 *", "3 *"), ("14", "30")]
+)
+def test_the_diff_has_only_the_changed_line(tmp_path, was, now):
+    """Of a function, a constant, a method or a field, although all have moved to another module."""
+    old = stored(tmp_path / "old.py", SOURCE)
+    removed, added = changes(old, stored(tmp_path / "new.py", SOURCE.replace(was, now)))
+    assert was in removed
+    assert now in added
+
+
+def test_a_helper_without_stored_source_is_named(tmp_path):
+    """It was deployed before the end of an upgrade, or is too long."""
+    old = stored(tmp_path / "old.py", SOURCE).in_format(4)
+    assert len(unpack_record(old.encode())) <= 9
+    new = stored(tmp_path / "new.py", SOURCE.replace("Dear", "x" * 70_000))
+    assert [line.partition(":")[0] for line in changes(old, new)] == [
+        "-# old.greeting",
+        "+# new.greeting",
+    ]
+
+
+def test_helpers_never_make_a_deploy_too_large(tmp_path):
+    """As many as fit are kept."""
+    large = replace(stored(tmp_path / "app.py", SOURCE), helpers=bytes(BATCH_BYTES_MAX // 3))
+    assert [bool(each.helpers) for each in trim_helpers([large] * 4)] == [False, False, True, True]
