@@ -51,6 +51,12 @@ def why_not_constant(variable: Variable, names: Names, depth: int = 0) -> NonCon
     if problem is not None:
         return problem
     if not _is_declared_constant(variable) and _is_mutable(value, variable, names):
+        if _may_be_settings(value, variable, names):
+            help_ = (
+                "if it holds settings, read them in an activity, so that the run records their values; "
+                "a name in capitals is only for an object that is the same in every environment"
+            )
+            return NonConstant("holds a mutable value", value, help_)
         help_ = f"if it never changes, name it in capitals: `{_caps(variable.name)}`"
         return NonConstant("holds a mutable value", value, f"{help_}; or {_INSTEAD}")
     return None
@@ -95,6 +101,13 @@ def _is_declared_constant(variable: Variable) -> bool:
     if annotation is not None and ast.unparse(annotation).partition("[")[0].endswith("Final"):
         return True
     return variable.name.strip("_").isupper()
+
+
+def _may_be_settings(value: ast.expr, variable: Variable, names: Names) -> bool:
+    """Return whether a value comes from a class or a function of the project, which may read the environment."""
+    return isinstance(value, ast.Call) and isinstance(
+        names.top(variable.module, value.func), Class | Function
+    )
 
 
 def _caps(name: str) -> str:

@@ -63,3 +63,19 @@ def test_other_names_are_still_checked(tmp_path, code, expected):
     path.write_text(f"{SOURCE}    _ = {code}\n")
     (report,) = check_paths([path]).reports
     assert {each.code for each in report.errors} == {expected}
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [("Settings()", "in an activity"), ("load()", "in an activity"), ("{}", "capitals: `CONFIG`")],
+)
+def test_settings_are_not_advised_to_become_a_constant(tmp_path, value, advice):
+    """Their values would change with the environment, unnoticed."""
+    path = tmp_path / "app.py"
+    path.write_text(
+        "from raftoral import Log, workflow\nfrom pydantic_settings import BaseSettings\n"
+        f"class Settings(BaseSettings): fee: int = 1\ndef load(): return Settings()\nconfig = {value}\n"
+        '@workflow("m", version=1)\ndef m():\n    yield from Log(str(config))\n'
+    )
+    (error,) = check_paths([path]).reports[0].errors
+    assert advice in error.help[0]
