@@ -54,7 +54,7 @@ def dev(
     from raftoral.errors import UsageError
     from raftoral.system import require_unix
 
-    logs.set_up("info")
+    logs.set_up_for_development()
     try:
         require_unix()
         work = develop(apps[0] if apps else "", [*map(Path, rwf_paths)], data, http)

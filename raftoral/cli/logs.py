@@ -46,3 +46,12 @@ def set_up(default: str) -> None:
             requested,
             default,
         )
+
+
+def set_up_for_development() -> None:
+    """Like `set_up`, but show the application's INFO records, and the audit log only if RAFTORAL_LOG is set."""
+    set_up("info")
+    if logging.getLogger("raftoral").isEnabledFor(logging.INFO):
+        logging.getLogger().setLevel(logging.INFO)
+    if "RAFTORAL_LOG" not in os.environ:
+        logging.getLogger("raftoral.audit").setLevel(logging.WARNING)
