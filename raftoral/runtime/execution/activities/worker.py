@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import io
 import logging
 import queue
 import signal
 import socket
 import sys
 import threading
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from traceback import format_exception
@@ -240,6 +242,7 @@ class Worker:
             failure: Any = attempt_failure(error, dict(errors), rules)
             ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:
+            _flush_output()
             is_heeded = pulse.is_heeded
             pulse.sink, pulse.cancelled = None, True
             attempt_context.reset(token)
@@ -249,6 +252,13 @@ class Worker:
         else:
             leaves_programs = (is_heeded or not ok) and has_other_members()
             self._send(encode_frame("done", ok, data, is_heeded, leaves_programs))
+
+
+def _flush_output() -> None:
+    """Write out an unfinished line, since this process may be killed as soon as its job has ended."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(AttributeError, OSError, ValueError):  # It is missing, broken or closed.
+            stream.flush()
 
 
 def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
@@ -335,6 +345,9 @@ def main() -> None:
     # The node decides when a worker stops. Unlike `SIG_IGN`, a handler is not inherited by other programs.
     earlier = signal.signal(signal.SIGINT, lambda *_: None)
     after_fork(lambda: signal.signal(signal.SIGINT, earlier))
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):  # Whole lines, since other processes share it.
+            stream.reconfigure(line_buffering=True, write_through=False)
     if (handler := json_handler()) is not None:
         logging.getLogger().addHandler(handler)
     connection = socket.socket(fileno=int(sys.argv[1]))

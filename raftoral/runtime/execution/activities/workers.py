@@ -177,7 +177,9 @@ def _pack_arguments(args: list[Any], kwargs: dict[str, Any], values: Values) -> 
 class Workers:
     """A node's pool of at most ``size`` workers. All methods must be called on the node's loop."""
 
-    def __init__(self, size: int, working_folder: str) -> None:
+    def __init__(self, size: int, working_folder: str, max_calls: int | None = None) -> None:
+        self.max_calls = max_calls
+        """After how many calls a process is replaced; None for never."""
         self.working_folder = working_folder
         """The folder that relative entries of `sys.path` refer to."""
         self._size = size
@@ -303,6 +305,7 @@ class _Worker(asyncio.Protocol):
             descriptor = child_socket.fileno()
             command = [
                 sys.executable,
+                "-u",  # It ends by SIGKILL, which would lose what C libraries have buffered.
                 "-m",
                 "raftoral.runtime.execution.activities.worker",
                 str(descriptor),
@@ -472,9 +475,12 @@ class _Worker(asyncio.Protocol):
                     job.done(ok, value)
                     return None
                 self._detach_job()
+                limit = self._workers.max_calls
+                if limit is not None and self._jobs_started >= limit:
+                    self.kill()
                 job.done(ok, value)
                 job.on_exit()
-                return IDLE_S
+                return None if self._is_killed else IDLE_S
             case "refused":
                 if job is not None:
                     self._detach_job()
