@@ -86,6 +86,7 @@ Attributes = Annotated[
     list[str] | None,
     typer.Option(
         "--attr",
+        "--checkpoint",
         metavar="CHECKPOINT=JSON",
         help="Only runs where this searchable checkpoint has this value (repeatable).",
     ),

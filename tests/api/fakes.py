@@ -135,7 +135,8 @@ class FakeNode(AnyType):
         """The fields of an operation are named as the arguments of its method."""
         name = METHODS[type(op)]
         parameters = [*inspect.signature(getattr(Calls, name)).parameters.values()][1:]
-        parameters = [p for p in parameters if p.name != "returns"]  # The caller applies it.
+        # The caller applies these.
+        parameters = [p for p in parameters if p.name not in ("returns", "checkpoints")]
         args = [getattr(op, p.name) for p in parameters if p.kind is not p.KEYWORD_ONLY]
         kwargs = {p.name: getattr(op, p.name) for p in parameters if p.kind is p.KEYWORD_ONLY}
         return getattr(self, name)(*args, **kwargs)

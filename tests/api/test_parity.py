@@ -41,7 +41,7 @@ ODD = [
 
 VOLATILE = {
     "at", "started_at", "ended_at", "created_at", "expires_at", "next_at", "revision", "group", "meaning_hash",
-    "groups", "disk_free", "clock_offset_ms", "warnings", "size", "free",
+    "groups", "disk_free", "clock_offset_ms", "warnings", "size", "free", "now", "retry_until",
 }  # fmt: skip
 """Fields that differ between equal calls, or between runs with different ids."""
 
@@ -109,6 +109,7 @@ def plausible(node):
         "signal.start": [None, "idle", "idle", "keep"], "signal.input": [None, None, [], {}, [1]],
         "put_schedule.id": [Own()], "revoke_token.id": [token.id, "rft_0"],
         "delete.id": [started("keep", 1, ended=True), started("idle")],
+        "advance_clock.by": ["1d"], "to": [None], "checkpoints": [None, None, {"kept": True}],
         "stream.after": [None, "", f"{'a' * 12}-{1:012}"],
     }  # fmt: skip
     found |= {
