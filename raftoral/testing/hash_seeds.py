@@ -121,7 +121,7 @@ def locate_workflow(workflow: Testable[Any]) -> CodeLocation:
     function = inspect.unwrap(workflow.function)
     module = sys.modules.get(function.__module__)
     file = inspect.getsourcefile(function)
-    if module is None or file is None or workflow not in vars(module).values():
+    if module is None or file is None or workflow.declared not in vars(module).values():
         raise UsageError(
             f"another process cannot find the workflow {workflow.name}: define it at module level, "
             f"not inside {function.__qualname__.rpartition('.')[0] or 'an interactive session'}"

@@ -92,11 +92,12 @@ def _load_code(where: CodeLocation) -> Code:
     except ModuleNotFoundError:
         module = load_file(Path(where.file))
     for value in vars(module).values():
-        if isinstance(value, Workflow) and (value.name, value.version) == (
-            where.name,
-            where.version,
+        if (
+            isinstance(value, Workflow)
+            and value.name == where.name
+            and where.version in value.versions
         ):
-            return value
+            return value.declared
     raise UsageError(
         f"importing {where.file} defines no workflow {where.name} version {where.version}; "
         'define it at module level, outside `if __name__ == "__main__":`'

@@ -164,7 +164,10 @@ class PythonCode(Code):
         )
         matches = [
             each
-            for each in (*self._project.workflows, *in_module)
+            for function in dict.fromkeys(
+                f.declared for f in (*self._project.workflows, *in_module)
+            )
+            for each in function.by_version().values()
             if each.name == name and version in (0, each.version)
         ]
         return self._project.code(max(matches, key=lambda each: each.version)) if matches else None

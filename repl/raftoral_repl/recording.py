@@ -650,7 +650,9 @@ class _PytestWriter:
         except Exception:
             return False, ()  # For example a workflow bug on a path that the history did not take.
         last: Any = tested.events[-1]
-        lines = ["tested = run(", f"    {self._code.workflow.function.__name__},"]
+        workflow = self._code.workflow
+        pin = f".at({workflow.version})" if workflow.since else ""
+        lines = ["tested = run(", f"    {workflow.function.__name__}{pin},"]
         lines += [*(f"    {name}={_python_source(value)}," for name, value in options.items()), ")"]
         lines.append(f"assert tested.status == {tested.status!r}")
         if tested.status == "completed":

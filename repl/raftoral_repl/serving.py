@@ -68,6 +68,8 @@ class DeployedVersion:
             code = PythonCode(reduce(getattr, self.qualname.split("."), self._import_module()))
         except (Exception, SystemExit) as error:  # Importing runs application code.
             return f"The workflow's code cannot be loaded: {error}"
+        if code.workflow.since and definition.version in code.workflow.versions:
+            return PythonCode(code.workflow.at(definition.version))
         changed = describe_changes(definition, code.definition)
         return f"The workflow's file has changed: {changed}" if changed else code
 
