@@ -32,7 +32,10 @@ def run_unguarded(_run: Run, function: Callable[[], ActivityEnded]) -> ActivityE
 
 
 def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeRunner) -> bytes:
-    """Return the encoded answer for the wait at ``path``, with its attempted call, compensation and marks."""
+    """Return the encoded answer for the wait at ``path``, with its attempted call, compensation and marks.
+
+    Without ``since``, only the end of a marked step changes.
+    """
     wait = replay.waits.get(path)
     if not isinstance(wait, ComputeWait):
         return data
@@ -40,11 +43,11 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
     if not options.any_arguments and options.undo is None and is_kind(data, ActivityEnded):
         return data
     event = decode_for_replay(data)
-    if isinstance(event, Attempt):
+    if isinstance(event, Attempt) and replay.is_editable:
         event = event._replace(attempted=wait.call, any_arguments=options.any_arguments)
     elif isinstance(event, ActivityEnded):
         event = event._replace(any_arguments=options.any_arguments or event.any_arguments)
-        if options.undo is not None and not event.undo:
+        if replay.is_editable and options.undo is not None and not event.undo:
             # The result is settled even if this fails. The replay then meets the same error.
             event = run_code(run, partial(_with_compensation, replay, wait, event, data)) or event
     with suppress(LimitExceeded):

@@ -5,7 +5,8 @@ Invariants:
 - A completed step that was not compensated is never repeated, unless it cleaned up after the run's end.
 - A *pinned* step, such as a failure with a fallback, ends as it did even if its call changes.
 - A repeated attempt keeps its idempotency key.
-- A different call never reuses an idempotency key, unless the code has chosen that key.
+- A different call never reuses an idempotency key, unless the code has chosen that key or is *marked* with
+  `Compute.allow_changed_arguments`.
 
 An idempotency key includes a generation. `Run.keys` is the generation to use by default; if it equals the current
 one, the run reuses nothing. A *part* is a result that an activity recorded with `remember` before it ended.
@@ -60,6 +61,7 @@ class ReusableStep(NamedTuple):
     an explicit key.
 
     ``outcome`` is the `AttemptOutcome` of a step that must be attempted although it may have taken effect.
+    ``any_arguments`` is as in `ActivityEnded`.
     """
 
     call: bytes
@@ -68,6 +70,13 @@ class ReusableStep(NamedTuple):
     answer: bytes = b""
     renewal: int = 0
     outcome: str = ""
+    any_arguments: bool = False
+
+    def is_same_work(self, call: bytes, *, is_marked: bool) -> bool:
+        """Return whether an attempt of ``call`` continues the recorded step."""
+        if self.call and (is_marked or self.any_arguments):
+            return True
+        return normalize_packed(self.call) == normalize_packed(call)
 
 
 DEFAULT_PATH = ""
@@ -82,14 +91,16 @@ def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
     return None if data is None else ReusableStep(*unpack_record(data))
 
 
-def key_generation(reader: Reader, run: Run, path: str, call: bytes) -> int:
+def key_generation(
+    reader: Reader, run: Run, path: str, call: bytes, *, is_marked: bool = False
+) -> int:
     """Return the generation to use in the idempotency key of a step that makes ``call``."""
     if run.keys == run.generation:
         return run.keys
     record = _find(reader, run.id, path) or _find(reader, run.id, DEFAULT_PATH)
     if record is None:
         return run.keys
-    return record.keys if normalize_packed(record.call) == normalize_packed(call) else record.other
+    return record.keys if record.is_same_work(call, is_marked=is_marked) else record.other
 
 
 def explicit_key(reader: Reader, run: Run, path: str, key: str) -> str:
@@ -162,10 +173,12 @@ def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut:
         txn.put(keyspace.pinned_step_key(run.id, path), b"")
 
 
-def earlier_outcome(reader: Reader, run: Run, path: str, call: bytes) -> AttemptOutcome:
+def earlier_outcome(
+    reader: Reader, run: Run, path: str, call: bytes, *, is_marked: bool = False
+) -> AttemptOutcome:
     """Return the outcome with which a step that makes ``call`` starts after a retry."""
     record = _find(reader, run.id, path)
-    if not (record and record.outcome) or normalize_packed(record.call) != normalize_packed(call):
+    if not (record and record.outcome and record.is_same_work(call, is_marked=is_marked)):
         return AttemptOutcome.NOT_STARTED
     # A step that was done is attempted again only if its result was lost.
     is_partial = record.outcome == AttemptOutcome.PARTIAL
@@ -264,11 +277,14 @@ def record_dropped(
                 if path in undone or (renewed and not is_reusable and path not in in_doubt):
                     record = new_key
                 else:
-                    keys = key_generation(context.txn, run, path, call)
+                    is_marked = event.any_arguments
+                    keys = key_generation(context.txn, run, path, call, is_marked=is_marked)
                     answer = encode(event, floats=True) if is_reusable else b""
                     renewal = _renewal(context.txn, run, path)
                     outcome = "" if is_reusable else effects.get(path, "")
-                    record = ReusableStep(call, keys, next_generation, answer, renewal, outcome)
+                    record = ReusableStep(
+                        call, keys, next_generation, answer, renewal, outcome, is_marked
+                    )
             case ValueRecorded(path, kind):
                 record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
@@ -332,7 +348,9 @@ def renew_keys(
     """
     for event in kept:
         if isinstance(event, ActivityEnded) and is_in_doubt(event):
-            keys = key_generation(context.txn, run, event.path, event.call)
+            keys = key_generation(
+                context.txn, run, event.path, event.call, is_marked=event.any_arguments
+            )
             renewal = _renewal(context.txn, run, event.path)
             record = ReusableStep(event.call, keys, run.generation + 1, renewal=renewal)
             _put(context, run, event.path, record)
