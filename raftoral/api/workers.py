@@ -41,6 +41,7 @@ from raftoral.registry.loader import Loader
 from raftoral.registry.schemas import schemas_of
 from raftoral.runtime import node
 from raftoral.runtime.operations import cluster, definitions, runs
+from raftoral.storage.engine import has_rocksdb, require_rocksdb
 from raftoral.storage.folder import (
     Claim,
     FolderInUse,
@@ -307,7 +308,7 @@ class SharedNode(node.Node):
 
     async def _enter(self) -> None:
         """Become the node, or else connect to the process that is the node and take over when it exits."""
-        if self.role == "client":
+        if self.role == "client" or self._can_only_forward():
             await self._connect()
             return
         self._reopen_after_s = REOPEN_AFTER_S
@@ -335,6 +336,17 @@ class SharedNode(node.Node):
                 log.warning("this process is waiting: %s", reason)
             await asyncio.sleep(POLL_INTERVAL_S)
         self._supervise()
+
+    def _can_only_forward(self) -> bool:
+        """Return whether this Python cannot open the data folder. Raises `UsageError` if no node serves it either."""
+        if self.config.data is None or has_rocksdb():
+            return False
+        if not (self.shared and unix.is_served(unix.socket_of(self.config.data))):
+            require_rocksdb()
+        log.warning(
+            "this process will never take over the node, because rocksdict is not installed"
+        )
+        return True
 
     def _get_holder(self) -> Holder:
         self._holder = self._holder or Holder(str(self.config.data), self.registry)

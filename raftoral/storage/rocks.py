@@ -30,29 +30,31 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Final, cast
 from weakref import WeakSet
 
-from rocksdict import (
-    AccessType,
-    BlockBasedIndexType,
-    BlockBasedOptions,
-    BottommostLevelCompaction,
-    Cache,
-    CompactOptions,
-    DBCompressionType,
-    DBRecoveryMode,
-    Options,
-    Rdict,
-    ReadOptions,
-    WriteBatch,
-    WriteOptions,
-)
-
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, UsageError
 from raftoral.storage.base import MigrationNeeded, NodeStore
 from raftoral.storage.disk_space import disk_space_of
+from raftoral.storage.engine import has_rocksdb, require_rocksdb
 from raftoral.storage.folder import MIGRATING, Folder
 from raftoral.storage.records import corruption_error
 from raftoral.storage.wal import Preallocator, survey, truncate_logs
 from raftoral.system import after_fork
+
+if has_rocksdb():
+    from rocksdict import (
+        AccessType,
+        BlockBasedIndexType,
+        BlockBasedOptions,
+        BottommostLevelCompaction,
+        Cache,
+        CompactOptions,
+        DBCompressionType,
+        DBRecoveryMode,
+        Options,
+        Rdict,
+        ReadOptions,
+        WriteBatch,
+        WriteOptions,
+    )
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -105,6 +107,7 @@ class RocksDisk:
         and `StorageFailed` on a disk error.
         """
         self.path: str | None = path
+        require_rocksdb()
         if not can_open():
             raise UsageError(
                 "a process that was forked from one with an open database cannot open one; start a new process "

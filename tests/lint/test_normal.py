@@ -67,6 +67,18 @@ def test_what_does_the_same_is_the_same_line(one: str, same: str) -> None:
     assert line(one) == line(same)
 
 
+def test_imports_have_one_line_on_every_python(monkeypatch):
+    """Python 3.15 gives them the field `is_lazy`, which is imitated on earlier versions."""
+    nodes = ast.parse("import a\nfrom . import b").body
+    for node in nodes:
+        if "is_lazy" not in node._fields:
+            monkeypatch.setattr(node, "_fields", (*node._fields, "is_lazy"))
+            node.is_lazy = 0
+    assert normalize(*nodes) == (
+        "[ (Import names [ (alias name a ) ] ) (ImportFrom names [ (alias name b ) ] level 1 ) ]"
+    )
+
+
 OTHER = [
     ("f(a, b)", "f(b, a)"),
     ("x = 1", "x = True"),
