@@ -31,7 +31,7 @@ from raftoral.convert import signature_of
 from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
 from raftoral.replay.effects.base import ORIGINAL, check_key
 from raftoral.replay.effects.queues import place_in
-from raftoral.replay.failures import class_name, exact_class_name, exact_class_names
+from raftoral.replay.failures import class_name, exact_class_name, exact_class_names, with_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -132,7 +132,7 @@ def _matches(names: Sequence[str], failure: str, classes: Sequence[str], exact: 
 
     A qualified name matches only classes of that module or package. With ``exact``, a class matches only itself.
     """
-    classes = (*(classes or _FAILURE_CLASSES), *_BASE_CLASSES)
+    classes = (*with_aliases(classes or _FAILURE_CLASSES), *_BASE_CLASSES)
     candidates = [each.rpartition(".") for each in classes]
     is_only_a_name = all(name != failure for _, _, name in candidates)
     if is_only_a_name:
