@@ -1,7 +1,5 @@
 """What a user installs is what was built: the wheel carries the grammar, the examples and the REPL."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig
@@ -13,23 +11,6 @@ import pytest
 from raftoral import __version__
 
 pytestmark = pytest.mark.long
-
-
-ROOT = Path(__file__).parents[2]
-
-
-@pytest.fixture(scope="module")
-def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a freshly built wheel."""
-    out = tmp_path_factory.mktemp("wheel")
-    subprocess.run(
-        [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(out)],
-        cwd=ROOT,
-        check=True,
-        capture_output=True,
-    )
-    (built,) = out.glob("*.whl")
-    return built
 
 
 def test_the_wheel_has_the_packages_and_their_assets_and_nothing_else(wheel: Path) -> None:

@@ -1,0 +1,111 @@
+"""The `init` command: write a new project from the files in ``templates/``."""
+
+from __future__ import annotations
+
+import keyword
+import os
+import re
+import sys
+from enum import Enum
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from raftoral.cli.options import fail, print_error, refuse
+
+_TEMPLATES: Final = Path(__file__).with_name("templates")
+
+_RESERVED: Final = frozenset(
+    {
+        *("build", "dist", "histories", "src", "test", "tests"),
+        *("anyio", "click", "fastapi", "mypy", "packaging", "pip", "pydantic", "pytest", "ruff"),
+        *("aiohttp", "cronsim", "cryptography", "httpx", "jinja2", "lark", "msgpack", "msgspec"),
+        *("pygments", "raftoral", "rich", "rocksdict", "starlette", "typer", "uvicorn", "yarl"),
+    }
+)
+"""The project's other folders, and packages that it needs, which a package of the same name would hide."""
+
+
+class Language(Enum):
+    """The language of the first workflow."""
+
+    PYTHON = "python"
+    RWF = "rwf"
+
+
+def init(
+    name: Annotated[
+        Path, typer.Argument(metavar="NAME", help="The project's folder, which names its package.")
+    ],
+    language: Annotated[
+        Language, typer.Option("--language", help="The language of the workflow.")
+    ] = Language.PYTHON,
+) -> None:
+    """Create a project: a package with a workflow, an API and tests.
+
+    It also has a CI job and a Dockerfile. If any of its files exists, nothing is written.
+    """
+    from raftoral.storage.engine import has_rocksdb
+    from raftoral.system import join_words
+
+    files = _render(name, _package_name(name), language)
+    if existing := _obstacles(files):
+        refuse(f"nothing was written, because these exist: {', '.join(map(str, existing))}")
+    _write(files)
+    print(f"created {len(files)} files in {name}; README.md describes them. Next:\n")
+    for command in (join_words(["cd", str(name)]), 'pip install -e ".[dev]"', "raftoral dev"):
+        print(f"  {command}")
+    if not has_rocksdb():
+        print_error("warning: `raftoral dev` needs rocksdict, so use Python 3.11 to 3.14 for it")
+
+
+def _package_name(folder: Path) -> str:
+    name = Path(os.path.abspath(folder)).name  # noqa: PTH100 - a link keeps its own name
+    package = re.sub(r"[-_. ]+", "_", name).lower()
+    if not re.fullmatch(r"[a-z]([a-z0-9_]{0,38}[a-z0-9])?", package):
+        refuse(
+            f"{name!r:.60} cannot name a package; use up to 40 ASCII letters, digits and hyphens, "
+            "starting with a letter"
+        )
+    if keyword.iskeyword(package) or package in sys.stdlib_module_names or package in _RESERVED:
+        refuse(f"Python or the project's tools use the name {package}; try {package}-app")
+    return package
+
+
+def _render(folder: Path, package: str, language: Language) -> dict[Path, str]:
+    """Return the text of each file. A template's line that starts with ``{{rwf}}`` is only for that language."""
+    from raftoral import __version__
+
+    others = tuple(f"{{{{{each.value}}}}}" for each in Language if each is not language)
+    values = {"package": package, "version": __version__, language.value: ""}
+    files = {}
+    for group in (_TEMPLATES / "common", _TEMPLATES / language.value):
+        for template in sorted(group.rglob("*.tmpl")):
+            path = template.relative_to(group).with_suffix("").as_posix()
+            lines = template.read_text("utf-8").splitlines(keepends=True)
+            text = "".join(line for line in lines if not line.startswith(others))
+            target = folder / path.replace("dot-", ".").replace("package/", f"{package}/")
+            files[target] = re.sub(r"\{\{(\w+)\}\}", lambda match: values[match[1]], text)
+    return files
+
+
+def _obstacles(files: dict[Path, str]) -> list[Path]:
+    """Return what exists in the place of a file, or of one of its folders."""
+    folders = {folder for file in files for folder in file.parents if not os.path.isdir(folder)}  # noqa: PTH112
+    return sorted(filter(os.path.lexists, (*files, *folders)))
+
+
+def _write(files: dict[Path, str]) -> None:
+    """Create all files, or none."""
+    created: list[Path] = []
+    try:
+        for path, text in files.items():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("x", encoding="utf-8", newline="\n") as file:
+                created.append(path)
+                file.write(text)
+    except OSError as error:
+        for each in created:
+            each.unlink()
+        fail(f"cannot write {error.filename or path}: {error.strerror}")

@@ -1,0 +1,236 @@
+"""Commands take packages and folders, ``[tool.raftoral]`` names them, and `init` writes such a project."""
+
+import gc
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftoral.cli import main
+from raftoral.cli.candidates import load_candidates
+from raftoral.cli.reloading import FileWatcher
+from raftoral.errors import UsageError
+from raftoral.registry.apps import load_app, load_file
+from raftoral.registry.pyproject import find_application
+from raftoral.replay.effects.activities import _matches
+from raftoral.replay.failures import MODULE_ALIASES
+from raftoral_repl.opening import is_source
+from tests.repl.workbench import opened, typed
+
+FLOWS = """
+from raftoral import Now, Registry, workflow
+
+@workflow("quote", version=1)
+def quote():
+    yield from Now()
+    return prices.BASE
+
+registry = Registry(workflows=[quote])
+"""
+BARE = "import prices  # raftoral: allow RPY14 because it has only constants"
+TABLE = '[tool.raftoral]\napp = "depot.flows:registry"\nworkflows = "plans"\n'
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    for name in ("flows", "prices"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    yield
+    for name in [*sys.modules]:
+        if name.partition(".")[0] in ("depot", "flows", "prices"):
+            del sys.modules[name]
+    MODULE_ALIASES.clear()
+    gc.enable()
+
+
+def write(path, text=""):
+    """Write a file and its folders."""
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text(text)
+
+
+def package(imports="from . import prices", root="."):
+    """Write the package `depot`."""
+    write(f"{root}/depot/__init__.py")
+    write(f"{root}/depot/prices.py", "BASE = 7\n")
+    write(f"{root}/depot/flows.py", imports + FLOWS)
+
+
+def plans():
+    """Write a folder with two workflows, and a file that is only imported."""
+    write("plans/a_library.rwf", "const SIZE = 3\n")
+    text = 'import "{}a_library.rwf" as a\nworkflow {} version 1 () -> int {{ return a.SIZE }}\n'
+    write("plans/pack.rwf", text.format("", "pack"))
+    write("plans/late/ship.rwf", text.format("../", "ship"))
+
+
+def deployed(*targets):
+    """Return the names of the workflows that `deploy` would take."""
+    return sorted(each.definition.name for each in load_candidates(targets))
+
+
+# ------------------------------------------------------------------ targets
+@pytest.mark.parametrize("has_init", [True, False])
+@pytest.mark.parametrize("imports", ["from . import prices", "from depot import prices"])
+@pytest.mark.parametrize(
+    "target",
+    ["depot/flows.py", "depot/flows.py:registry", "depot.flows:registry", "depot.flows:quote"],
+)
+def test_the_repl_reloads_the_modules_of_a_package(target, imports, has_init):
+    """Also after the target was opened a second time."""
+    package(imports)
+    write("pyproject.toml")
+    if not has_init:
+        Path("depot/__init__.py").unlink()
+    session = opened(target)
+    typed(session, f"open {target}")
+    assert "completed 7" in typed(session, "new quote()")
+    write("depot/prices.py", "BASE = 80\n")
+    assert session.has_changed
+    typed(session, "reload")
+    assert "completed 80" in typed(session, "new")
+
+
+def test_a_file_and_its_module_are_imported_once():
+    """The package may itself import the file, and may have a module with a library's name."""
+    package("import colorsys\nfrom depot import prices", "src")
+    write("src/depot/__init__.py", "from .flows import registry\n")
+    write("src/depot/colorsys.py", "raise SystemError\n")
+    assert load_app("src/depot/flows.py") is load_app("depot:registry")
+
+
+def test_a_path_wins_over_another_copy_of_its_package():
+    """Otherwise a check would pass on code that it was not given."""
+    package(root="old")
+    package(root="new")
+    write("new/depot/prices.py", "BASE = 9\n")
+    roots = ("old", "new", "old")
+    assert [load_file(Path(root, "depot/flows.py")).prices.BASE for root in roots] == [7, 9, 7]
+
+
+def test_a_script_in_a_package_stays_a_script():
+    """It imports its neighbours by bare names, and the package's own code does not run."""
+    package(BARE)
+    write("depot/__init__.py", "raise SystemError\n")
+    assert load_file(Path("depot/flows.py")).__name__ == "flows"
+
+
+def test_the_names_that_a_module_had_as_a_script_still_work():
+    """Histories and retry filters contain them."""
+    sys.path[:] = [each for each in sys.path if not Path(each, "flows.py").exists()]
+    package(f"import depot\n{BARE}")
+    assert load_file(Path("depot/flows.py")) is sys.modules["flows"] is sys.modules["depot.flows"]
+    assert _matches(["depot.flows.Busy"], "Busy", ["flows.Busy"], exact=True)
+    assert _matches(["flows.Busy"], "Busy", ["depot.flows.Busy"], exact=True)
+    assert not _matches(["flows.Busy"], "Busy", ["other.Busy"], exact=True)
+
+
+def test_a_run_id_with_a_colon_is_no_code():
+    """Deciding that imports nothing."""
+    package()
+    assert not any(map(is_source, ["depot:acme", "depot.flows:17", "email:parser", "a:b", ":"]))
+    assert is_source("depot.flows:registry")
+    assert "depot" not in sys.modules
+
+
+def test_a_folder_stands_for_its_workflows():
+    """Files that are only imported are skipped, and new ones are noticed."""
+    plans()
+    assert deployed("plans") == deployed("plans", "plans/pack.rwf") == ["pack", "ship"]
+    assert main(["deploy", "plans/a_library.rwf"]) == 2
+    session = opened("plans")
+    assert "completed 3" in typed(session, "new ship()")
+    assert session.draft.path == "plans/late/ship.rwf"
+    watcher = FileWatcher([Path("plans")])
+    write("plans/new/more.rwf")
+    assert [file.name for file in watcher._scan().keys() - watcher._snapshot] == ["more.rwf"]
+
+
+# ------------------------------------------------------------------ the table
+@pytest.mark.parametrize(("root", "cwd"), [(".", "."), ("src", "plans/late")])
+def test_commands_need_no_argument(root, cwd, monkeypatch, capsys):
+    """From any folder of the project."""
+    package(root=root)
+    plans()
+    write("pyproject.toml", TABLE)
+    monkeypatch.chdir(cwd)
+    assert deployed() == ["pack", "quote", "ship"]
+    for command, text in {"check": "3 files", "test": "3 files", "lint": "1 workflow"}.items():
+        assert main([command]) == 0
+        assert text in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\r\n", "\r"])
+def test_the_table_is_read_as_editors_save_it(encoding, end):
+    """With a byte order mark, and other line ends."""
+    plans()
+    Path("pyproject.toml").write_bytes(TABLE.replace("\n", end).encode(encoding))
+    assert find_application().targets == ["depot.flows:registry", "plans"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("workflows", "workflow", "did you mean workflows"),
+        ("app", "App", "did you mean app"),
+        ("app", "data", "its keys are app, workflows, histories"),
+        ("tool.", "tools.", r"did you mean \[tool.raftoral\]"),
+        ("raftoral", "raftorel", r"did you mean \[tool.raftoral\]"),
+        ("[tool.raftoral]", "[[tool.raftoral]]", "must be one table"),
+        (":registry", ".registry", 'must be "MODULE:NAME"'),
+        ("depot.flows", "gone.py", "not a file"),
+        ('"plans"', "plans", "not valid TOML.*line 3"),
+        ('"plans"', '"plan"', "neither a folder nor"),
+        ('"plans"', "[1]", "must be a path"),
+        ("]\n", "]\n[other]\n", "names no code"),
+    ],
+)
+def test_a_mistake_in_the_table_is_named(old, new, message):
+    """A command that names its code is not affected."""
+    package()
+    plans()
+    write("pyproject.toml", TABLE.replace(old, new))
+    with pytest.raises(UsageError, match=message):
+        find_application()
+    assert deployed("depot.flows:registry") == ["quote"]
+
+
+@pytest.mark.parametrize("text", ["[project]\n", "[project\n"])
+def test_without_the_table_a_command_asks_for_code(text, capsys):
+    """The rest of the file is not ours to check."""
+    write("pyproject.toml", text)
+    assert main(["lint"]) == 0
+    for command in ("check", "deploy", "replay-check"):
+        assert main([command]) == 2
+        assert "[tool.raftoral]" in capsys.readouterr().err
+
+
+# ------------------------------------------------------------------ init
+@pytest.mark.parametrize("language", ["python", "rwf"])
+def test_a_new_project_passes_the_checks(language, monkeypatch, capsys):
+    """Without a warning."""
+    assert main(["init", "Depot", "--language", language]) == 0
+    assert capsys.readouterr().out.endswith('cd Depot\n  pip install -e ".[dev]"\n  raftoral dev\n')
+    monkeypatch.chdir("Depot")
+    assert [main([command]) for command in ("check", "lint", "test")] == [0, 0, 0]
+    assert "".join(capsys.readouterr()).count("no problems found") == 2
+    assert deployed() == ["trial"]
+
+
+@pytest.mark.parametrize("existing", ["depot", "depot/tests", "depot/depot/app.py"])
+def test_init_overwrites_nothing(existing, capsys):
+    """It writes none of the other files either."""
+    write(existing, "mine")
+    assert main(["init", "depot"]) == 2
+    assert existing in capsys.readouterr().err
+    assert [each.read_text() for each in Path().rglob("*") if each.is_file()] == ["mine"]
+
+
+@pytest.mark.parametrize("name", ["2fa", "class", "email", "raftoral", "tests", 'a"b', "x" * 300])
+def test_init_refuses_a_name_that_could_not_be_imported(name):
+    """Or that would hide another package."""
+    assert main(["init", name]) == 2
+    assert not [*Path().iterdir()]
