@@ -161,7 +161,7 @@ class Body(Uses, ast.NodeVisitor):
             "RPY17",
             f"{names} is shared with code outside this function",
             node,
-            "unsafe if the variable outlives the run, or if an update's handler changes it",
+            "unsafe if the variable outlives the run",
             help=(
                 "return the new value, and assign it in the outer function",
                 "if this is a branch with a loop, put the loop around the `Race` or `Parallel` instead",

@@ -217,7 +217,7 @@ _LIST: Final = (
         "RPY12",
         "I/O, or access to the process environment",
         """Files, sockets, environment variables and the terminal differ between machines and over time. Use
-        them in an activity, whose result is recorded. To write log lines, use `Log`.""",
+        them in an activity, whose result is recorded. To write log lines, use `logging` or `Log`.""",
         """
         @workflow("page", version=1)
         def page(url: str) -> Flow[str]:
@@ -330,7 +330,7 @@ _LIST: Final = (
         "`global` or `nonlocal`",
         """A run is replayed many times and on several nodes, so a variable outside it would be modified each
         time. Keep a run's state in its local variables and its checkpoints. `nonlocal` is refused even for a local
-        variable of the workflow, since an update's handler may change it, and a replay does not call handlers. Let
+        variable of the workflow, since the source does not show whether that variable outlives the run. Let
         the inner function or the branch return the value: a branch cannot set an outer checkpoint either.""",
         """
         done = 0

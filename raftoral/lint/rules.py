@@ -49,7 +49,7 @@ ENVIRONMENT: Final = Rule(
 OUTPUT: Final = Rule(
     "RPY12",
     "writes its output again on every replay and every node",
-    "log it once with an effect: `yield from Log(text)`",
+    "use `logging`, which a replay mutes, or `yield from Log(text)`",
 )
 INPUT: Final = Rule(
     "RPY12",
@@ -122,7 +122,9 @@ _FORBIDDEN: Final[dict[str, Rule]] = {
         ),
         ENVIRONMENT,
     ),
-    **dict.fromkeys(("logging", "syslog", "pprint.pprint", "sys.stdout", "sys.stderr"), OUTPUT),
+    **dict.fromkeys(("syslog", "pprint.pprint", "sys.stdout", "sys.stderr"), OUTPUT),
+    **dict.fromkeys(("logging.basicConfig", "logging.config", "logging.disable"), ENVIRONMENT),
+    **dict.fromkeys(("logging.FileHandler", "logging.handlers", "logging.shutdown"), IO),
     **dict.fromkeys(("getpass.getpass", "sys.stdin"), INPUT),
     **dict.fromkeys(("sys.exit", "os._exit", "os.abort"), EXIT),
     **dict.fromkeys(
@@ -152,7 +154,8 @@ _ALLOWED: Final = frozenset(
         *("asyncio.CancelledError", "asyncio.TimeoutError", "concurrent.futures.TimeoutError"),
         *("subprocess.CalledProcessError", "subprocess.TimeoutExpired", "socket.timeout"),
         *("http.HTTPStatus", "http.HTTPMethod", "sys.maxsize", "sys.intern"),
-        *("time.struct_time", "sqlite3.Error", "sqlite3.IntegrityError", "logging.Logger"),
+        *("time.struct_time", "sqlite3.Error", "sqlite3.IntegrityError"),
+        "logging",  # A replay mutes it.
         # Libraries that only define data types.
         *("attr", "attrs", "msgspec", "pydantic", "typing_extensions", "raftoral"),
     }

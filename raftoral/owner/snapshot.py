@@ -1,8 +1,7 @@
 """Detects and reverts the changes that an update handler makes to the variables of its workflow.
 
-Only the run's owner (the node that executes it) calls a handler; a replay does not. Any change would exist on one
-node until its next restart. So the owner takes a `Snapshot` of everything that the handler can reach through its
-closure, its defaults and the object that it is bound to, and refuses the update if any of that has changed.
+The run's owner (the node that executes it) takes a `Snapshot` of everything that the handler can reach through its
+closure, its defaults and the object that it is bound to. If nothing has changed, no replay needs to call the handler.
 
 Objects that existed before the run (globals, and the closure of the workflow's function) are not the run's state.
 Other threads may be using them, so they are neither compared nor reverted.
@@ -19,6 +18,7 @@ from enum import Enum
 from functools import cached_property, lru_cache, partial
 from io import BytesIO, StringIO
 from itertools import count
+from math import inf
 from operator import is_
 from types import (
     BuiltinMethodType,
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 _IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, complex, str, bytes, range})
 
+_CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
+
 _OPAQUE_PACKAGES: Final = frozenset(
     {
         "asyncio", "concurrent", "datetime", "decimal", "fractions", "ipaddress", "logging", "pathlib", "raftoral",
@@ -49,6 +51,10 @@ _OPAQUE_PACKAGES: Final = frozenset(
 
 _UNSET: Final = object()
 """The content of an empty closure cell or slot."""
+
+
+class TooLarge(Exception):
+    """A handler can reach more items than a `Snapshot` may hold."""
 
 
 class Change(NamedTuple):
@@ -76,8 +82,11 @@ class _Watch(NamedTuple):
 class Snapshot:
     """The state that a handler can reach, before it is called. The cost grows with the size of that state."""
 
-    def __init__(self, handler: Callable[..., Any], workflow: object) -> None:
-        """``workflow`` is the run's generator."""
+    def __init__(
+        self, handler: Callable[..., Any], workflow: object, items_max: int | None = None
+    ) -> None:
+        """``workflow`` is the run's generator. Raises `TooLarge` beyond ``items_max`` objects and items."""
+        self._room = inf if items_max is None else items_max
         self._watches: list[_Watch] = []
         self._counters: list[tuple[str, Any, str]] = []
         self._seen = {id(each): each for each in _preexisting_objects(workflow)}
@@ -87,7 +96,19 @@ class Snapshot:
             variable, item = self._queue.popleft()
             if id(item) not in self._seen:
                 self._seen[id(item)] = item
+                self._spend(1 + (len(item) if isinstance(item, _CONTAINERS) else 0))
                 self._visit(variable, item)
+
+    def _spend(self, items: int) -> None:
+        self._room -= items
+        if self._room < 0:
+            raise TooLarge
+
+    def differs(self) -> bool:
+        """Return whether anything has changed, even by reading it."""
+        return any(repr(counter) != text for _, counter, text in self._counters) or not all(
+            _is_same(watch.before, watch.read()) for watch in self._watches
+        )
 
     def revert(self) -> Change | None:
         """Restore the recorded state. Return the first change, or None if the handler only read."""
@@ -192,11 +213,13 @@ class Snapshot:
         """Watch an object's slots and its ``__dict__``."""
         kind: type = type(item)
         for name in _slot_names(kind):
+            self._spend(1)
             self._visit_attribute(variable, item, name)
         if kind.__dictoffset__:
             with suppress(AttributeError):
                 fields = object.__getattribute__(item, "__dict__")
                 self._seen[id(fields)] = fields
+                self._spend(len(fields))
                 self._visit_mapping(
                     variable,
                     fields,

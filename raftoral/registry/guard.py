@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.lint import rules
 from raftoral.registry.refusals import RefusedModule, RefusedName
 from raftoral.replay.effects.base import ORIGINAL
+from raftoral.replay.muting import mute_replays
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -62,6 +63,7 @@ class _Guard:
         if self._copy is None or not (
             self._names.matches(names) and self._builtins.matches(vars(builtins))
         ):
+            mute_replays()
             self._names, self._builtins = _Snapshot(names), _Snapshot(vars(builtins))
             self._copy = _with_globals(self._function, _guard_globals(names))
         return self._copy

@@ -252,7 +252,7 @@ def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
             message = f"{_label(was)} called {before[0]!s}, and calls {after[0]!s} now"
             return "arguments", message, differences
         return "arguments", f"{_label(was)} is called with different arguments", differences
-    others = {"log": "logs a different text", "branches": "has a different number of branches"}
+    others = {"branches": "has a different number of branches"}
     message = others.get(was.kind, "has a different value")
     return "arguments", f"{_label(was)} {message}", differences
 

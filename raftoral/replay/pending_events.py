@@ -2,7 +2,7 @@
 
 A yielded event is confirmed immediately if it equals the next recorded event. Otherwise it stays in the outbox
 until the matching event is fed. Events are ordered within each branch; only the log decides how branches
-interleave.
+interleave. Log lines are never compared: one that only the code or only the history has is skipped.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class Outbox:
     """The yielded events that the history lacks, in order, and the current length and size of the history."""
 
     __slots__ = (
-        "_lines", "_lookahead", "_recorded", "_sequence", "_sources", "capacity", "entries", "last_input",
-        "position", "size",
+        "_lines", "_lookahead", "_recorded", "_sources", "capacity", "entries", "last_input",
+        "logs", "position", "sequence", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -48,7 +48,10 @@ class Outbox:
         self._lines: dict[int, str] = {}
         self._sources: dict[int, object] = {}
         """The value that each event was built from."""
-        self._sequence = 0
+        self.sequence = 0
+        """The number of the newest event that was added to `entries`."""
+        self.logs: dict[int, Branch] = {}
+        """The branch of each pending log line, by sequence number."""
         self._recorded: Iterator[bytes] = iter(())
         self._lookahead: bytes | None = None
         """A recorded event that `put` read but could not confirm. `stream` yields it next."""
@@ -101,7 +104,7 @@ class Outbox:
                 self.position = Position(self.position + 1)
                 return True
             self._lookahead = recorded
-        number = self._sequence = self._sequence + 1
+        number = self.sequence = self.sequence + 1
         self.entries[number] = data
         self._lines[number], self._sources[number] = line(), source
         branch.outbox.append(number)
@@ -137,6 +140,29 @@ class Outbox:
         self.position = Position(self.position + 1)
         return True
 
+    def confirm_log(self, branch: Branch | None, data: bytes) -> None:
+        """Advance past a recorded log line. It replaces the oldest event of ``branch`` if that is a log line too."""
+        if branch is not None and branch.outbox and branch.outbox[0] in self.logs:
+            self._drop_log(branch.outbox[0])
+        self.position = Position(self.position + 1)
+        self.size += len(data)
+
+    def drop_logs(self, branch: Branch) -> None:
+        """Discard the log lines that precede the next step of ``branch``, because the history continues with it."""
+        while branch.outbox and branch.outbox[0] in self.logs:
+            self._drop_log(branch.outbox[0])
+
+    def drop_logs_in(self, group: str | None) -> None:
+        """Discard the last log lines of the branches of the group at this path. With None, discard all log lines."""
+        for number, branch in [*self.logs.items()]:
+            if group is None or (branch.join is not None and branch.join.path == group):
+                self._drop_log(number)
+
+    def _drop_log(self, number: int) -> None:
+        self.logs.pop(number).outbox.remove(number)
+        self.size -= len(self.entries.pop(number))
+        del self._lines[number], self._sources[number]
+
     def withdraw(self, branch: Branch) -> None:
         """Discard the newest pending event of ``branch``, which will never be committed."""
         number = branch.outbox.pop()
@@ -146,6 +172,7 @@ class Outbox:
     def clear(self) -> None:
         """Discard all pending events, because the run was ended from outside."""
         self.entries.clear()
+        self.logs.clear()
         self._lines.clear()
         self._sources.clear()
 

@@ -17,6 +17,7 @@ from raftoral.replay.describe import describe_call
 from raftoral.replay.effects.compute import compensation_for, needs_result
 from raftoral.replay.effects.versions import current_version
 from raftoral.replay.history import ActivityEnded, AttemptClaimed, AttemptFailed, is_kind
+from raftoral.replay.muting import LogFields, current_log_fields
 from raftoral.replay.packing import call_bytes, is_same_call
 
 if TYPE_CHECKING:
@@ -99,11 +100,17 @@ def as_called(event: E, call: bytes) -> E:
 
 
 # ------------------------------------------------------------------ compensations
-def build_compensation(wait: ComputeWait, result: object, version: int) -> Compute[Any]:
-    """Return the compensation of a step. A function that builds it can call `run_version`."""
+def build_compensation(
+    wait: ComputeWait, result: object, version: int, log_fields: LogFields | None = None
+) -> Compute[Any]:
+    """Return the compensation of a step. A function that builds it can call `run_version`.
+
+    Without ``log_fields``, its `logging` is muted.
+    """
     assert wait.effect.options.undo is not None
     context = copy_context()
     context.run(current_version.set, version)
+    context.run(current_log_fields.set, log_fields or (lambda: None))
     return context.run(compensation_for, wait.effect.options.undo, result)
 
 

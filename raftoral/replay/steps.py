@@ -32,7 +32,6 @@ from raftoral.replay.history import (
     ContinuedAsNew,
     Event,
     Interruption,
-    Logged,
     Remembered,
     RunEnded,
     RunStarted,
@@ -77,7 +76,7 @@ WAIT: Final = "wait"
 """The kind of a recorded timer whose effect cannot be determined from the history."""
 
 
-_ONE_STEP_PER_EVENT: Final = frozenset({"set", "log", "end", CLOSED})
+_ONE_STEP_PER_EVENT: Final = frozenset({"set", "end", CLOSED})
 """The kinds for which every event is a separate step."""
 
 
@@ -158,8 +157,6 @@ def _step_of(event: Event) -> Step | None:
     match event:
         case CellSet(path, value):
             return Step("set", path, value, f"checkpoint {path} = {short(value)}")
-        case Logged(path, text):
-            return Step("log", path, text, f"log {text!r}")
         case ActivityEnded(path, call):
             return Step("compute", path, call, f"compute {path} = {describe_call(call)}")
         case AttemptFailed(path) | Remembered(path) | AttemptClaimed(path):

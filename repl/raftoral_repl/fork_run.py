@@ -18,6 +18,8 @@ from raftoral.owner import capacity
 from raftoral.owner.decisions import Begin, SetAside, Settle, attempt_event, decide
 from raftoral.replay import history as h
 from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.handlers import StaleReplay
+from raftoral.replay.interpreter import Replay
 from raftoral.replay.recorded_calls import as_called
 from raftoral.replay.rules import CURRENT, rules_of
 from raftoral.replay.waits import (
@@ -37,7 +39,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from random import Random
 
-    from raftoral.replay.interpreter import Replay
     from raftoral.replay.waits import Wait
     from raftoral.values import Value
     from raftoral_repl.code import Code
@@ -252,7 +253,7 @@ class ForkRun:
         """Return the recorded events that can come next (if ``recorded``), and the decisions for other steps."""
         recorded_next: list[Candidate] = []
         decisions: list[tuple[Wait, object]] = []
-        for wait in self.replay.waits.values():
+        for wait in [*self.replay.waits.values()]:
             results, messages = (
                 (self._recorded_results(wait), self._recorded_messages(wait))
                 if recorded
@@ -267,7 +268,7 @@ class ForkRun:
                 and _request_key(messages[0].wait) == _request_key(wait)
             )
             if not is_recorded or self._arrival(wait) < len(self.messages):
-                decisions.append((wait, decide(wait, self)))
+                decisions.append((wait, self._decide(wait)))
         # As on a node, the oldest message that any step can take comes before all other decisions.
         decisions.sort(key=lambda each: self._arrival(each[0]))
         # A recorded cancellation must not overtake a step that needs a result from the user.
@@ -278,6 +279,19 @@ class ForkRun:
         if recorded and self._recorded.get("") and not needs_user:
             recorded_next.append(Candidate(self._recorded[""], None, self))
         return recorded_next, decisions
+
+    def _decide(self, wait: Wait) -> object:
+        try:
+            return decide(self.replay.waits[wait.path], self)
+        except StaleReplay:
+            return decide(self._rebuild().waits[wait.path], self)
+
+    def _rebuild(self) -> Replay:
+        """Replace the replay, in which a handler has run for an update that does not come next."""
+        self.replay.close()
+        self.replay = Replay(self.replay.run_id, self._code.begin(), known=self._base.trace.history)
+        self.replay.feed_all(self._events)
+        return self.replay
 
     def _arrival(self, wait: Wait) -> int:
         """Return the position in ``messages`` of the oldest one for a step, or their number if there is none."""
@@ -349,7 +363,7 @@ class ForkRun:
             case h.UpdateAnswered(), UpdateWait():
                 # Run the handler again: the code may respond differently now.
                 self._replayed_update = event.update_id, event.value
-                self.apply_decision(wait, decide(wait, self))
+                self.apply_decision(wait, self._decide(wait))
                 self._replayed_update = None
             case h.SignalReceived(), SignalWait():
                 self.add(event._replace(path=wait.path))
@@ -385,7 +399,10 @@ class ForkRun:
 
     def _feed(self, data: bytes) -> None:
         """Feed an encoded event to the replay and append it, unless it is of a kind stored outside the history."""
-        self.replay.feed(data)
+        try:
+            self.replay.feed(data)
+        except StaleReplay:
+            self._rebuild().feed(data)
         if not h.is_beside(data):
             self._shared.sequence += 1
             self._last = h.decode(data)

@@ -84,7 +84,7 @@ class _Redactor:
 
     def _replay(self, run_id: RunId, events: Sequence[h.Event]) -> Replay:
         known = [h.encode(e, floats=True) for e in events if isinstance(e, h.ChildRequested)]
-        return Replay(run_id, self._trace.code.begin(), lockstep=True, known=known)
+        return Replay(run_id, self._trace.code.begin(), known=known)
 
     def _collect(self, masker: Masker) -> Masker:
         for event in self._trace.events:
@@ -148,6 +148,8 @@ def _regenerate(event: h.Event, replay: Replay, masker: Masker) -> bytes:
         for data in replay.outbox:
             if _kind(h.decode(data)) == _kind(event):
                 return data
+        if isinstance(event, h.Logged):
+            event = event._replace(text="")  # The recorded text may be derived from a secret.
     elif isinstance(event, h.ActivityEnded | Attempt):
         event = as_called(event, wait.call if isinstance(wait, ComputeWait) else b"\x90")
     elif isinstance(event, h.UpdateAnswered) and isinstance(wait, UpdateWait):
@@ -163,7 +165,7 @@ def _respond_again(event: h.UpdateAnswered, wait: UpdateWait, masker: Masker) ->
     mailbox = SimpleNamespace(request=lambda _name: (event.update_id, event.value))
     match decide(wait, cast("RunState", mailbox)):
         case Settle(h.UpdateAnswered() as again) if again.ok == event.ok:
-            return event._replace(answer=again.answer)
+            return event._replace(answer=again.answer, replayed=again.replayed)
         case _ if event.ok:
             return event._replace(answer=masker.value(event.answer, secret=True))
         case _:

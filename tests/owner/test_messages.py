@@ -136,26 +136,21 @@ def test_a_signal_that_overtakes_a_timer_is_received(flow):
     play()
 
 
-def test_an_update_that_changes_state_is_refused_without_a_trace():
-    """Also if the handler raises after the change."""
+def test_the_changes_of_a_handler_stay():
+    """As in any Python function, also if it raises after the change."""
     world = World(Registry(workflows=[cart]))
     run = world.start(cart)
-    first, *refused, last = [
-        world.update(run, "add", item) for item in ("x", "append", "checkpoint", "y")
-    ]
+    refused, accepted = [world.update(run, "add", item) for item in ("checkpoint", "append")]
     world.run()
-    for update_id, variable in zip(refused, ("items", "total"), strict=True):
-        with pytest.raises(
-            WorkflowFailed, match=f"changed the workflow's state .through `{variable}`"
-        ):
-            world.answer(run, update_id)
-    assert [world.answer(run, first), world.answer(run, last)] == [0, 1]
-    assert world.result(run) == [["x", "y"], [0]]
+    with pytest.raises(WorkflowFailed, match="checkpoint"):
+        world.answer(run, refused)
+    assert world.answer(run, accepted) == 1
+    assert world.result(run) == [["append", "append"], [0, 1]]
 
 
 @executors.run
 async def test_a_run_is_replayed_after_a_change_that_cannot_be_reverted():
-    """The code does not see that the handler advanced its generator."""
+    """Beside nodes of 0.5 the update is refused, and the code does not see that its generator was advanced."""
 
     @workflow("numbered", version=1)
     def numbered():
@@ -164,6 +159,8 @@ async def test_a_run_is_replayed_after_a_change_that_cannot_be_reverted():
         return next(numbers)
 
     async with executors.cluster(executors.registry(numbered)) as cluster:
+        for member in cluster.members:
+            member.port.supports = lambda feature: feature != "event:update.replayed"
         start(cluster, numbered)
         cluster.do(commands.Update(R, "u", "u", pack(1), sent=b"digest"))
         cluster.do(commands.Signal(R, "end", "end", pack(None), ordered=True))

@@ -11,7 +11,7 @@ from raftoral import Flow, Money, ReceiveSignal, Registry, workflow
 from raftoral.errors import InvalidInput
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
-from raftoral.owner.decisions import _read_message
+from raftoral.owner.updates import read_message
 from raftoral.registry.definition import python_definition, rwf_definition
 from raftoral.registry.loader import Loader
 from raftoral.registry.python import python_arguments
@@ -92,7 +92,7 @@ def test_raw_data_that_no_node_could_check_is_refused_by_the_run():
     effect = ReceiveSignal("add", Decimal)
     for read in (
         lambda rules: python_arguments(pay, unchecked, rules)["amount"],
-        lambda rules: _read_message(SimpleNamespace(rules=rules, effect=effect), "1e7000"),
+        lambda rules: read_message(SimpleNamespace(rules=rules, effect=effect), "1e7000"),
     ):
         assert read(RELEASE_0_5) == Decimal("1e7000")
         with pytest.raises(InvalidInput, match="exponent"):

@@ -127,16 +127,6 @@ def later_value() -> Flow[int]:
     return two
 
 
-def line_of_log() -> Flow[int]:
-    """Write another line."""
-    cell = yield from Checkpoint("total", 1)
-    one = yield from Compute("first", add, 1, 2)
-    yield from cell.set(one)
-    yield from Log("nearly")  # here
-    two = yield from Compute("second", add, one, 4)
-    return two
-
-
 def scoped() -> Flow[int]:
     """Do a step inside a scope."""
     yield from Checkpoint("total", 1)
@@ -173,10 +163,9 @@ CASES = [
     (activity, "ActivityEnded first = add(1, 2) -> 3", "compute first = subtract(1, 2)"),
     (value, "CellSet total = 1", "CellSet total = 2"),
     (later_value, "CellSet total = 3", "CellSet total = 4"),
-    (line_of_log, "Logged log#0 'half way'", "Logged log#0 'nearly'"),
     (scoped, "ActivityEnded first = add(1, 2) -> 3", "compute s/first = add(1, 2)"),
     (other_kind, "TimerStarted rest", "signal rest (rest#0)"),
-    (shorter, "Logged log#0 'half way'", "RunEnded completed 3"),
+    (shorter, "ActivityEnded second", "RunEnded completed 3"),
 ]
 
 

@@ -107,10 +107,10 @@ class ReceiveSignal(Effect[T]):
 class Update(Effect[T]):
     """Wait for the next update with this name, respond to its sender, and return its value.
 
-    In ``Update("add", Item, check)``, the handler ``check`` is a pure function of the value, an ``Item``. Its
+    In ``Update("add", Item, check)``, the handler ``check`` is called with the value, an ``Item``. Its
     return value is the response to the sender. If it raises, the update is rejected and the run keeps waiting.
-    If it changes a variable of the workflow, the change is reverted and the update is rejected with ``ImpureHandler``.
-    So it is if the handler sets a checkpoint, yields or returns an effect, or is async.
+    It may change the workflow's variables, and must be deterministic. If it sets a checkpoint, yields or returns an
+    effect, or is async, the update is rejected with ``ImpureHandler``.
     """
 
     __slots__ = ("handler", "key", "kind", "name")
@@ -198,7 +198,7 @@ class AwaitCallback(Effect[T], Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Log(Effect[None]):
-    """Write a line to the history and to the node's log. A replay does not write it again."""
+    """Write a line to the history and to the node's log. A replay neither writes nor compares it."""
 
     text: str
     key: str | None = None

@@ -27,7 +27,7 @@ from raftoral.machines.retry import outcomes
 from raftoral.machines.runs import deletion, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
-from raftoral.owner import capacity, decisions, endings
+from raftoral.owner import capacity, decisions, endings, updates
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
@@ -258,6 +258,18 @@ def _delete_the_mail(right):
     return mark_ended
 
 
+def _refuse_every_update(_right):
+    return lambda *args: args[-1]._replace(ok=False, answer=["No", "", {}])
+
+
+def _continue_last(right):
+    def continue_first(self, branch, value):
+        right(self, branch, value)
+        self._ready.rotate(-1)
+
+    return continue_first
+
+
 def _forget_the_order(right):
     return lambda *mailbox: None if right(*mailbox) is None else 0
 
@@ -378,7 +390,7 @@ MUTANTS = (
     _bug("accounting/a run restarts without progress", "count a run's end as progress",
          signal_starts, "restart_if_signalled", _restart_without_progress, "with_start"),
     _bug("accounting/an update is refused without a cause", "refuse every update",
-         decisions, "_run_handler", _returning((False, ["No", "", {}])), "update"),
+         updates, "_run_handler", _refuse_every_update, "update"),
     _bug("accounting/a timeout passes over a message", "prefer a due timeout to a signal",
          RunOwner, "_advance", _prefer_the_timeout, "signal timeout"),
     _bug("accounting/a race takes the younger signal", "ignore the order of arrival",
@@ -386,8 +398,8 @@ MUTANTS = (
     _bug("accounting/a race drops its winner", "prefer a cancellation to the winner of a race",
          Join, "has_winner", lambda _right: False, "either plain cancel"),
     _of_the_owner("accounting/a message is consumed and dropped", "take from two mailboxes at once", "either"),
-    _bug("liveness/a run parks without a cause in the story", "let handlers change state",
-         Snapshot, "revert", _returning(None), 'tally "crash"'),
+    _bug("liveness/a run parks without a cause in the story", "replay no handler",
+         Snapshot, "differs", _returning(False), 'tally "crash"'),
     _handling("accounting/a callback's history contradicts its response", "ignore fail_callback",
               runs.FailCallback, _ignore, "callback reject"),
     _bug("accounting/a started child does not exist", "start no detached child",
@@ -486,6 +498,8 @@ MUTANTS = (
               ShowSchedule, _responding(lambda view, _: replace(view, fired=2 * view.fired)), "overlap"),
     _handling("agreement/the replay of a completed run is completed", "fork from the start",
               runs.Fork, _with(position=1)),
+    _bug("agreement/the debugger's replay differs from the node's", "lockstep: let other branches overtake a held one",
+         Scheduler, "_continue_first", _continue_last, "cell"),
     _handling("agreement/an exported history diverges", "export without the second event",
               runs.History, _responding(lambda view, _: replace(view, events=[view.events[0], *view.events[2:]],
                                                                 times=view.times[: max(len(view.times) - 1, 1)])),

@@ -62,7 +62,7 @@ def world(name: str) -> Flow[object]:
     Path(name).read_text()  ### RPY12: `Path` performs I/O
     subprocess.run(["ls"])  ### RPY12: `subprocess.run`
     requests.get(name)  ### RPY12: `requests.get`
-    logging.info(name)  ### RPY12: `logging.info` writes its output again
+    logging.basicConfig()  ### RPY12: `logging.basicConfig` depends on the process
     sys.exit(1)  ### RPY12: `sys.exit` would exit the process
 
 

@@ -89,7 +89,7 @@ def one(name: str) -> Flow[str]:
 @workflow("variables", version=1)
 def variables(name: str) -> Flow[object]:
     yield from Log(name)
-    log.info(name)  ### RPY16: the module variable `log` comes from `logging.getLogger`
+    log.info(name)
     STARTED.isoformat()  ### RPY16: the module variable `STARTED` comes from `datetime.now`
     HOME.upper()  ### RPY16: the module variable `HOME` comes from `os.environ`
     next(NUMBERS)  ### RPY16: the module variable `NUMBERS` comes from `itertools.count`

@@ -61,6 +61,7 @@ async def check_end(player):
     """Check all laws that apply after the calm."""
     check_record(player)
     errors.check_disk(player)
+    agreement.check_lockstep(player)
     if all(view.ended for view in player.record.views.values()):
         await resources.check_permits(player)
         await agreement.check_canary(player)

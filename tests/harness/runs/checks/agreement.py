@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from raftoral import QueryFailed, RaftoralError, ResultExpired, UnknownRun
 from raftoral.replay import history as h
 from tests.harness.runs.flows import FLOW
-from tests.harness.runs.outputs import divergence_of
+from tests.harness.runs.outputs import divergence_of, replay_of
 from tests.harness.runs.reading import STATUSES, is_unstarted
 from tests.harness.runs.record import arguments, is_scheduled
 
@@ -319,6 +319,24 @@ def _check_exported(player, view):
         history = player.archive.exports[view.id, view.generation]
         if divergence := divergence_of(history, player.code(player.workflows[view.version])):
             player.report("agreement/an exported history diverges", f"{view.id} {divergence}")
+
+
+def check_lockstep(player):
+    """The debugger's replay of a history does what the node's does."""
+    for run, histories in player.record.histories.items():
+        for history in histories:
+            first = history.events[0] if history.events else None
+            if first is None or first.name != FLOW or first.version not in player.workflows:
+                continue
+            code = player.code(player.workflows[first.version])
+            node, debugger = (
+                replay_of(run, history, code, lockstep=each) for each in (False, True)
+            )
+            if node != debugger:
+                player.report(
+                    "agreement/the debugger's replay differs from the node's",
+                    f"{run} {node} {debugger}",
+                )
 
 
 async def check_replay(player):

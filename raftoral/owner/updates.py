@@ -1,0 +1,157 @@
+"""Calls an update's handler, and records whether a replay must call it too (`raftoral.replay.handlers`)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from types import CoroutineType, GeneratorType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from raftoral.convert.exponents import check_exponents
+from raftoral.errors import RaftoralError
+from raftoral.owner.snapshot import Snapshot, TooLarge
+from raftoral.replay.effects import Effect
+from raftoral.replay.failures import failure_of
+from raftoral.replay.handlers import EarlyCall
+from raftoral.replay.history import UpdateAnswered, encode
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.replay.history import Failure
+    from raftoral.replay.waits import SignalWait, UpdateWait
+    from raftoral.values import Value
+
+REPLAYED: Final = "event:update.replayed"
+
+CHECKED_ITEMS_MAX: Final = 10_000
+"""A handler that reaches more items is assumed to change them."""
+OMITTING_ITEMS_MAX: Final = 100_000
+"""The same once refusals are omitted from the history, which only a checked call allows."""
+
+_ADVICE: Final = (
+    "only respond in the handler, and {} after `yield from Update(...)` has returned the value"
+)
+
+
+class Response(NamedTuple):
+    """The event for an update. ``corrupts`` describes a change that no replay repeats and that cannot be reverted."""
+
+    event: UpdateAnswered
+    corrupts: str = ""
+
+
+class _Unusable(Exception):
+    """A handler has returned, but its update is refused with ``failure``."""
+
+    def __init__(self, failure: Failure) -> None:
+        self.failure = failure
+
+
+def read_message(wait: SignalWait | UpdateWait, stored: Value) -> Any:
+    """Validate a message as the type that the code waits for. Raises `UsageError`."""
+    if wait.rules.bounds_exponents and wait.rules.values.is_exact:
+        check_exponents(stored, wait.effect.name, [wait.effect.kind])
+    return wait.rules.values.read_message(stored, wait.effect.kind)
+
+
+def respond(
+    wait: UpdateWait, update_id: str, value: Value, *, may_replay: bool, omits_refusal: bool
+) -> Response:
+    """Run the handler on an update. Raises `StaleReplay` if an earlier call cannot be reverted.
+
+    ``may_replay`` says whether the cluster supports `REPLAYED`, and ``omits_refusal`` whether the history has no room
+    for a refusal.
+    """
+    handler, handlers = wait.effect.handler, wait.handlers
+    assert handlers is not None, "only the waits of a replay are decided"
+    if handlers.early is not None and handlers.early.event[:3] == (wait.path, update_id, value):
+        return Response(handlers.early.event)
+    handlers.revert()
+    event = UpdateAnswered(wait.path, update_id, value, True, None)
+    try:
+        argument = read_message(wait, value)
+    except (Exception, SystemExit) as error:
+        return Response(_storable(wait, event._replace(ok=False, answer=failure_of(error))))
+    if handler is None:
+        return Response(_storable(wait, event))
+
+    limit, snapshot = OMITTING_ITEMS_MAX if omits_refusal else CHECKED_ITEMS_MAX, None
+    with suppress(TooLarge):
+        snapshot = Snapshot(handler, wait.workflow, limit if may_replay else None)
+
+    def revert() -> bool:
+        return snapshot is not None and ((change := snapshot.revert()) is None or change.reverted)
+
+    try:
+        event = _run_handler(wait, handler, argument, event)
+    except _Unusable as error:
+        refusal = event._replace(ok=False, answer=error.failure)
+        return Response(refusal, "" if revert() else str(error.failure[1]))
+    except BaseException:
+        revert()
+        raise
+    if snapshot is not None:
+        if not may_replay:
+            return _refuse_change(wait, event, snapshot)
+        if not snapshot.differs():
+            return Response(event)
+        if omits_refusal and not event.ok:
+            return Response(event, "" if revert() else "a handler has advanced an iterator")
+    handlers.early = EarlyCall(event._replace(replayed=True), revert)
+    return Response(handlers.early.event)
+
+
+def _refuse_change(wait: UpdateWait, event: UpdateAnswered, snapshot: Snapshot) -> Response:
+    """Revert a handler's change and refuse its update, since nodes of release 0.5 would not repeat it."""
+    if (change := snapshot.revert()) is None:
+        return Response(event)
+    message = (
+        f"the handler of update {wait.effect.name} changed the workflow's state (through `{change.variable}`), "
+        f"which a replay repeats only after `raftoral upgrade --finish`; "
+        f"until then, {_ADVICE.format('make the change')}"
+    )
+    refusal = event._replace(ok=False, answer=["ImpureHandler", message, {}])
+    return Response(refusal, "" if change.reverted else message)
+
+
+def _run_handler(
+    wait: UpdateWait, handler: Callable[[Any], Any], argument: object, event: UpdateAnswered
+) -> UpdateAnswered:
+    """Return ``event`` with the handler's response, or with the failure that it raised."""
+    assert wait.handlers is not None
+    changes = wait.handlers.checkpoint_changes()
+    try:
+        returned = wait.handlers.call(handler, argument)
+    except (Exception, SystemExit) as error:
+        return _storable(wait, event._replace(ok=False, answer=failure_of(error)))
+    if _is_unfinished(returned) or wait.handlers.checkpoint_changes() != changes:
+        message = (
+            f"the handler of update {wait.effect.name} sets a checkpoint, is a generator, is async or returns an "
+            f"effect, but a handler cannot take steps; {_ADVICE.format('take the steps')}"
+        )
+        raise _Unusable(["ImpureHandler", message, {}])
+    try:
+        response = wait.rules.values.encode(returned)
+    except (Exception, SystemExit) as error:
+        raise _Unusable(failure_of(error)) from None
+    event = _storable(wait, event._replace(answer=response))
+    if not event.ok:
+        raise _Unusable(cast("Failure", event.answer))
+    return event
+
+
+def _storable(wait: UpdateWait, event: UpdateAnswered) -> UpdateAnswered:
+    """Return ``event``, or a refusal if it cannot be stored."""
+    try:
+        encode(event._replace(replayed=True), floats=True)
+    except RaftoralError as error:
+        message = f"the answer to update {wait.effect.name} cannot be stored with it: {error}"
+        return event._replace(ok=False, answer=["BadAnswer", message, {}])
+    return event
+
+
+def _is_unfinished(returned: object) -> bool:
+    """Return whether a handler has returned work that nothing will execute."""
+    if isinstance(returned, CoroutineType):
+        returned.close()  # Otherwise Python warns that it was never awaited.
+    return isinstance(returned, Effect | GeneratorType | CoroutineType)

@@ -1,0 +1,97 @@
+"""Keeps the changes that update handlers make to a workflow's variables equal in every replay.
+
+A change takes effect at its `UpdateAnswered`, marked as ``replayed``: a replay calls the handler there. But the
+owner needs the response before that event exists, so it makes an *early call*. If the event is the next one that
+resumes the code, the early call stands. Otherwise it is reverted, or if that is impossible, the replay is discarded.
+"""
+
+from __future__ import annotations
+
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftoral.codec import decoded
+from raftoral.errors import UsageError
+from raftoral.replay.effects.versions import current_version
+from raftoral.replay.history import Paused, Resumed, UpdateAnswered, Yielded, is_beside
+from raftoral.replay.muting import current_log_fields
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftoral.replay.effects import Cell
+    from raftoral.replay.history import Event
+    from raftoral.replay.waits import UpdateWait
+
+
+class StaleReplay(Exception):
+    """A replay holds a change that its history lacks. The caller must build a new one."""
+
+
+class EarlyCall(NamedTuple):
+    """A handler's call whose ``event`` is not committed yet. ``revert`` returns whether it has undone the call."""
+
+    event: UpdateAnswered
+    revert: Callable[[], bool]
+
+
+class Handlers:
+    """What the update handlers of one replay share. ``fields`` identify the run in their log records."""
+
+    __slots__ = ("_cells", "_fields", "_version", "early")
+
+    def __init__(
+        self, cells: Mapping[str, Cell[Any]], version: int, fields: dict[str, str]
+    ) -> None:
+        self._cells, self._version, self._fields = cells, version, fields
+        self.early: EarlyCall | None = None
+
+    def call(self, handler: Callable[[Any], Any], argument: object, *, muted: bool = False) -> Any:
+        """Call a handler in a context of its own."""
+        context = Context()
+        context.run(current_version.set, self._version)
+        context.run(current_log_fields.set, lambda: None if muted else self._fields)
+        return context.run(handler, argument)
+
+    def checkpoint_changes(self) -> int:
+        """Return how often the code has called `Cell.set`."""
+        return sum(cell.changes for cell in self._cells.values())
+
+    def revert(self) -> None:
+        """Undo the early call, if there is one. Raises `StaleReplay` if that is impossible."""
+        if self.early is not None and not self.early.revert():
+            self.early = self.early._replace(revert=lambda: False)
+            raise StaleReplay("another event has overtaken an update whose handler has run")
+        self.early = None
+
+    def before(self, event: Event, data: bytes) -> None:
+        """Revert the early call if ``event`` overtakes it."""
+        if self.early is None or isinstance(event, Yielded | Paused | Resumed):
+            return
+        if type(event) is UpdateAnswered:
+            if not (event.replayed and event[:2] == self.early.event[:2]):
+                self.revert()
+        elif not is_beside(data):
+            self.revert()
+
+    def replay(self, event: UpdateAnswered, wait: UpdateWait) -> bool:
+        """Make the change of a ``replayed`` update. Return whether the handler accepts it."""
+        early, self.early = self.early, None
+        if early is not None:
+            return early.event.ok
+        if wait.effect.handler is None:
+            return event.ok
+        try:
+            self.call(wait.effect.handler, _argument_of(event, wait), muted=True)
+        except (Exception, SystemExit):
+            return False
+        return True
+
+
+def _argument_of(event: UpdateAnswered, wait: UpdateWait) -> Any:
+    """Return what the handler got, even if a limit of its type has been tightened since."""
+    values, kind = wait.rules.values, wait.effect.kind
+    try:
+        return values.read_message(decoded(event.value), kind)
+    except UsageError:
+        return values.read(decoded(event.value), kind)
