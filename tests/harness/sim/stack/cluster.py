@@ -94,6 +94,10 @@ class StackCluster(Cluster):
         """Return what a process registers."""
         return registry(self.journal, self._chance_of_activities)
 
+    def zone_of(self, node: NodeId) -> str:
+        """Return the zone that a node is started with."""
+        return ""
+
     def unique(self) -> str:
         """Return a text that was not there before."""
         self._made += 1

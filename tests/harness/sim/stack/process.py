@@ -99,6 +99,7 @@ class StackProcess(Process):
             data=f"the simulated disk of node {node.id}",
             listen=f"127.0.0.1:{7400 + node.id}",
             name=f"n{node.id}",
+            zone=cluster.zone_of(node.id),
             tick_ms=shape.tick_ms,
             heartbeat_ticks=shape.heartbeat_ticks,
             election_ticks=shape.election_ticks,

@@ -89,9 +89,13 @@ class ResizingCluster(MovingCluster):
     # -------------------------------------------------------------- two failures
     def _converge(self, chaos: Chaos) -> float:
         took = super()._converge(chaos)
-        if self._holds() and len(self.nodes) >= 5:
-            self._lose_two()
+        if self._holds():
+            self._lose_nodes()
         return took
+
+    def _lose_nodes(self) -> None:
+        if len(self.nodes) >= 5:
+            self._lose_two()
 
     def _lose_two(self) -> None:
         """Grow to five replicas, and kill two nodes as soon as a status says that this is safe."""
@@ -105,13 +109,17 @@ class ResizingCluster(MovingCluster):
                 break
         if small := [gid for gid in self.gids if len(self._voters(gid)) < 5]:
             self.checkers.fail(SURVIVES, f"groups {small} have fewer than five voters")
+        self.count["two nodes lost"] += 1
+        self._continue_without_lost(SURVIVES)
+
+    def _continue_without_lost(self, promise: str) -> None:
+        """Check that every group works while the lost nodes are down."""
         for node in self._lost:
             node.crash()
-        self.count["two nodes lost"] += 1
         limit = self.events.now + RESIZES_S
         for gid in self.gids:
             member = next(node for node in self.nodes.values() if self._votes(node, gid))
-            self._ask(member, _barrier(gid), limit, SURVIVES)
+            self._ask(member, _barrier(gid), limit, promise)
         for node in self._lost:
             node.start()
         self._lost = []
