@@ -7,6 +7,7 @@ and schedules, an advance therefore looks like downtime. Tokens, certificates an
 from __future__ import annotations
 
 import asyncio
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import InvalidInput, RunConflict, UsageError
@@ -16,6 +17,7 @@ from raftoral.machines import outbox
 from raftoral.machines.cluster import dev_clock, management
 from raftoral.machines.commands import AdvanceClock
 from raftoral.machines.records import runs
+from raftoral.machines.schedules import schedules
 from raftoral.runtime.explanations import duration_text
 from raftoral.runtime.views import AdvanceView, ClockView
 from raftoral.runtime.visibility.timers import Timers
@@ -140,13 +142,15 @@ class DevClock:
             )
 
     def _is_idle(self) -> bool:
-        """Return whether no entry, run or message between groups is waiting to be processed."""
+        """Return whether no entry, run, schedule or message between groups is waiting to be processed."""
         return all(
             each.store.applied >= each.store.last_index() for each in self._host.groups.values()
-        ) and all(
-            executor.is_idle() and not any(outbox.messages(self._routing.state(group), 0))
-            for group, executor in self._executors.items()
-        )
+        ) and all(map(self._is_group_idle, self._executors))
+
+    def _is_group_idle(self, group: GroupId) -> bool:
+        state, now = self._routing.state(group), self._times.now(group)
+        is_due = any(at <= now for at, _ in islice(schedules.by_due(state), 1))
+        return self._executors[group].is_idle() and not (is_due or any(outbox.messages(state, 0)))
 
     async def _wait_until(self, is_done: Callable[[], bool]) -> None:
         """Wait briefly for a condition to hold twice in a row, since one commit may lead to the next."""

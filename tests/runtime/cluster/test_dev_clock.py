@@ -1,14 +1,17 @@
 """A developer advances the clock of a single node."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from raftoral import CallWorkflow, Flow, Node, Registry, Sleep, errors, workflow
 from raftoral.cli import main as cli
+from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import commands
 from raftoral.machines.cluster import dev_clock
+from raftoral.values import instant_of
 from tests.runtime.cluster.test_group_times import codes, flaky, limited, slow, waits
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
@@ -76,10 +79,12 @@ def test_an_advance_lists_all_that_becomes_due():
         assert planned.clock.offset_ms == 0
         assert (await node.advance_clock(to="p")).due == planned.due
         assert (await node.show("p")).status == "running"
-        await asyncio.sleep(2)
         assert (await node.schedule("nightly")).fired == 1
         await node.advance_clock(to="p")
         assert (await node.show("p")).result == 2
+        await node.advance_clock("400d")
+        triggered = await node.trigger_schedule("nightly", at=instant_of(node.clock.wall()))
+        assert (await node.wait(triggered, 1)).status == "completed"
 
     on_node(check)
 
@@ -139,6 +144,19 @@ def test_a_refused_advance_changes_nothing():
         second = commands.AddNode("nonce", "second", "127.0.0.1:7401", "").encode()
         await node.engine.services.routing.propose(MANAGEMENT, second)
         await refused("this cluster has 2", "1d")
+
+    on_node(check)
+
+
+def test_an_unfinished_upgrade_refuses_what_the_last_release_cannot_read(monkeypatch):
+    """An advance, and the new spellings of schedules."""
+
+    async def check(node):
+        monkeypatch.setattr(node.engine.services.routing, "supports", partial(supports, 4))
+        with pytest.raises(errors.UsageError, match="upgrade --finish"):
+            await node.advance_clock("1d")
+        with pytest.raises(errors.UsageError, match="upgrade --finish"):
+            await node.put_schedule("nightly", "daily", [0], when="@midnight")
 
     on_node(check)
 
