@@ -37,6 +37,7 @@ def load_candidates(files: Sequence[str]) -> list[Candidate]:
     """
     from raftoral.cli.sources import expand_folders, required_application
     from raftoral.registry.bundles import SUFFIX
+    from raftoral.registry.helpers import trim_helpers
     from raftoral.registry.targets import is_python
 
     files = files or required_application().targets
@@ -60,7 +61,8 @@ def load_candidates(files: Sequence[str]) -> list[Candidate]:
         raise typer.Exit(1)
     if not candidates:
         refuse(f"there is no workflow in {', '.join(files)}, so there is nothing to deploy")
-    return candidates
+    trimmed = trim_helpers([each.definition for each in candidates])
+    return [each._replace(definition=one) for each, one in zip(candidates, trimmed, strict=True)]
 
 
 def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:

@@ -150,10 +150,10 @@ def deploy(
     from raftoral.cli import render
 
     with failover_client(node) as http:
-        has_forms = any(d.reach or d.earlier_form() is not d for d, _ in candidates)
+        has_forms = any(d.reach or d.helpers or d.earlier_form() is not d for d, _ in candidates)
         candidates = [as_first_deployed(http, each) for each in candidates]
         if has_forms and (sign or not signature):
-            # Nodes of release 0.3 verify the signature against the definition in their own format.
+            # Nodes of earlier releases verify the signature against the definition in their own format.
             format_ = http.status().format
             candidates = [
                 c._replace(definition=c.definition.in_format(format_)) for c in candidates
@@ -210,6 +210,8 @@ def deploy(
             state = "deployed" if view.new else "is already deployed"
             draft = ", a draft until enough nodes have its code" * (view.state == "draft")
             print(f"{view.name} version {view.version} {state}{draft} ({view.meaning_hash[:12]})")
+        if dry_run and not (new or models or refused):
+            print("no changes: every version in these files is already deployed")
         for line in hints:
             print(line)
     if refused:

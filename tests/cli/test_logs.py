@@ -27,3 +27,20 @@ def test_a_traceback_is_one_line_for_programs_and_many_for_people(
         assert (len(capsys.readouterr().err.splitlines()) > 1) == terminal
     finally:
         root.handlers[:], root.level = before
+
+
+@pytest.mark.parametrize(
+    ("level", "shown"), [(None, ["shop"]), ("info", ["shop", "raftoral.audit"]), ("warning", [])]
+)
+def test_development_shows_the_log_of_the_application(level, shown, monkeypatch, capsys, caplog):
+    """And the audit log only on request."""
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])
+    for name in (None, "raftoral", "raftoral.audit"):
+        caplog.set_level(logging.NOTSET, name)  # It restores them afterwards.
+    monkeypatch.delenv("RAFTORAL_LOG", raising=False)
+    if level:
+        monkeypatch.setenv("RAFTORAL_LOG", level)
+    logs.set_up_for_development()
+    for name in ("shop", "raftoral.audit"):
+        logging.getLogger(name).info(name)
+    assert [line.split()[-1] for line in capsys.readouterr().err.splitlines()] == shown
