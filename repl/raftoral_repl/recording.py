@@ -662,7 +662,9 @@ class _PytestWriter:
                 f"with pytest.raises(WorkflowFailed, match={re.escape(as_error(last.value).name)!r}):"
             ]
             lines += ["    _ = tested.result"]
-        lines += [f"assert tested.cells == {_python_source(tested.cells)}"] * bool(tested.cells)
+        lines += [f"assert tested.checkpoints == {_python_source(tested.checkpoints)}"] * bool(
+            tested.checkpoints
+        )
         self._title, self._lines, self._tested = title, lines, tested
         return True, settled
 

@@ -10,7 +10,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import Millis, RunId
-from raftoral.machines import keyspace, outbox
+from raftoral.machines import group_time, keyspace, outbox
 from raftoral.machines.children import lineage
 from raftoral.machines.context import Refused
 from raftoral.machines.events import Forgotten
@@ -39,9 +39,19 @@ Leaders propose one every ten seconds. Setting the clock forward by a week thus 
 
 def age(context: CommandContext) -> Millis:
     """Return the group's current age in milliseconds."""
-    stored = context.txn.get(keyspace.AGE) or bytes(16)
+    return _age_at(context.txn, context.log_time)
+
+
+def expiry_date(reader: Reader, run: Run) -> int:
+    """Return the group's time before which an ended run is not purged. Downtime postpones it."""
+    remaining = runs.expiry(run, run.ended_age) - _age_at(reader, group_time.log_time(reader))
+    return group_time.now(reader) + remaining
+
+
+def _age_at(reader: Reader, log_time: Millis) -> Millis:
+    stored = reader.get(keyspace.AGE) or bytes(16)
     last_age, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
-    return Millis(last_age + min(context.log_time - at, AGEING_MAX))
+    return Millis(last_age + min(log_time - at, AGEING_MAX))
 
 
 def stored_age(reader: Reader) -> Millis:

@@ -34,6 +34,7 @@ EXEMPT = {
     "ClusterCalls.remove_node": "needs several nodes; see `make soak LAYER=groups`",
     "ClusterCalls.set_replicas": "needs several nodes; see `make soak LAYER=groups`",
     "ClusterCalls.set_time_back": "needs wrong clocks; see `make soak LAYER=health`",
+    "RunCalls.list(checkpoints)": "an alias of `attributes`",
     "ClusterCalls.show_clock": "reads no run",
     "ClusterCalls.advance_clock": "only in development mode; see tests/runtime/cluster/test_dev_clock.py",
     "ClusterCalls.finish_upgrade": "needs nodes of an earlier release; see tests/golden",
