@@ -72,11 +72,15 @@ class Database:
         return "django", self._alias
 
     @property
+    def label(self) -> str:
+        return self._alias
+
+    @property
     def vendor(self) -> str:
         return str(self._connection.vendor)
 
     @property
-    def checks_uuids(self) -> bool:
+    def assumes_uuids(self) -> bool:
         return self.vendor == MYSQL and self._connection.features.has_native_uuid_field
 
     @property
@@ -227,8 +231,14 @@ class Database:
         with suppress(IndexError):
             self._held.pop().release()
 
+    def leave_pool(self) -> None:
+        self._keeps_connection, settings = True, self._connection.settings_dict
+        if settings["OPTIONS"].get("pool"):
+            # Other threads share the settings, but not the connection object.
+            options = {**settings["OPTIONS"], "pool": False}
+            self._connection.settings_dict = {**settings, "OPTIONS": options}
+
     def disconnect(self) -> None:
-        """Close the calling thread's connection."""
         with suppress(Error):
             self._connection.close()
 

@@ -105,7 +105,6 @@ def _attachments() -> list[Attachment]:
             functools.partial(Database, alias, keeps_connection=True),
             has_outbox=alias in outboxes,
             purge_after=purge_after,
-            disconnect=Database(alias).disconnect,
         )
         for alias in settings.DATABASES
         if alias in outboxes

@@ -75,7 +75,7 @@ class Interceptor:
         """Receive the committed history of a run that ended or continued as new.
 
         Runs in a thread on the node that owns the run. If that node is lost within a minute, another member of its
-        Raft group repeats the call. Exceptions are logged.
+        Raft group repeats the call. Exceptions are logged. After 30 seconds, the next call starts beside this one.
         """
 
 

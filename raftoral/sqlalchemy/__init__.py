@@ -165,7 +165,7 @@ class Transactions:
         return insert(handle)
 
     def create_table(self) -> Any:
-        """Create the tables, or add the columns that an earlier release lacked. With an async engine, await this."""
+        """Create the tables, or migrate those of an earlier release. With an async engine, await this."""
         outboxes = [self._outbox] if self._service.has_outbox else []
         return self._run(lambda: tables.migrate(self._database(), self.table, *outboxes))
 

@@ -76,6 +76,7 @@ class Database:
         self._turn: sa.PoolProxiedConnection | None = None
         """The pool's connection while the activity has it."""
         self._turn_lock = threading.Lock()
+        self._own_pool: sa.Pool | None = None
 
     @property
     def name(self) -> Hashable:
@@ -87,11 +88,15 @@ class Database:
         )
 
     @property
+    def label(self) -> str:
+        return _address(self.engine)
+
+    @property
     def vendor(self) -> str:
         return MYSQL if self.engine.dialect.name == "mariadb" else self.engine.dialect.name
 
     @property
-    def checks_uuids(self) -> bool:
+    def assumes_uuids(self) -> bool:
         return self.vendor == MYSQL and self.engine.dialect.supports_native_uuid
 
     @property
@@ -100,6 +105,14 @@ class Database:
 
     def clone(self) -> Database:
         return Database(self._async or self.engine, self._sessions, self._tables)
+
+    def leave_pool(self) -> None:
+        if isinstance(self.engine.pool, sa.QueuePool):
+            self._own_pool = self.engine.pool.recreate()
+
+    def disconnect(self) -> None:
+        if self._own_pool is not None:
+            self._own_pool.dispose()
 
     def on(self, connection: sa.Connection) -> Self:
         """Execute statements in the application's own transaction. Raises `UsageError` if it is not one of ours."""
@@ -221,7 +234,10 @@ class Database:
     def _connect(self) -> Iterator[sa.Connection]:
         """Connect through the engine's pool, or beside it if that might have to wait."""
         pool = self.engine.pool
-        if (
+        if self._own_pool is not None:
+            with sa.Connection(self.engine, self._own_pool.connect()) as connection:
+                yield connection
+        elif (
             not isinstance(pool, sa.QueuePool)
             or pool.checkedin()
             or pool.checkedout() < pool.size()

@@ -7,14 +7,18 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
-from raftoral.transactions.database import POSTGRESQL, log
+from raftoral.transactions import text
+from raftoral.transactions.database import ALTER_WAIT_S, POSTGRESQL, log
 from raftoral.transactions.rows import NEW_COLUMNS
 
 if TYPE_CHECKING:
     from raftoral.sqlalchemy.database import Database
 
-ALTER_WAIT_S: Final = 5
-"""How long a migration waits for the transactions that use the table. All later ones wait for it."""
+_ANY_TEXT: Final[dict[str, Any]] = {
+    f"{dialect}_{option}": value
+    for dialect in ("mysql", "mariadb")
+    for option, value in (("charset", text.CHARACTER_SET), ("collate", text.COLLATION))
+}
 
 _BYTES: Final = sa.LargeBinary().with_variant(mysql.LONGBLOB, "mysql", "mariadb")
 
@@ -35,6 +39,7 @@ def results(name: str, metadata: sa.MetaData) -> sa.Table:
         sa.Column("failure", _BYTES),
         sa.Column("failed_in", sa.BigInteger),
         keep_existing=True,
+        **_ANY_TEXT,
     )
 
 
@@ -62,6 +67,7 @@ def outbox(name: str, metadata: sa.MetaData) -> sa.Table:
         sa.Index(f"{name}_target", "target"),
         keep_existing=True,
         sqlite_autoincrement=True,
+        **_ANY_TEXT,
     )
 
 
@@ -74,20 +80,22 @@ TYPES: Final[dict[str, Any]] = {
 
 
 def migrate(database: Database, table: sa.Table, *outboxes: sa.Table) -> None:
-    """Create the tables that do not exist, and add the missing columns to the table of steps."""
+    """Create the tables that do not exist, and give the others the current columns and character set."""
     for which, each in zip(("results", "outbox"), (table, *outboxes), strict=False):
         try:
             each.create(database.engine, checkfirst=True)
         except sa.exc.DBAPIError:
             if not database.columns(which):  # Otherwise another process created it first.
                 raise
-    existing = database.columns("results")
-    try:
-        for name in (name for name in NEW_COLUMNS if name not in existing):
-            _add_column(database, name)
-    except sa.exc.DBAPIError as error:
-        # The old table works as before, so a program without the right to alter it must keep running.
-        log.warning("cannot migrate the table %s: %s", table.fullname, error.orig)
+        existing = database.columns(which)
+        try:
+            for name in NEW_COLUMNS if each is table else ():
+                if name not in existing:
+                    _add_column(database, name)
+            text.widen(database, which)
+        except sa.exc.DBAPIError as error:
+            # The old table works as before, so a program without the right to alter it must keep running.
+            log.warning("cannot migrate the table %s: %s", each.fullname, error.orig)
 
 
 def _add_column(database: Database, name: str) -> None:

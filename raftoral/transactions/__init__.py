@@ -4,8 +4,10 @@
 | --- | --- |
 | `database` | what a framework provides |
 | `locks`, `rows` | the SQL for a step's row, in each dialect |
+| `text` | columns whose character set cannot hold all text |
 | `calls` | decorating functions, and telling calls apart |
 | `steps` | an attempt or a probe of a step |
+| `worker` | background calls of a database, with a deadline |
 | `abandoned` | ending this process's transactions of abandoned attempts |
 | `outbox`, `relay` | starts and signals as rows, and their delivery |
 | `purging` | deleting the rows that are no longer needed |

@@ -1,25 +1,31 @@
 """Ends the transactions of this process that no step waits for any more.
 
 Python cannot stop a thread, so an attempt that has timed out or is cancelled keeps its locks, its connection and its
-turn. One thread watches the open transactions, and ends the session of such an attempt from another connection.
+turn. A thread for each database watches the open transactions, and ends the session of such an attempt from another
+connection.
 """
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import Cancelled
 from raftoral.replay.transactional import ENDED_BEFORE_COMMIT
+from raftoral.runtime.base.background import SESSIONS, Background
+from raftoral.runtime.execution.activities.results import NodeResults
 from raftoral.transactions import locks
 from raftoral.transactions.database import log
+from raftoral.transactions.worker import Source, Worker
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Hashable, Iterator
 
     from raftoral.replay.context import ActivityContext, ResultAccess
     from raftoral.transactions.database import Database
@@ -39,6 +45,8 @@ class _Open:
     lock: locks.Lock | None
     context: ActivityContext
     results: ResultAccess
+    watcher: Hashable = None
+    """The name of its database, if its session can be ended."""
     abandoned_at: float | None = None
     is_ended: bool = False
 
@@ -50,7 +58,7 @@ class _Open:
 
 _open: set[_Open] = set()
 _starting = threading.Lock()
-_watcher: threading.Thread | None = None
+_watchers: dict[Hashable, threading.Thread] = {}
 
 
 @contextmanager
@@ -62,15 +70,18 @@ def watched(
     results: ResultAccess,
 ) -> Iterator[None]:
     """Watch the transaction of an attempt while the block runs."""
-    global _watcher
-    entry = _Open(database, key, lock, context, results)
+    name = database.name if lock is not None and database.is_threaded else None
+    entry = _Open(database, key, lock, context, results, name)
     with _starting:
         _open.add(entry)
-        if _can_end(entry) and not (_watcher and _watcher.is_alive()):
-            _watcher = threading.Thread(
-                target=Context().run, args=(_watch,), name="raftoral-transactions", daemon=True
+        if name is not None and not ((thread := _watchers.get(name)) and thread.is_alive()):
+            thread = _watchers[name] = threading.Thread(
+                target=Context().run,
+                args=(_watch, name, database.clone()),
+                name="raftoral-transactions",
+                daemon=True,
             )
-            _watcher.start()
+            thread.start()
     try:
         yield
     except Exception as error:
@@ -89,44 +100,62 @@ def holds(key: str) -> bool:
     )
 
 
-def _can_end(entry: _Open) -> bool:
-    return entry.lock is not None and entry.database.is_threaded
+def _watch(name: Hashable, database: Database) -> None:
+    """Check the open transactions of one database, until a check finds none."""
+    worker: Worker | None = None
+    # The loop is created by the first `run`, which most watchers never need.
+    with closing(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)) as runner:
+        while entries := _next_check(name):
+            due = [*filter(_is_due, entries)]
+            for entry in due:
+                entry.database.release_turn()
+            for entry in due:
+                worker = worker or Worker(Source(database.clone))
+                runner.run(_end(worker, entry))
+        if worker is not None:
+            runner.run(worker.close())
 
 
-def _watch() -> None:
-    """Check the open transactions, until a check finds none."""
-    global _watcher
-    while True:
-        time.sleep(CHECK_EVERY_S)
-        with _starting:
-            entries = [*filter(_can_end, _open.copy())]
-            if not entries:
-                _watcher = None
-                return
-        for entry in entries:
-            if entry.abandoned_at is None and entry.results.is_abandoned():
-                entry.abandoned_at = time.monotonic()
-            if entry.is_unwanted or (
-                entry.abandoned_at is not None and time.monotonic() - entry.abandoned_at >= GRACE_S
-            ):
-                _end(entry)
+def _next_check(name: Hashable) -> list[_Open]:
+    """Wait, and return a watcher's transactions. If there are none, the next one starts a new watcher."""
+    time.sleep(CHECK_EVERY_S)
+    with _starting:
+        entries = [each for each in _open.copy() if each.watcher == name]
+        if not entries:
+            del _watchers[name]
+    return entries
 
 
-def _end(entry: _Open) -> None:
-    """Release a transaction's turn and end its session. If that fails, the next check tries again."""
-    where, other = (entry.context.run_id, entry.context.path), entry.database.clone()
-    assert entry.lock is not None
+def _is_due(entry: _Open) -> bool:
+    if entry.abandoned_at is None and entry.results.is_abandoned():
+        entry.abandoned_at = time.monotonic()
+    return entry.is_unwanted or (
+        entry.abandoned_at is not None and time.monotonic() - entry.abandoned_at >= GRACE_S
+    )
+
+
+async def _end(worker: Worker, entry: _Open) -> None:
+    """End a transaction's session. If that fails, the next check tries again."""
+    where, results = (entry.context.run_id, entry.context.path), entry.results
+    # A worker process or a test world has no node to report to.
+    background = results.background if isinstance(results, NodeResults) else Background()
+    record = background.shared(SESSIONS, entry.database.label)
     try:
-        entry.database.release_turn()
-        with other.own_transaction():
-            seen = locks.holder(other, entry.lock.name)
-            # If another connection has ended this one, the lock may be that of the next attempt.
-            if seen is not None and seen.session == entry.lock.session and entry in _open:
-                entry.is_ended = True
-                locks.end_holder(other, seen)
-                log.warning(
-                    "run %s, step %s: ended the transaction of an abandoned attempt", *where
-                )
-        _open.discard(entry)
+        if await record.watch(worker.run(partial(_end_session, entry))):
+            log.warning("run %s, step %s: ended the transaction of an abandoned attempt", *where)
     except Exception as error:
         log.warning("run %s, step %s: cannot end an abandoned transaction: %s", *where, error)
+    else:
+        worker.reset_deadline()
+        _open.discard(entry)
+
+
+def _end_session(entry: _Open, database: Database) -> bool:
+    assert entry.lock is not None
+    with database.own_transaction():
+        seen = locks.holder(database, entry.lock.name)
+        # If another connection has ended this one, the lock may be that of the next attempt.
+        if seen is None or seen.session != entry.lock.session or entry not in _open:
+            return False
+        entry.is_ended = True
+        return locks.end_holder(database, seen)

@@ -33,6 +33,9 @@ POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
 NO_SUCH_TABLE: Final = ("42P01", 1146)
 """The values of `error_code` for a missing table."""
 
+ALTER_WAIT_S: Final = 5
+"""How long a migration waits for the transactions that use the table. All later ones wait for it."""
+
 NODE_WAIT_S: Final = 60.0
 """Timeout for a response of the node. One that stops in between never responds."""
 
@@ -56,12 +59,16 @@ class Database(Protocol):
         """Equal for all objects that reach the table of results with the same settings."""
 
     @property
+    def label(self) -> str:
+        """The database's name in warnings and metrics, without credentials."""
+
+    @property
     def vendor(self) -> str:
         """`POSTGRESQL`, `MYSQL` (also for MariaDB), `SQLITE`, or another name."""
 
     @property
-    def checks_uuids(self) -> bool:
-        """Whether keys have MariaDB's type ``UUID``, which refuses some values. Valid once connected."""
+    def assumes_uuids(self) -> bool:
+        """Whether the library would give a new key column MariaDB's type ``UUID``. Valid once connected."""
 
     @property
     def is_savepoint(self) -> bool:
@@ -80,6 +87,12 @@ class Database(Protocol):
 
     def clone(self) -> Database:
         """Return another object for the same database."""
+
+    def leave_pool(self) -> None:
+        """Use a connection outside the application's pool from now on. Call this in a thread or task of our own."""
+
+    def disconnect(self) -> None:
+        """Close the connection that is kept between calls, if there is one."""
 
     def transaction(self, isolation: str | None) -> AbstractContextManager[Any]:
         """Wait for a turn, open the activity's transaction and yield its handle. It commits unless the block raises."""

@@ -6,8 +6,9 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay.transactional import STOPS, ListedRow, Listing, ListQuery
+from raftoral.transactions import text
 from raftoral.transactions.database import first_rows
-from raftoral.transactions.rows import as_mariadb_uuid, key_from, unpack_failure
+from raftoral.transactions.rows import as_mariadb_uuid, hex_of, key_from, unpack_failure
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -32,12 +33,19 @@ def select(
     failure = "NULL, NULL" if is_old else "failure, failed_in"
     sql = (
         f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, {failure} "
-        "FROM {results} WHERE ((run_id = :run_id AND generation >= :generation) OR run_id LIKE :run_id1 ESCAPE '!') "
+        "FROM {results} WHERE ((run_id IN (:run_id1, :run_id2) AND generation >= :generation) "
+        "OR run_id LIKE :run_id3 ESCAPE '!' OR run_id LIKE :run_id4 ESCAPE '!') "
         f"AND {{key}} > :key ORDER BY {{key}} {first_rows(database, PAGE_ROWS)}"
     )
-    literal = run_id.replace("!", "!!").replace("%", "!%").replace("_", "!_")
-    values = {"run_id": run_id, "run_id1": f"{literal}/%", "generation": query.keys}
+    plain, escaped = text.spellings(database, run_id)
+    values = {"run_id1": plain, "run_id2": escaped, "generation": query.keys}
+    values |= {"run_id3": _descendants_of(plain), "run_id4": _descendants_of(escaped)}
     return database.execute(sql, key=query.after or "0" * 32, **values).rows
+
+
+def _descendants_of(run_id: str) -> str:
+    """Return a pattern for ``LIKE``."""
+    return run_id.replace("!", "!!").replace("%", "!%").replace("_", "!_") + "/%"
 
 
 def to_page(
@@ -49,10 +57,11 @@ def to_page(
     """
     info, size, key = results.info, 0, ""
     rows: list[ListedRow] = []
-    for stored_key, row_run, generation, step, has_result, failure, failed_in in found:
+    for stored_key, stored_run, generation, stored_step, has_result, failure, failed_in in found:
         if size > PAGE_BYTES:
             return Listing(table_id(database), rows, key)
-        key = str(stored_key).replace("-", "").lower()
+        key = hex_of(stored_key)
+        row_run, step = text.unescaped(stored_run), text.unescaped(stored_step)
         expected = key_from(row_run, info.lineage, generation, step, "")
         if key not in (expected, as_mariadb_uuid(expected)):
             continue

@@ -47,6 +47,13 @@ _POSTGRESQL_HOLDERS: Final = (
     "AND ((CAST(classid AS bigint) << 32) | CAST(objid AS bigint)) = :lock"
 )
 
+# A role that the application has switched to has no rights over the sessions of the user who logged in.
+_POSTGRESQL_AS_LOGIN: Final = (
+    "SELECT set_config('role', 'none', true) FROM pg_stat_activity WHERE pid = :session "
+    "AND current_setting('is_superuser') = 'off' "
+    "AND (pg_has_role(session_user, usesysid, 'USAGE') OR pg_has_role(session_user, 'pg_signal_backend', 'USAGE'))"
+)
+
 
 class Busy(Exception):
     """Another transaction has the key of this step."""
@@ -126,7 +133,14 @@ def end_holder(database: Database, seen: Lock) -> bool:
         sql = (
             f"SELECT pg_terminate_backend(pid) {_POSTGRESQL_HOLDERS} AND virtualtransaction = :seen"
         )
-        return bool(database.execute(sql, lock=seen.name, seen=seen.transaction).rows)
+        ((role,),) = database.execute("SELECT current_setting('role')").rows
+        has_switched = (
+            role != "none" and database.execute(_POSTGRESQL_AS_LOGIN, session=seen.session).rows
+        )
+        ended = database.execute(sql, lock=seen.name, seen=seen.transaction).rows
+        if has_switched:
+            database.execute("SELECT set_config('role', :role, true)", role=role)
+        return bool(ended)
     if holder(database, seen.name) != seen:
         return False
     database.execute(f"KILL CONNECTION {int(seen.session)}")

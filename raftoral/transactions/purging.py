@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import RaftoralError, ResultExpired, UnknownRun
 from raftoral.replay import history
 from raftoral.replay.effects import as_span
-from raftoral.transactions import outbox
+from raftoral.transactions import outbox, text
 from raftoral.transactions.database import first_rows, listed, now
+from raftoral.transactions.rows import hex_of
 from raftoral.transactions.steps import missing_table_error
 from raftoral.values import millis_of
 
@@ -35,7 +36,7 @@ def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -
     has_outbox = bool(database.columns("outbox"))
     while has_outbox and _delete_messages(database, before):
         pass
-    oldest_needed = functools.cache(functools.partial(_oldest_needed, call_node))
+    oldest_needed = functools.cache(functools.partial(_oldest_needed, database, call_node))
     deleted, after = 0, "0" * 32
     sql = (
         "SELECT {key}, run_id, generation FROM {results} WHERE created_at <= :created_at AND {key} > :key "
@@ -44,9 +45,7 @@ def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -
     while True:
         with database.autocommit():
             found = database.execute(sql, created_at=before, key=after).rows
-            rows = [
-                (str(key).replace("-", "").lower(), run_id, number) for key, run_id, number in found
-            ]
+            rows = [(hex_of(key), text.unescaped(run_id), number) for key, run_id, number in found]
             if not rows:
                 return deleted
             roots = {run_id.partition("/")[0] for _, run_id, _ in rows}
@@ -91,12 +90,14 @@ def _with_start_rows(database: Database, run_ids: Collection[str]) -> set[str]:
     }
 
 
-def _oldest_needed(call_node: Callable[..., Any], run_id: str) -> float:
+def _oldest_needed(database: Database, call_node: Callable[..., Any], run_id: str) -> float:
     """Return the oldest generation of a run whose steps may be attempted again, or infinity if there is none."""
     try:
         run = call_node("show", run_id)
-    except (UnknownRun, ResultExpired):
+    except ResultExpired:
         return math.inf
+    except UnknownRun:
+        return 0 if text.may_be_mangled(database, run_id) else math.inf
     if run.status == "completed":
         return math.inf
     if run.generation > 0:

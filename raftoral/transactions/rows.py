@@ -9,6 +9,9 @@
 
 ``failed_in`` is the run's generation when it failed, so a failure does not bind the generations that retries start.
 The table of release 0.4 lacks the columns in `NEW_COLUMNS`, and has only rows of the first kind.
+
+In MySQL and MariaDB, a quarter of the keys have a second form, `as_mariadb_uuid`. Release 0.5 chose between the two by
+the versions of the library and of the server, so a table may have either, or both.
 """
 
 from __future__ import annotations
@@ -18,12 +21,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack, pack_record, unpack_trusted
 from raftoral.replay.history import EVENT_BYTES_MAX
-from raftoral.transactions import locks
-from raftoral.transactions.database import MYSQL, POSTGRESQL, first_rows, now
+from raftoral.transactions import locks, text
+from raftoral.transactions.database import MYSQL, POSTGRESQL, first_rows, listed, now
 
 if TYPE_CHECKING:
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.history import Failure
+    from raftoral.replay.transactional import StepInfo
     from raftoral.transactions.database import Database
 
 NEW_COLUMNS: Final = ("function_name", "arguments", "failure", "failed_in")
@@ -48,6 +52,11 @@ def as_mariadb_uuid(key: str) -> str:
     if data[6] & 0x80 and 0 < data[8] <= 0x80:
         data[6] &= 0x7F
     return data.hex()
+
+
+def hex_of(stored_key: object) -> str:
+    """Return a key as a driver has read it, in the notation of `key_of`."""
+    return str(stored_key).replace("-", "").lower()
 
 
 def pack_failure(failure: Failure, *, cancelling: bool) -> bytes:
@@ -76,40 +85,58 @@ class Stored(NamedTuple):
         return self.result is None and self.failed_in is None
 
 
+def _precedence(stored: Stored) -> tuple[bool, bool, int]:
+    """Order the rows that one step has under both forms of its key: committed SQL counts, or else the last bar."""
+    return stored.result is not None, stored.is_partial, stored.failed_in or 0
+
+
 class Row:
     """The row of one step. Its methods work in the open transaction of ``database``."""
 
     def __init__(
-        self, database: Database, context: ActivityContext, lineage: str, call: tuple[str, str]
+        self, database: Database, context: ActivityContext, info: StepInfo, call: tuple[str, str]
     ) -> None:
         """``call`` is the function's name and the digest of its arguments."""
-        self.key = key_of(context, lineage)
+        self.key = key_of(context, info.lineage)
         self.is_old = False
         """Whether the table lacks `NEW_COLUMNS`."""
         self._database = database
         self._context = context
         self._call = call
         self._is_serializable = False
+        self._has_stable_key = info.stable_keys
+        self._found: list[str] = []
+        """The forms of the key that the last `read` has found."""
+        self.stored_key = self.key
+        """The key of the row that was last inserted or read, as the table has it."""
 
-    @property
-    def stored_key(self) -> str:
-        """The key as the table has it."""
-        return as_mariadb_uuid(self.key) if self._database.checks_uuids else self.key
+    def _forms(self) -> list[str]:
+        """Return the forms of the key that the table can have. New rows get the first."""
+        database = self._database
+        if database.vendor != MYSQL or (changed := as_mariadb_uuid(self.key)) == self.key:
+            return [self.key]
+        # This converts the key to the column's type. It reads no row, so it does not start the snapshot.
+        sql = "SELECT COALESCE(MAX({key}), :digits) FROM {results} WHERE 0 = 1"
+        if database.execute(sql, digits=self.key).rows[0][0] is None:
+            return [changed]
+        if self._has_stable_key or database.assumes_uuids:
+            return [changed, self.key]
+        return [self.key, changed]
 
     def claim(self, *, lifts_before: int | None = None) -> locks.Lock | None:
         """Lock the key and insert the row without a result; return the lock. Raises `Duplicate` or `Busy`.
 
-        A bar of a generation before ``lifts_before`` is replaced. It stays if the transaction rolls back.
+        A bar that `read` has found is replaced if its generation is before ``lifts_before``. A rollback keeps it.
         """
         database, lock = self._database, None
         if lifts_before is not None or database.vendor == MYSQL:
             lock = locks.take(database, self.key)
         with locks.bounded():
-            if lifts_before is not None:
+            for key in self._found if lifts_before is not None else ():
                 sql = "DELETE FROM {results} WHERE {key} = :key AND result IS NULL AND failed_in < :failed_in"
-                database.execute(sql, key=self.stored_key, failed_in=lifts_before)
+                database.execute(sql, key=key, failed_in=lifts_before)
             if database.vendor != POSTGRESQL:
-                self._insert()
+                self._insert_unique()
                 return lock
             # One statement takes the lock, inserts the row, and leaves the activity's own waits unbounded.
             returning = (
@@ -124,6 +151,17 @@ class Row:
         self._is_serializable = isolation == "serializable"
         return locks.Lock(name, session)
 
+    def _insert_unique(self, **values: Any) -> None:
+        """Insert the row. Raises `Duplicate` if it exists under any form of its key."""
+        forms = self._forms()
+        # A query for the other form would start the activity's snapshot early, or lock a gap between keys.
+        self.stored_key = forms[-1]
+        self._insert(**values)
+        if len(forms) > 1:
+            sql = "UPDATE {results} SET {key} = :key WHERE {key} = :key1"
+            self._database.execute(sql, key=forms[0], key1=forms[-1])
+            self.stored_key = forms[0]
+
     def _insert(
         self, suffix: str = "", addend: str = "", more: dict[str, Any] | None = None, **values: Any
     ) -> Any:
@@ -132,6 +170,8 @@ class Row:
         values |= {"run_id": context.run_id, "generation": context.generation, "step": context.path}
         if not self.is_old:
             values["function_name"], values["arguments"] = self._call
+        for column in text.unfit(self._database, "results", values):
+            values[column] = text.escaped(values[column])
         sql = (
             f"INSERT INTO {{results}} ({{key}}, created_at, {', '.join(values)}) "
             f"VALUES (:key, :created_at{addend}, :{', :'.join(values)}){suffix}"
@@ -153,27 +193,38 @@ class Row:
     def read(self) -> Stored | None:
         """Return the committed row."""
         columns = ", ".join(Stored._fields[: 1 if self.is_old else None])
-        sql = f"SELECT {columns} FROM {{results}} WHERE {{key}} = :key"
-        for row in self._database.execute(sql, key=self.stored_key).rows:
+        among, keys = listed("key", self._forms())
+        sql = (
+            f"SELECT {{key}}, {columns} FROM {{results}} WHERE {{key}} IN {among} ORDER BY {{key}}"
+        )
+        rows: dict[str, Stored] = {}
+        for key, *row in self._database.execute(sql, **keys).rows:
             values: list[Any] = [
                 bytes(each) if isinstance(each, memoryview) else each for each in row
             ]
-            return Stored(*values)
-        return None
+            rows[hex_of(key)] = Stored(*values)
+        self._found = [*rows]
+        if not rows:
+            return None
+        self.stored_key, stored = max(rows.items(), key=lambda each: _precedence(each[1]))
+        name = stored.function_name
+        return stored._replace(function_name=name and text.unescaped(name))
 
     def run_has_bar(self) -> bool:
         """Return whether a step of the run, or of one of its descendants, has failed. This reads the whole table."""
-        run_id = self._context.run_id
+        plain, escaped = text.spellings(self._database, self._context.run_id)
         sql = (
-            "SELECT 1 FROM {results} WHERE failure IS NOT NULL AND (run_id = :run_id OR "
-            f"SUBSTR(run_id, 1, {len(run_id) + 1}) = :run_id1) {first_rows(self._database, 1)}"
+            "SELECT 1 FROM {results} WHERE failure IS NOT NULL AND (run_id IN (:run_id1, :run_id2) OR "
+            f"SUBSTR(run_id, 1, {len(plain) + 1}) = :run_id3 OR SUBSTR(run_id, 1, {len(escaped) + 1}) = :run_id4) "
+            f"{first_rows(self._database, 1)}"
         )
-        return bool(self._database.execute(sql, run_id=run_id, run_id1=f"{run_id}/").rows)
+        prefixes = {"run_id3": f"{plain}/", "run_id4": f"{escaped}/"}
+        return bool(self._database.execute(sql, run_id1=plain, run_id2=escaped, **prefixes).rows)
 
     def insert_bar(self, failure: bytes, generation: int) -> None:
         """Insert the row as a bar. Raises `Duplicate` or `Busy`."""
         with locks.bounded():
-            self._insert(failure=failure, failed_in=generation)
+            self._insert_unique(failure=failure, failed_in=generation)
 
     def set_failure(self, failure: bytes | None, generation: int | None) -> None:
         """Replace the failure in the committed row."""

@@ -155,12 +155,16 @@ def test_no_node_says_how_to_start_one() -> None:
         client.status()
 
 
-def test_something_else_on_the_port_is_told() -> None:
+@pytest.mark.parametrize(
+    "call", [Client.status, lambda client: [*client.stream("r")], lambda client: [*client.backup()]]
+)
+def test_something_else_on_the_port_is_told(call) -> None:
     """An answer that is no JSON of ours is no node."""
 
     async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\nhi")
+        writer.write(b"HTTP/1.1 200 OK\r\ncontent-type: text/html; charset=utf-8\r\n")
+        writer.write(b"content-length: 2\r\nconnection: close\r\n\r\nhi")
         await writer.drain()
         writer.close()
 
@@ -169,7 +173,7 @@ def test_something_else_on_the_port_is_told() -> None:
         port = server.sockets[0].getsockname()[1]
         async with server:
             with Client(f"http://127.0.0.1:{port}") as client:
-                await asyncio.to_thread(client.status)
+                await asyncio.to_thread(call, client)
 
     with pytest.raises(errors.UsageError, match="not a Raftoral node"):
         asyncio.run(run())

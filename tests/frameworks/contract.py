@@ -255,8 +255,9 @@ def test_a_missing_table_is_named(backend, node):
     assert not calls
 
 
-def test_a_step_costs_two_more_statements(backend, node):
-    """Beside the activity's own insert. MariaDB needs two more, for its lock."""
+def test_a_step_costs_two_more_statements(backend, node, monkeypatch):
+    """Beside the activity's own insert. MariaDB needs two more, for its lock, if the key has one form."""
+    monkeypatch.setattr("raftoral.transactions.rows.as_mariadb_uuid", lambda key: key)
     with backend.statements() as statements:
         node.run(order, "counted")
     words = [each.split()[0].upper() for each in statements]
@@ -311,3 +312,11 @@ def test_the_table_of_the_last_release_works_as_before(backend, node, monkeypatc
     assert node.wait("lost-older").result == "lost-older 1"
     node.retry("fails")
     assert (node.wait("fails").status, bars(backend, "fails")) == ("failed", 1)
+
+
+def test_a_new_table_holds_any_text(backend, node):
+    """Whatever the default character set of the database."""
+    assert node.run(order, "wide", 2, id="lost-注文🧾") == "wide 1"
+    assert "lost-注文🧾" in [
+        each for (each,) in backend.query("select run_id from raftoral_results")
+    ]

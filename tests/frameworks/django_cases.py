@@ -36,10 +36,11 @@ from raftoral import (
 )
 from raftoral.api import roles, workers
 from raftoral.django import nodes, project, recording
+from raftoral.django.database import Database
 from raftoral.runtime.execution import threads
 from raftoral.runtime.execution.activities import django_support
 from raftoral.testing import run
-from tests.frameworks import contract
+from tests.frameworks import contract, old_tables
 from tests.frameworks.contract import *  # noqa: F403
 from tests.frameworks.contract import _fresh  # noqa: F401
 
@@ -266,6 +267,16 @@ def test_a_sync_signal_is_a_row_of_its_transaction(monkeypatch):
         assert rows.count() == 1
         transaction.set_rollback(True)
     assert rows.count() == 0
+
+
+@pytest.mark.skipif(connection.vendor != "mysql", reason="only MariaDB has these tables")
+def test_sync_steps_and_signals_on_the_tables_of_0_5(monkeypatch):
+    """Keys are found in either form, and no text changes before the migration or by it."""
+    monkeypatch.setattr(project, "outbox_aliases", lambda: ["default"])
+    backend = Backend(is_async=False)
+    old_tables.check_keys(backend, Database, monkeypatch)
+    call_command("migrate", "raftoral", "0002", verbosity=0)
+    old_tables.check_text(backend, app.signal_in_transaction)
 
 
 def test_an_error_that_was_caught_without_a_savepoint_is_named():

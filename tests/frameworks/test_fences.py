@@ -21,6 +21,7 @@ from raftoral import (
 from raftoral.replay.attempt_outcomes import step_outcomes
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.history import decode
+from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.execution.activities.results import NodeResults
 from raftoral.runtime.execution.driver import pending_bars
 from raftoral.runtime.execution.driver.fences import Fences
@@ -247,7 +248,7 @@ def frozen_attempt(bank, node, run_id):
     """Claim the row of a run's step, as another node's attempt would."""
     database = bank.sql._database()
     lineage = str(node.show(run_id).started_at)
-    row = Row(database, ActivityContext(run_id, 0, "debit", 1, 1), lineage, ("post", ""))
+    row = Row(database, ActivityContext(run_id, 0, "debit", 1, 1), StepInfo(lineage), ("post", ""))
     with pytest.raises(sa.exc.DBAPIError), database.transaction(None) as connection:  # noqa: PT012
         row.claim()
         connection.execute(sa.text("insert into entries values (-1)"))
@@ -277,7 +278,10 @@ def test_an_abandoned_thread_loses_its_transaction_and_its_connection(open_bank,
         assert bank.finish() == [-30]
 
         checks = []
-        monkeypatch.setattr(abandoned, "_can_end", lambda entry: checks.append(entry) or True)
+        is_due = abandoned._is_due
+        monkeypatch.setattr(
+            abandoned, "_is_due", lambda entry: checks.append(entry) or is_due(entry)
+        )
         bank.inside = lambda: until(lambda: len(checks) > 5) and None
         node.run(plain)
         assert bank.finish() == [-30, -30]

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Coroutine, Generator
 
     from raftoral.codec import Sealed
+    from raftoral.runtime.base.background import TaskRecord
     from raftoral.runtime.execution.replays.guard import Guard
     from raftoral.security.keys import Codec
 
@@ -30,9 +31,12 @@ KEY: Final = (CODEC, "", 0)
 class GuardedSealer(Sealer):
     """The `Sealer` for an application's codec. It waits for the codec's turn, which a digest cannot do itself."""
 
-    def __init__(self, codec: Codec, plain_cells: Collection[str], guard: Guard) -> None:
+    def __init__(
+        self, codec: Codec, plain_cells: Collection[str], guard: Guard, record: TaskRecord
+    ) -> None:
         super().__init__(_GuardedCodec(codec, guard), plain_cells)
-        self._guard = guard
+        self._guard, call = guard, self._call_codec
+        self._call_codec = lambda transform, data: record.watch(call(transform, data))
 
     async def seal(self, value: object) -> Sealed:
         """See `Sealer.seal`."""

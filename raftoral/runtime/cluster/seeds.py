@@ -12,12 +12,14 @@ when every stored address is wrong.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import PeerError, RaftoralError, Unavailable
 from raftoral.ids import NodeId
+from raftoral.runtime.base.background import DNS, Background
 from raftoral.runtime.cluster.bootstrap import Newcomer
-from raftoral.transport.addresses import resolve_all
+from raftoral.transport.addresses import ip_of, resolve_all, split_address
 from raftoral.transport.base import NAME_LENGTH_MAX
 
 if TYPE_CHECKING:
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
 METHOD: Final = "cluster.meet"
 CALL_TIMEOUT_S: Final = 3.0
+LOOKUP_TIMEOUT_S: Final = 30.0
 RECENT_S: Final = 10.0
 """How long a newcomer counts as present after it has queried this node."""
 NEWCOMERS_MAX: Final = 256
@@ -49,11 +52,12 @@ class SeedInfo(NamedTuple):
 class Seeds:
     """The seed nodes given with ``--join``. Also serves other nodes' queries."""
 
-    def __init__(self, transport: Transport, config: NodeConfig) -> None:
+    def __init__(self, transport: Transport, config: NodeConfig, background: Background) -> None:
         self.me: Newcomer | None = None
         """This node's announcement while it has no cluster. None if it does not take part in a bootstrap."""
         self._transport = transport
         self._config = config
+        self._background = background
         self._newcomers: dict[str, tuple[float, Newcomer]] = {}
         self._moved: dict[NodeId, str] = {}
         """The addresses that seeds of our own cluster have reported for themselves."""
@@ -63,7 +67,7 @@ class Seeds:
 
     async def query(self) -> dict[str, SeedInfo | RaftoralError]:
         """Query all seeds, and return each one's response or error, by address."""
-        addresses = [at for seed in self._config.join for at in await resolve_all(seed)]
+        addresses = [at for seed in self._config.join for at in await self._resolve(seed)]
         responses = await asyncio.gather(*map(self._query_one, addresses))
         for response in responses:
             if (
@@ -72,6 +76,14 @@ class Seeds:
             ):
                 self._moved[NodeId(response.node)] = response.address
         return dict(zip(addresses, responses, strict=True))
+
+    async def _resolve(self, seed: str) -> list[str]:
+        """Like `resolve_all`, with a deadline. That a name does not exist is a response, and so no failure."""
+        if ip_of(split_address(seed)[0]) is None:
+            with suppress(TimeoutError):
+                record = self._background.shared(DNS, seed)
+                return await record.watch(resolve_all(seed), LOOKUP_TIMEOUT_S)
+        return [seed]
 
     async def _query_one(self, address: str) -> SeedInfo | RaftoralError:
         me = self.me

@@ -7,6 +7,8 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftoral.runtime.base.background import Background
+
 BOUNDS: Final = (
     0.001,
     0.0025,
@@ -60,6 +62,8 @@ class Counters:
     """How often a run that had taken steps was loaded by replaying its history."""
     refusals: int = 0
     """HTTP connections and waits that were refused. The servers' thread counts them."""
+    background: Background = field(default_factory=Background)
+    """The outcomes of background tasks, which record them from their own threads."""
 
     def failed(self, activity: str, error: str) -> None:
         """Count a failed attempt."""

@@ -12,11 +12,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import ResultExpired, UnknownRun
 from raftoral.machines import execution
 from raftoral.replay.history import ContinuedAsNew, RunEnded, is_kind
+from raftoral.runtime.base.background import INTERCEPTOR, Background, TaskRecord
+from raftoral.runtime.execution.threads import DaemonPool
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,11 +28,16 @@ if TYPE_CHECKING:
     from raftoral.registry.interceptors import Interceptor
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.history.histories import Histories
+    from raftoral.runtime.views import HistoryView
 
 log = logging.getLogger("raftoral.interceptors")
 
 KEEP_RECENT_S: Final = 60.0
 PENDING_MAX: Final = 100_000
+ENDED_TIMEOUT_S: Final = 30.0
+"""How long the next report waits for a call of `Interceptor.ended`, which keeps running after that."""
+THREADS_MAX: Final = 32
+"""How many calls of one interceptor may hang. They must not take the threads that the node needs for DNS."""
 
 
 class _EndedRun(NamedTuple):
@@ -46,9 +54,16 @@ class EndedRunReporter:
     """Reports ended runs to interceptors. Call all methods on the node's loop."""
 
     def __init__(
-        self, routing: Routing, histories: Histories, interceptors: Sequence[Interceptor]
+        self,
+        routing: Routing,
+        histories: Histories,
+        interceptors: Sequence[Interceptor],
+        background: Background,
     ) -> None:
         self._routing, self._histories, self._interceptors = routing, histories, interceptors
+        self._background = background
+        self._outlets: dict[int, tuple[DaemonPool, TaskRecord]] = {}
+        """The threads and the record of each interceptor that has been called, by its `id`."""
         self._loop = asyncio.get_running_loop()
         self._reported_by_peers: deque[_EndedRun] = deque()
         self._pending: deque[_EndedRun] = deque()
@@ -112,7 +127,7 @@ class EndedRunReporter:
                     history = await self._histories.history(
                         ended.run_id, local=True, generation=ended.generation
                     )
-                    await asyncio.to_thread(interceptor.ended, history)
+                    await self._call(interceptor, history)
                 except (ResultExpired, UnknownRun):
                     log.info("run %s was deleted before interceptors could read it", ended.run_id)
                     break
@@ -121,11 +136,21 @@ class EndedRunReporter:
                         "%s.ended failed", type(interceptor).__name__, extra={"run": ended.run_id}
                     )
 
+    async def _call(self, interceptor: Interceptor, history: HistoryView) -> None:
+        if id(interceptor) not in self._outlets:
+            record = self._background.add(INTERCEPTOR, type(interceptor).__name__)
+            self._outlets[id(interceptor)] = DaemonPool(THREADS_MAX, "raftoral-interceptor"), record
+        threads, record = self._outlets[id(interceptor)]
+        call = self._loop.run_in_executor(threads, copy_context().run, interceptor.ended, history)
+        await record.watch(call, ENDED_TIMEOUT_S)
+
     async def drain(self) -> None:
         """Wait up to two seconds for pending reports, then stop."""
         if self._task is not None:
             await asyncio.wait([self._task], timeout=2)
             self._task.cancel()
             self._drop("did not finish before the node stopped")
+        for threads, _ in self._outlets.values():
+            threads.shutdown(wait=False, cancel_futures=True)
         self._interceptors = ()
         self._reported_by_peers.clear()

@@ -1,0 +1,26 @@
+"""Lets both tables hold any text in MySQL and MariaDB. Release 0.5 works with the result."""
+
+from functools import partial
+from typing import Any
+
+from django.db import migrations
+
+from raftoral.django.database import Database
+from raftoral.transactions import text
+
+
+def _widen(which: str, _apps: Any, editor: Any) -> None:
+    text.widen(Database(editor.connection.alias, keeps_connection=True), which)
+
+
+class Migration(migrations.Migration):
+    """The schema of release 0.6."""
+
+    atomic = False
+    dependencies = (("raftoral", "0002_bars_and_outbox"),)
+    operations = tuple(
+        migrations.RunPython(
+            partial(_widen, which), migrations.RunPython.noop, hints={"model_name": model}
+        )
+        for which, model in (("results", "result"), ("outbox", "message"))
+    )

@@ -1,0 +1,124 @@
+"""Records how a node's background tasks fare with the systems that they wait for, for `doctor` and the metrics.
+
+No caller sees such a task fail or hang. So each of its waits has a deadline, and its outcome goes into a `TaskRecord`.
+Peers are not among these systems; `raftoral.runtime.monitoring.symptoms` covers them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from itertools import count
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+
+OUTBOX, PURGE, SESSIONS, PROBES = "outbox", "purge", "sessions", "probes"
+INTERCEPTOR, CODEC, DNS = "interceptor", "codec", "dns"
+
+FORGET_S: Final = 300.0
+"""A failure stops counting after this long without another try, since the task then has no work."""
+
+
+class TaskReport(NamedTuple):
+    """The state of a task in whole seconds. ``error`` is only a name, since a message may quote values."""
+
+    task: str
+    target: str
+    error: str = ""
+    failing_s: int = 0
+    since_success_s: int | None = None
+    lag_s: int | None = None
+
+
+class _Failures(NamedTuple):
+    """The failures since the last success."""
+
+    first_at: float
+    last_at: float
+    error: str
+
+
+class TaskRecord:
+    """The outcomes of one task on one target. Any thread may use it, since each field is replaced as a whole."""
+
+    def __init__(
+        self, task: str, target: str, clock: Callable[[], float], *, is_loop: bool
+    ) -> None:
+        """A task that ``is_loop`` always tries again, so only a success ends its failures."""
+        self._task, self._clock, self._is_loop = task, clock, is_loop
+        self._target = target.encode("utf-8", "backslashreplace").decode()
+        self._succeeded_at: float | None = None
+        self._failures: _Failures | None = None
+        self._done_until: float | None = None
+
+    async def watch(self, work: Awaitable[T], timeout_s: float | None = None) -> T:
+        """Await ``work`` and record its outcome. Omit ``timeout_s`` only if each of its waits has a deadline."""
+        started_at = self._clock()
+        try:
+            async with asyncio.timeout(timeout_s):
+                result = await work
+        except Exception as error:
+            self.failed(type(error).__name__, after_s=self._clock() - started_at)
+            raise
+        self.succeeded()
+        return result
+
+    def succeeded(self) -> None:
+        """Record a success."""
+        self._succeeded_at, self._failures = self._clock(), None
+
+    def failed(self, error: str, *, after_s: float = 0.0) -> None:
+        """Record the failure of a try that took ``after_s`` seconds."""
+        now, earlier = self._clock(), self._current_failures()
+        self._failures = _Failures(earlier.first_at if earlier else now - after_s, now, error)
+
+    def set_lag(self, seconds: float) -> None:
+        """Record the age of the oldest work that may be unfinished. It grows until the next call."""
+        self._done_until = self._clock() - max(0.0, seconds)
+
+    def report(self) -> TaskReport:
+        """Return the current state."""
+        failures, times = self._current_failures(), (self._succeeded_at, self._done_until)
+        return TaskReport(
+            self._task,
+            self._target,
+            failures.error if failures else "",
+            round(failures.last_at - failures.first_at) if failures else 0,
+            *(None if at is None else int(self._clock() - at) for at in times),
+        )
+
+    def _current_failures(self) -> _Failures | None:
+        failures = self._failures
+        if failures and not self._is_loop and self._clock() - failures.last_at > FORGET_S:
+            return None
+        return failures
+
+
+class Background:
+    """The records of one node. Any thread may use it."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._records: dict[tuple[str, str], TaskRecord] = {}
+
+    def shared(self, task: str, target: str) -> TaskRecord:
+        """Return the record that all callers share for this task and target."""
+        record = TaskRecord(task, target, self._clock, is_loop=False)
+        return self._records.setdefault((task, target), record)
+
+    def add(self, task: str, target: str, *, is_loop: bool = False) -> TaskRecord:
+        """Return a new record. A target whose name is taken gets a number, so that neither hides the other."""
+        numbers, name = count(2), target
+        while True:
+            record = TaskRecord(task, name, self._clock, is_loop=is_loop)
+            if self._records.setdefault((task, name), record) is record:
+                return record
+            name = f"{target} #{next(numbers)}"
+
+    def reports(self) -> list[TaskReport]:
+        """Return the state of each task."""
+        return [record.report() for record in self._records.copy().values()]

@@ -1,0 +1,76 @@
+"""Judges the nodes' background tasks for `raftoral doctor` and `raftoral attention`.
+
+Each node reports those that fail or lag among its `Symptoms`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.runtime.base import background
+from raftoral.runtime.base.background import TaskReport
+from raftoral.runtime.explanations import duration_text
+from raftoral.runtime.peer_records import read_response
+from raftoral.runtime.views import WarningView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from raftoral.ids import NodeId
+    from raftoral.runtime.monitoring.symptoms import Symptoms
+
+FAILING_S: Final = 30
+"""How long a task may fail without a warning, as it does while a database restarts."""
+LAG_S: Final = 60
+REPORTED_MAX: Final = 20
+
+_JOBS: Final = {
+    background.OUTBOX: "deliver the outbox of the database",
+    background.PURGE: "purge the tables of the database",
+    background.SESSIONS: "end abandoned transactions in the database",
+    background.PROBES: "query the table of results for the activity",
+    background.INTERCEPTOR: "report ended runs to the interceptor",
+    background.CODEC: "encrypt or decrypt with the codec",
+    background.DNS: "look up the seed",
+}
+
+
+def troubled_rows(reports: Iterable[TaskReport]) -> list[list[Any]]:
+    """Return the tasks that deserve a warning, as they are sent to peers."""
+    return [
+        [*each] for each in reports if each.failing_s >= FAILING_S or (each.lag_s or 0) >= LAG_S
+    ][:REPORTED_MAX]
+
+
+def task_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
+    """Yield a warning for each task that fails on a node, and one for each outbox that is read but lags."""
+    lags: dict[str, int] = {}
+    for node, reported in sorted(symptoms.items()):
+        for row in reported.tasks:
+            report = read_response(TaskReport, row)
+            if report.error:
+                yield _failure_warning(node, report)
+            else:
+                lags[report.target] = max(lags.get(report.target, 0), report.lag_s or 0)
+    for target, lag_s in lags.items():
+        yield WarningView(
+            "outbox_lagging",
+            "warning",
+            f"the outbox of the database {target} lags by {duration_text(1000 * lag_s)}",
+            "The column `error` of its pending rows says what they wait for. If it is empty, the cluster is "
+            "unavailable or is still catching up",
+        )
+
+
+def _failure_warning(node: NodeId, report: TaskReport) -> WarningView:
+    job = _JOBS.get(report.task, f"run the task {report.task} for")
+    last = "it has not succeeded since the node started"
+    if report.since_success_s is not None:
+        last = f"it last succeeded {duration_text(1000 * report.since_success_s)} ago"
+    return WarningView(
+        "outbox_failing" if report.task == background.OUTBOX else "background_failing",
+        "warning",
+        f"node {node} cannot {job} {report.target} ({report.error}); {last}",
+        "Check that node's log, and that it can reach that system. It needs no restart",
+        node=node,
+    )

@@ -1,0 +1,112 @@
+"""Keeps text exact in MySQL and MariaDB, whose columns and connections each have a character set.
+
+Tables of release 0.5 have the database's default, often latin1. Such a column refuses other characters or, without
+strict mode, stores ``?`` for them. Until `widen` has migrated it, a name that it cannot hold is stored `escaped`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, unquote
+
+from raftoral.transactions.database import ALTER_WAIT_S, MYSQL
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.transactions.database import Database
+
+CHARACTER_SET, COLLATION = "utf8mb4", "utf8mb4_bin"
+
+COLUMNS: Final = {
+    "results": ("run_id", "step", "function_name"),
+    "outbox": ("run_id", "name", "error", "lineage"),
+}
+"""The columns of each table that hold text from outside."""
+
+_ESCAPED: Final = "/utf8/"
+"""No run id or step starts with a slash."""
+
+
+def unfit(database: Database, which: str, values: Mapping[str, object]) -> list[str]:
+    """Return the columns of a table that would not keep their ``values``. ASCII costs no statement."""
+    if database.vendor != MYSQL:
+        return []
+    texts = {
+        column: value
+        for column, value in values.items()
+        if isinstance(value, str) and not value.isascii()
+    }
+    if not texts:
+        return []
+    # This reads no row, so it does not start the transaction's snapshot.
+    sql = (
+        "SELECT @@character_set_client, @@character_set_connection, "
+        f"{', '.join(f'CHARSET(MAX({column}))' for column in texts)} FROM {{{which}}} WHERE 0 = 1"
+    )
+    client, connection, *of_columns = database.execute(sql).rows[0]
+    return [
+        column
+        for (column, value), own in zip(texts.items(), of_columns, strict=True)
+        if not all(
+            _holds(database, each, value) for each in {client, connection, own} - {CHARACTER_SET}
+        )
+    ]
+
+
+def _holds(database: Database, character_set: str, value: str) -> bool:
+    digits = value.encode().hex().upper()
+    narrowed = f"CONVERT(CONVERT(UNHEX(:digits) USING {CHARACTER_SET}) USING {character_set})"
+    sql = f"SELECT HEX(CONVERT({narrowed} USING {CHARACTER_SET}))"
+    return bool(database.execute(sql, digits=digits).rows[0][0] == digits)
+
+
+def escaped(name: str) -> str:
+    """Return a name in ASCII, such that prefixes stay prefixes. Stored rows depend on this formula."""
+    return _ESCAPED + quote(name)
+
+
+def unescaped(stored: str) -> str:
+    """Return the name in a column of the table of results."""
+    return unquote(stored.removeprefix(_ESCAPED)) if stored.startswith(_ESCAPED) else stored
+
+
+def spellings(database: Database, run_id: str) -> tuple[str, str]:
+    """Return the two ways, perhaps equal, in which the table of results may have a run's id or its prefix."""
+    if database.vendor != MYSQL:
+        return run_id, run_id
+    is_unfit = unfit(database, "results", {"run_id": run_id})
+    return escaped(run_id) if is_unfit else run_id, escaped(run_id)
+
+
+def may_be_mangled(database: Database, stored: str) -> bool:
+    """Return whether the server may have replaced characters of a name that release 0.5 stored."""
+    return database.vendor == MYSQL and "?" in stored
+
+
+def in_ascii(message: str) -> str:
+    """Return a message for people that any column holds."""
+    return message.encode("ascii", "backslashreplace").decode()
+
+
+def widen(database: Database, which: str) -> None:
+    """Let a table hold any text. If it does not yet, the server copies it, and writes wait for that."""
+    if database.vendor != MYSQL or not database.columns(which):
+        return
+    with database.autocommit():
+        columns = database.execute(f"SHOW FULL COLUMNS FROM {{{which}}}").rows
+        # `CONVERT TO CHARACTER SET` would change the types too, which Alembic then wants to undo.
+        changes = [
+            f"MODIFY {name} {kind} CHARACTER SET {CHARACTER_SET} COLLATE {COLLATION} "
+            f"{'NULL' if nullable == 'YES' else 'NOT NULL'}"
+            for name, kind, collation, nullable, *_ in columns
+            if name in COLUMNS[which] and collation and not collation.startswith(CHARACTER_SET)
+        ]
+        if not changes:
+            return
+        ((previous,),) = database.execute("SELECT @@lock_wait_timeout").rows
+        database.execute(f"SET SESSION lock_wait_timeout = {ALTER_WAIT_S}")
+        try:
+            database.execute(f"ALTER TABLE {{{which}}} {', '.join(changes)}")
+        finally:
+            database.execute(f"SET SESSION lock_wait_timeout = {int(previous)}")

@@ -1,0 +1,164 @@
+"""Calls an application's database in the background, and gives a call up when the database stops responding.
+
+After a failover a connection may stay silent for ever, and no driver can be interrupted reliably. So the call is
+abandoned with its thread or task. Later calls avoid the application's pool, whose other connections may be silent too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+
+from raftoral.runtime.execution.threads import DaemonPool
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from concurrent.futures import Future
+
+    from raftoral.transactions.database import Database, Response
+
+T = TypeVar("T")
+
+RESPONSE_S: Final = 10.0
+"""The default deadline of one statement, including the connecting before it."""
+
+BACKOFF_MAX: Final = 16
+"""Each missed deadline doubles the next, up to this factor: a slow statement then finishes, and few threads pile up."""
+
+CLOSE_S: Final = 1.0
+
+_cancelled: set[asyncio.Future[Any]] = set()
+"""The abandoned tasks that have not ended yet. A loop keeps only weak references to them."""
+
+
+class DatabaseTimeout(Exception):
+    """The database has not responded in time."""
+
+
+class Source(NamedTuple):
+    """How to reach a database. ``greenlet`` runs a function that uses an async one; a blocking one gets a thread."""
+
+    database: Callable[[], Database]
+    greenlet: Callable[[Callable[[], Any]], Awaitable[Any]] | None = None
+
+
+class _Channel:
+    """A thread or a series of tasks, with its connection. To the work that it runs, it is the `Database`."""
+
+    def __init__(self, source: Source, *, avoids_pool: bool) -> None:
+        self._source, self._avoids_pool = source, avoids_pool
+        self._thread = DaemonPool(1, "raftoral-database")
+        self._database: Any = None
+        self._call: asyncio.Future[Any] | None = None
+        self._is_closed = False
+        self.progressed_at = 0.0
+
+    def start(self, work: Callable[[Database], T]) -> asyncio.Future[T]:
+        """Start a call. After an error, the next one gets a new connection."""
+
+        def call() -> T:
+            if self._database is None or not self._avoids_pool:
+                self._database = self._source.database()
+                if self._avoids_pool:
+                    self._database.leave_pool()
+            try:
+                return work(cast("Database", self))
+            except Exception:
+                self._disconnect()
+                raise
+
+        self.progressed_at = time.monotonic()
+        self._call = started = self._submit(call)
+        return started
+
+    def close(self) -> asyncio.Future[None]:
+        """Abandon the call in flight, and close the connection once that has ended."""
+        self._is_closed = True
+        if self._call is not None:
+            self._call.cancel()
+        if self._source.greenlet is None:
+            closed = self._submit(self._disconnect)
+            self._thread.shutdown(wait=False)
+        else:
+            closed = asyncio.ensure_future(self._disconnect_after_call())
+            _cancelled.add(closed)
+            closed.add_done_callback(_cancelled.discard)
+        return closed
+
+    async def _disconnect_after_call(self) -> None:
+        if self._call is not None:
+            await asyncio.gather(self._call, return_exceptions=True)
+        await self._submit(self._disconnect)
+
+    def _submit(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        if self._source.greenlet is not None:
+            return asyncio.ensure_future(self._source.greenlet(call))
+        return asyncio.wrap_future(self._thread.submit(Context().run, call))
+
+    def _disconnect(self) -> None:
+        if self._database is not None:
+            with suppress(Exception):  # It may be broken in any way.
+                self._database.disconnect()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._database, name)
+
+    def execute(self, sql: str, /, **parameters: Any) -> Response:
+        """See `Database.execute`. An abandoned call that wakes up must not act on what it has read."""
+        if self._is_closed:
+            raise DatabaseTimeout("this call was abandoned")
+        response: Response = self._database.execute(sql, **parameters)
+        self.progressed_at = time.monotonic()
+        return response
+
+    def wait(self, future: Future[T]) -> T:
+        """See `Database.wait`."""
+        try:
+            return cast("T", self._database.wait(future))
+        finally:
+            self.progressed_at = time.monotonic()
+
+
+class Worker:
+    """Runs functions on a database, one at a time, without blocking the loop."""
+
+    def __init__(self, source: Source, response_s: float | None = None) -> None:
+        self._source = source
+        self._response_s = response_s or RESPONSE_S
+        self._backoff = 1
+        self._channel = _Channel(source, avoids_pool=False)
+
+    async def run(self, work: Callable[[Database], T]) -> T:
+        """Call ``work``. Raises `DatabaseTimeout` if one of its statements misses the deadline."""
+        channel, limit_s = self._channel, self._backoff * self._response_s
+        call = channel.start(work)
+        while not call.done():
+            if (left_s := channel.progressed_at + limit_s - time.monotonic()) <= 0:
+                channel.close()
+                self._channel = _Channel(self._source, avoids_pool=True)
+                self._backoff = min(2 * self._backoff, BACKOFF_MAX)
+                raise DatabaseTimeout(
+                    f"the database has not responded for {limit_s:g} s; the next try gets a new connection"
+                )
+            await asyncio.wait([call], timeout=left_s)
+        return call.result()
+
+    async def execute(self, work: Callable[..., T], *args: Any) -> T:
+        """Call ``work(database, *args)``, whose statements each commit by themselves."""
+
+        def call(database: Database) -> T:
+            with database.autocommit():
+                return work(database, *args)
+
+        return await self.run(call)
+
+    def reset_deadline(self) -> None:
+        """Return to the first deadline, after all calls of a job have succeeded."""
+        self._backoff = 1
+
+    async def close(self) -> None:
+        """Close the connection, without waiting long for a statement in flight."""
+        await asyncio.wait([self._channel.close()], timeout=CLOSE_S)

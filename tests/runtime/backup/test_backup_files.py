@@ -1,0 +1,44 @@
+"""What a backup means for files: its own is durable, and it keeps those of the node while it is read."""
+
+import errno
+from unittest.mock import Mock
+
+import pytest
+
+from raftoral import BlockingNode, cli, system
+from raftoral.runtime.cluster import compaction
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    """Return a node with a data folder."""
+    with BlockingNode(
+        data=tmp_path_factory.mktemp("data"), listen="127.0.0.1:0", groups=1
+    ) as running:
+        yield running
+
+
+def test_a_compaction_reports_a_backup_that_is_being_read(node, monkeypatch):
+    """The next one after its end has no problem."""
+    parts = iter(node.backup())
+    next(parts)
+    with monkeypatch.context() as patch:
+        patch.setattr(compaction, "READERS_WAIT_S", 0.0)
+        assert "still reading its old files" in node.compact()[0].problem
+    assert [*parts]
+    assert node.compact()[0].problem == ""
+
+
+@pytest.mark.parametrize(
+    ("code", "is_kept"), [(None, True), (errno.EINVAL, True), (errno.EIO, False)]
+)
+def test_the_folder_of_a_backup_is_synced(node, tmp_path, monkeypatch, capsys, code, is_kept):
+    """A file system that cannot do that gets a warning, and a failure fails the backup."""
+    sync = Mock(side_effect=code and OSError(code, "refused"))
+    monkeypatch.setattr(system, "sync_folder", sync)
+    status = cli.main(
+        ["backup", str(tmp_path / "b"), "--node", node.config.data], ends_process=False
+    )
+    sync.assert_called_once_with(tmp_path)
+    assert (status == 0, (tmp_path / "b").exists()) == (is_kept, is_kept)
+    assert ("refused" in capsys.readouterr().err) == bool(code)
