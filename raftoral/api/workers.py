@@ -484,7 +484,7 @@ class SharedNode(node.Node):
                     break
                 if time.monotonic() - failed_at > RELEASE_WAIT_S:
                     holder.takeover_error = ""  # Another process has kept the folder.
-            except (StorageFailed, *_PERMANENT) as error:
+            except (StorageFailed, DefinitionRefused, *_PERMANENT) as error:
                 log.error("this process cannot take over the node: %s", error)  # noqa: TRY400
                 self._failure = error
                 break

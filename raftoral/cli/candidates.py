@@ -29,6 +29,11 @@ class Candidate(NamedTuple):
     definition: Definition
     code: Definition | Workflow[..., Any] | None
 
+    @property
+    def has_since(self) -> bool:
+        """Whether it is a Python function that is edited in place."""
+        return bool(getattr(self.code, "since", None))
+
 
 def load_candidates(files: Sequence[str]) -> list[Candidate]:
     """Return the workflows of all targets; by default, those of ``[tool.raftoral]``.
@@ -79,6 +84,14 @@ def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:
     return candidate._replace(definition=local.comparable_to(deployed))
 
 
+def editable_in(candidates: Sequence[Candidate]) -> dict[str, list[Workflow[Any, Any]]]:
+    """Return the functions of each workflow that has ``since``, by name."""
+    from raftoral.registry.accepted import editable_functions
+    from raftoral.replay.effects import Workflow
+
+    return editable_functions(each.code for each in candidates if isinstance(each.code, Workflow))
+
+
 def _load_bundle(path: str) -> Bundle:
     from raftoral.errors import UsageError
     from raftoral.registry.bundles import read_bundle
@@ -105,7 +118,7 @@ def _from_registry(spec: str) -> list[Candidate]:
     from raftoral.registry.apps import load_code
     from raftoral.registry.definition import python_definition
 
-    workflows = load_code(spec)[1].workflows.values()
+    workflows = load_code(spec)[1].declared_workflows()
     return [Candidate(python_definition(each), each) for each in workflows]
 
 

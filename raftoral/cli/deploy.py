@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from raftoral.cli.canary import MaxFailed, MinRuns, Share  # noqa: TC001 - typer reads the annotations
-from raftoral.cli.candidates import Candidate, as_first_deployed, bundle_signature, load_candidates
+from raftoral.cli.candidates import (
+    Candidate,
+    as_first_deployed,
+    bundle_signature,
+    editable_in,
+    load_candidates,
+)
 from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,
@@ -147,9 +153,17 @@ def deploy(
     signature = signature_of(sign, [each.definition for each in candidates]) or bundle_signature(
         files
     )
-    from raftoral.cli import render
+    from raftoral.cli import release_check, render
 
     with failover_client(node) as http:
+        deployed = {(view.name, view.version): view for view in http.definitions()}
+        editable = editable_in(candidates)
+        checks = [release_check.check_cluster(http, each) for each in editable.values()]
+        for check in () if as_json else checks:
+            release_check.print_report(check)
+        if editable:
+            candidates = [_as_deployed(http, deployed, each) for each in candidates]
+            signature = signature_of(sign, [each.definition for each in candidates])
         has_forms = any(d.reach or d.helpers or d.earlier_form() is not d for d, _ in candidates)
         candidates = [as_first_deployed(http, each) for each in candidates]
         if has_forms and (sign or not signature):
@@ -159,7 +173,6 @@ def deploy(
                 c._replace(definition=c.definition.in_format(format_)) for c in candidates
             ]
             signature = signature_of(sign, [each.definition for each in candidates])
-        deployed = {(view.name, view.version): view for view in http.definitions()}
         new = [each for each in candidates if not _is_deployed(http, deployed, each.definition)]
         current = [_current_version(deployed.values(), each.definition.name) for each in new]
         missing = http.missing([each.definition for each in new]) if new else []
@@ -171,7 +184,8 @@ def deploy(
         ]
         for line in () if as_json else chain.from_iterable(map(_report_lines, reports)):
             print(line)
-        warnings = [*_deployed_warnings(http, deployed.values(), candidates, new)]
+        fixed = [view for view in deployed.values() if view.name not in editable]
+        warnings = [*_deployed_warnings(http, fixed, candidates, new), *_crash_warnings(reports)]
         for line in () if as_json else warnings:
             print(f"warning: {line}")
         models = _model_changes(http, deployed, candidates)
@@ -179,6 +193,7 @@ def deploy(
             print(line)
         unsafe = any(each.is_live and not each.change.safe for each in models)
         refused = any(report.wrong for report in reports) or (unsafe and not breaking)
+        refused = refused or any(check.is_refused for check in checks)
         views: Sequence[DefinitionView] = ()
         if len(new) > 1 and not refused and not supports(http.status().format, "deployall"):
             print_error(
@@ -202,6 +217,7 @@ def deploy(
                 "deployed": [*views],
                 "reports": [*map(_report_json, reports)],
                 "warnings": warnings,
+                "checks": {check.name: release_check.report_json(check) for check in checks},
                 "models": [{"workflow": each.workflow, **each.change._asdict()} for each in models],
             }
         )
@@ -210,13 +226,35 @@ def deploy(
             state = "deployed" if view.new else "is already deployed"
             draft = ", a draft until enough nodes have its code" * (view.state == "draft")
             print(f"{view.name} version {view.version} {state}{draft} ({view.meaning_hash[:12]})")
-        if dry_run and not (new or models or refused):
+        if dry_run and not (new or models or refused or editable):
             print("no changes: every version in these files is already deployed")
+        for name in editable if views else ():
+            print(f"restart the nodes to release edits of {name}")
         for line in hints:
             print(line)
     if refused:
         print_error("nothing is deployed")
         raise typer.Exit(1)
+
+
+def _as_deployed(
+    http: Client, deployed: Mapping[tuple[str, int], DefinitionView], candidate: Candidate
+) -> Candidate:
+    """Give a function with ``since`` the definition that its version already has. Only nodes record edits."""
+    key = candidate.definition.name, candidate.definition.version
+    if candidate.has_since and key in deployed:
+        return candidate._replace(definition=http.definition(*key))
+    return candidate
+
+
+def _crash_warnings(reports: Iterable[Report]) -> Iterator[str]:
+    """Yield a warning for each new version that raises an exception on the histories of other runs."""
+    for report in reports:
+        if shape := next((each for each in (*report.shapes, *report.ended) if each.crashes), None):
+            yield (
+                f"{report.name} version {report.version} crashes on the history of run {shape.example}, so its "
+                f"new runs may park too: {shape.divergence[0]}"
+            )
 
 
 def _send_deploy(
@@ -411,7 +449,7 @@ def _check_version(
             report.wrong.append(
                 f"the change may break callers of version {current.version}; if it is intended, add --breaking"
             )
-    if code is None:
+    if code is None or new.has_since:  # Its runs are checked on their own versions.
         return report
     live_shapes = replay_by_shape(
         live_histories(http, definition.name, sample=sample), code, other_undo=breaking, http=http
@@ -520,6 +558,7 @@ def shape_json(shape: Shape) -> dict[str, object]:
         "example": shape.example,
         "steps": shape.steps,
         "fits": not shape.divergence,
+        "crashes": shape.crashes,
         "why": next(iter(shape.divergence), ""),
     }
 

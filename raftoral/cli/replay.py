@@ -15,6 +15,10 @@ import typer
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, print_error, refuse
 
 if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator, Sequence
+
+    from raftoral.cli.candidates import Candidate
+    from raftoral.cli.compatibility import Shape
     from raftoral.replay.divergence import Divergence
     from raftoral.runtime.views import HistoryView
     from raftoral.testing.histories import Code
@@ -140,7 +144,8 @@ def replay_check(
     fetch: Annotated[
         bool,
         typer.Option(
-            "--fetch", help="First save a sample of the live runs from --node to that folder."
+            "--fetch",
+            help="First save the live runs from --node to that folder: all with `since`, otherwise a sample.",
         ),
     ] = False,
     node: Url = DEFAULT_URL,
@@ -148,14 +153,14 @@ def replay_check(
 ) -> None:
     """Replay stored histories on new code, without a cluster.
 
-    Exit code 1: a history does not replay, so its run could not migrate to the new code.
+    Exit code 1: with `since`, a run would not continue, so nodes would refuse the code. Otherwise, a history does
+    not replay, so its run could not migrate to the new code.
     """
-    from raftoral.cli.candidates import load_candidates
-    from raftoral.cli.compatibility import Sample, replay_by_shape
+    from raftoral.cli import release_check, render
+    from raftoral.cli.candidates import editable_in, load_candidates
     from raftoral.cli.deploy import shape_json
     from raftoral.cli.sources import required_application
     from raftoral.registry.pyproject import find_application
-    from raftoral.testing.histories import earlier_generations
 
     *files, folder = paths or [required_application().histories]
     is_missing = not Path(folder).is_dir()
@@ -164,46 +169,73 @@ def replay_check(
     if is_missing and not fetch:
         refuse(f"the folder {folder} does not exist; --fetch creates it and saves some histories")
     candidates = load_candidates(files)
+    editable = editable_in(candidates)
     names = {candidate.definition.name for candidate in candidates}
     if fetch:
-        _fetch(node, names, Path(folder))
-    stored = _load_histories(Path(folder), names)
-    results = []
-    for candidate in candidates:
-        histories = [
-            Sample(generation)
-            for history in stored
-            if history.name == candidate.definition.name
-            for generation in (*earlier_generations(history, candidate.definition), history)
-        ]
-        if histories and not candidate.code:
-            print_error(
-                f"warning: {candidate.definition} is not checked, because a bundle has no Python code; "
-                "give its registry"
-            )
-        results.append(
-            (
-                str(candidate.definition),
-                replay_by_shape(histories, candidate.code) if candidate.code else [],
-            )
-        )
+        _fetch(node, names, editable, Path(folder), as_json=as_json)
+    stored = _load_histories(Path(folder), names, editable)
+    fixed = [each for each in candidates if each.definition.name not in editable]
+    results = {str(each.definition): _replay_stored(each, fixed, stored) for each in fixed}
+    for warning in dict.fromkeys(_changed_code(fixed, stored)):
+        print_error(f"warning: {warning}")
+    reports = [release_check.check_folder(Path(folder), each, stored) for each in editable.values()]
     if as_json:
-        from raftoral.cli import render
-
         render.json(
-            {
-                name: [shape_json(shape) for shape in results_of_version]
-                for name, results_of_version in results
-            }
+            {name: [*map(shape_json, shapes)] for name, shapes in results.items()}
+            | {report.name: release_check.report_json(report) for report in reports}
         )
     else:
-        for name, results_of_version in results:
-            count = sum(one.runs for one in results_of_version)
+        for name, shapes in results.items():
+            count = sum(one.runs for one in shapes)
             print(f"{name}: {count or 'no'} {'history' if count == 1 else 'histories'}")
-            for shape in results_of_version:
+            for shape in shapes:
                 print(f"  {shape.line()}")
-    if any(shape.divergence for _, results_of_version in results for shape in results_of_version):
+        for report in reports:
+            release_check.print_report(report)
+    diverges = any(shape.divergence for shapes in results.values() for shape in shapes)
+    if diverges or any(report.is_refused for report in reports):
         raise typer.Exit(1)
+
+
+def _replay_stored(
+    candidate: Candidate, candidates: Sequence[Candidate], stored: Sequence[HistoryView]
+) -> list[Shape]:
+    """Replay histories on a version, except those of a newer version that is among the ``candidates``."""
+    from raftoral.cli.compatibility import Sample, replay_by_shape
+    from raftoral.testing.histories import earlier_generations
+
+    code = candidate.definition
+    newer = {
+        other.version
+        for other, _ in candidates
+        if other.name == code.name and other.version > code.version
+    }
+    histories = [
+        Sample(generation)
+        for history in stored
+        if history.name == code.name
+        for generation in (*earlier_generations(history, code), history)
+        if generation.version not in newer
+    ]
+    if histories and not candidate.code:
+        print_error(
+            f"warning: {code} is not checked, because a bundle has no Python code; give its registry"
+        )
+    return replay_by_shape(histories, candidate.code) if candidate.code else []
+
+
+def _changed_code(candidates: Sequence[Candidate], stored: Sequence[HistoryView]) -> Iterator[str]:
+    """Yield a warning for each Python history whose version a node with these files could not run."""
+    by_version = {(code.name, code.version): code for code, _ in candidates}
+    names = {name for name, _ in by_version}
+    for view in (each for each in stored if each.kind == "python" and each.name in names):
+        if (code := by_version.get((view.name, view.version))) is None:
+            yield f"{view.name} version {view.version} is not in these files, so its live runs would park"
+        elif view.meaning_hash not in code.known_hashes():
+            yield (
+                f"{code} has other code than its histories were recorded with. If that code is still deployed, "
+                f"nodes refuse this one; write since={code.version} to edit it in place"
+            )
 
 
 def _names_code(path: str) -> bool:
@@ -213,9 +245,12 @@ def _names_code(path: str) -> bool:
     return Path(path).exists() or ":" in Path(path).name or path.endswith((".py", ".rwf", SUFFIX))
 
 
-def _fetch(node: str, names: set[str], folder: Path) -> None:
-    """Save the history of one live run of each shape."""
+def _fetch(
+    node: str, names: set[str], editable: Container[str], folder: Path, *, as_json: bool
+) -> None:
+    """Save all live runs of the ``editable`` workflows, and one of each shape of the others."""
     from raftoral.cli.compatibility import live_histories, one_of_each_shape
+    from raftoral.cli.release_check import save_live_runs
     from raftoral.runtime.history.rhx import open_private, write_rhx
 
     try:
@@ -224,24 +259,32 @@ def _fetch(node: str, names: set[str], folder: Path) -> None:
         refuse(f"cannot create {folder}: {error.strerror}")
     with client(node) as http:
         for name in sorted(names):
+            if name in editable:
+                save_live_runs(http, name, folder)
+                continue
             for view in one_of_each_shape(live_histories(http, name)):
                 file = folder / f"{name}@{view.version}-{view.sha256[:12]}.rhx"
                 with open_private(file) as out:
                     out.write(write_rhx(view))
-                print(f"run {view.run_id} saved to {file}")
+                print(f"run {view.run_id} saved to {file}", file=sys.stderr if as_json else None)
 
 
-def _load_histories(folder: Path, names: set[str]) -> list[HistoryView]:
+def _load_histories(folder: Path, names: set[str], editable: Iterable[str]) -> list[HistoryView]:
+    """Return the `.rhx` histories of some workflows. A copy of all live runs supersedes their earlier samples."""
+    from raftoral.cli.release_check import SUFFIX
     from raftoral.errors import UsageError
     from raftoral.testing.histories import load
 
+    copied = {path.stem for path in folder.glob(f"*{SUFFIX}")}
+    current = copied.intersection(editable)
+    samples = {path for name in current for path in folder.glob(f"{name}@*-{'[0-9a-f]' * 12}.rhx")}
     try:
-        views = [load(path) for path in sorted(folder.rglob("*.rhx"))]
+        views = [load(path) for path in sorted({*folder.rglob("*.rhx")} - samples)]
     except UsageError as error:
         refuse(str(error))
-    if not views:
+    if not (views or current):
         refuse(f"{folder} has no histories; --fetch saves some from a cluster")
-    for name in sorted({view.name for view in views} - names):
+    for name in sorted(({view.name for view in views} | copied) - names):
         print_error(
             f"warning: the histories of {name} are not checked, because the files have no workflow of that "
             "name; if it was renamed or removed, its live runs still need its code"

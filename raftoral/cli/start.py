@@ -95,7 +95,9 @@ def _option_annotation(setting: Setting) -> Any:
     """Return the annotation from which Typer builds the option for a setting."""
     default = f" [default: {format_value(setting.default)}]" if setting.default else ""
     is_flag = setting.kind is FLAG
-    names = f"{setting.option}/--no-{setting.name}" if is_flag else setting.option
+    names = (
+        f"{setting.option}/--no-{setting.option.removeprefix('--')}" if is_flag else setting.option
+    )
     option = typer.Option(
         names,
         *_ALIASES.get(setting.name, ()),

@@ -92,30 +92,44 @@ def _read(reader: Reader, key: bytes) -> Accepted | None:
 
 
 # ------------------------------------------------------------------ sources
-def put_source(txn: Transaction, name: str, since: int, version: int, source: str) -> None:
+class Source(NamedTuple):
+    """The text of a function and its `Definition.helpers`."""
+
+    since: int
+    version: int
+    text: str
+    helpers: bytes
+
+    def serves(self, version: int) -> bool:
+        """Return whether the function serves a version."""
+        return self.since <= version <= self.version
+
+
+def put_source(txn: Transaction, name: str, new: Source) -> None:
     """Store the current source of a range of versions. Earlier sources stay for the other deployed versions."""
     kept, without_source = [], {*catalog.version_numbers(txn, name)}
-    for first, last, text in [(since, version, source), *_sources(txn, name)]:
-        if served := {each for each in without_source if first <= each <= last}:
-            kept.append([first, last, text])
+    for source in (new, *_sources(txn, name)):
+        if served := {*filter(source.serves, without_source)}:
+            kept.append(source)
             without_source -= served
     txn.put(_SOURCES + name.encode(), pack_record(kept))
 
 
 def is_editable(reader: Reader, name: str, version: int) -> bool:
     """Return whether a function with ``since`` has served a version, so that its hash does not identify its code."""
-    return any(first <= version <= last for first, last, _ in _sources(reader, name))
+    return any(each.serves(version) for each in _sources(reader, name))
 
 
 def with_current_source(reader: Reader, definition: Definition) -> Definition:
     """Return a definition for display, with the source that a node has last started with."""
-    for first, last, text in _sources(reader, definition.name):
-        if first <= definition.version <= last and definition.kind == "python":
-            return replace(definition, source=text, text_hash=sha256(text.encode()).hexdigest())
+    for source in _sources(reader, definition.name) if definition.kind == "python" else ():
+        if source.serves(definition.version):
+            digest = sha256(source.text.encode()).hexdigest()
+            return replace(definition, source=source.text, text_hash=digest, helpers=source.helpers)
     return definition
 
 
-def _sources(reader: Reader, name: str) -> list[tuple[int, int, str]]:
-    """Return the first version, the last version and the text of each source, newest first."""
+def _sources(reader: Reader, name: str) -> list[Source]:
+    """Return a workflow's sources, newest first."""
     data = reader.get(_SOURCES + name.encode())
-    return [] if data is None else unpack_record(data)
+    return [] if data is None else [Source(*each) for each in unpack_record(data)]

@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 
 from raftoral.codec import DECODE_ERRORS, pack_record, record_reader, trim_defaults, unpack_record
 from raftoral.errors import CorruptionError, UsageError
-from raftoral.formats import supports
+from raftoral.formats import OLDEST, supports
 from raftoral.registry.models import ModelChange, Models, model_changes
 
 if TYPE_CHECKING:
@@ -76,6 +76,11 @@ class Definition:
     def earlier_form(self) -> Definition:
         """Return the definition that release 0.5 computed from the same files."""
         return self
+
+    def known_hashes(self) -> set[str]:
+        """Return the meaning hashes that this and earlier releases compute for this code."""
+        earlier = self.earlier_form()
+        return {each.meaning_hash for each in (self, earlier, earlier.in_format(OLDEST))}
 
     def comparable_to(self, deployed: Definition) -> Definition:
         """Return the `earlier_form` if ``deployed`` is the same code in that form, else this definition."""

@@ -192,6 +192,7 @@ class BlockingCalls(ABC):
     migrate = blocking(Calls.migrate)
     definition = blocking(Calls.definition)
     set_version = blocking(Calls.set_version)
+    live_histories = blocking(Calls.live_histories)
     compare_versions = blocking(Calls.compare_versions)
     backup = blocking_iterator(Calls.backup)
     deploy = blocking(Calls.deploy)

@@ -48,7 +48,7 @@ VOLATILE = {
 READERS = (
     "show", "wait", "watch", "history", "follow", "query", "stops", "list", "changes", "count", "attention",
     "definitions", "definition", "describe", "missing", "schedule", "schedules", "nodes", "status", "queues",
-    "compare_versions", "tokens", "check_token", "metrics", "backup", "stream",
+    "compare_versions", "live_histories", "tokens", "check_token", "metrics", "backup", "stream",
 )  # fmt: skip
 """They are called first, while nothing changes."""
 
@@ -110,6 +110,7 @@ def plausible(node):
         "put_schedule.id": [Own()], "revoke_token.id": [token.id, "rft_0"],
         "delete.id": [started("keep", 1, ended=True), started("idle")],
         "advance_clock.by": ["1d"], "to": [None], "checkpoints": [None, None, {"kept": True}],
+        "live_histories.after": ["", "1/", "2/done-1", "0/"],
         "stream.after": [None, "", f"{'a' * 12}-{1:012}"],
     }  # fmt: skip
     found |= {

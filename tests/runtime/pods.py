@@ -46,7 +46,7 @@ class Pods:
     async def __aexit__(self, *_error):
         await self.stop(*self.engines)
 
-    def start(self, pod, **settings):
+    def start(self, pod, registry=None, **settings):
         """Start a process that joins the running ones, without waiting for it."""
         data = self._folder / str(pod)
         data.mkdir(exist_ok=True)
@@ -69,7 +69,8 @@ class Pods:
             transport,
             lambda: MemoryNodeStore(disk, clock=self._clock.monotonic),
         )
-        self.engines[pod] = Engine(config, Registry(), asyncio.get_running_loop(), environment)
+        registry = registry or Registry()
+        self.engines[pod] = Engine(config, registry, asyncio.get_running_loop(), environment)
         self.starts[pod] = asyncio.create_task(self.engines[pod].start())
 
     async def ready(self, *pods):

@@ -162,6 +162,9 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "schedule.runs": _ROWS,
     "queue.list": _ROWS,
     "version.tally": _each(_each(_row(None, None, _ROWS))),
+    "check.batch": _row(),
+    "check.states": _ROWS,
+    "check.pending": _row(),
     "group.show": _each(_row(_row(), _ROWS)),
     "group.lag": _ROWS,
     "group.voters": _ROWS,
@@ -182,7 +185,7 @@ WITHOUT_FIELDS = """
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
-    run.has_signal run.fork_at run.cut run.child_cut run.evidence
+    check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence
 """
 """The methods that return nothing, one value, or a list of any length."""
 
@@ -306,6 +309,8 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             (cause,) = (await outsider.attention()).causes
             assert (cause.error, cause.examples) == ("Busy", ["failed", scheduled])
             assert (await outsider.compare_versions("job")).only_in_canary[0].runs == 2
+            batches = [await each.live_histories("job", after="1/") for each in (member, outsider)]
+            assert batches[0] == batches[1]
             status = await outsider.status()
             assert (status.groups[1].live_runs, status.groups[1].member) == (1, False)
             assert status.groups[1].behind
@@ -316,8 +321,13 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             assert {(each.done, each.problem) for each in await outsider.compact()} == {(True, "")}
 
     asyncio.run(main())
-    # These two are called only with TLS and only with data folders.
-    assert EXTEND.keys() - responses.keys() <= {"cluster.names", "log.remembered"}
+    # These are called only with TLS, with data folders, for another member's runs, and after a refusal.
+    assert EXTEND.keys() - responses.keys() <= {
+        "cluster.names",
+        "log.remembered",
+        "check.states",
+        "check.pending",
+    }
 
 
 @pytest.mark.long

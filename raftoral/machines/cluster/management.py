@@ -62,7 +62,7 @@ from raftoral.ids import MANAGEMENT, NO_NODE, SLOTS, GroupId, Index, Millis, Nod
 from raftoral.machines import commands, group_time
 from raftoral.machines.base import Unreadable
 from raftoral.machines.cluster import dev_clock, encryption_keys, tokens, zones
-from raftoral.registry import catalog
+from raftoral.registry import accepted, catalog
 from raftoral.registry.canary import Outcomes
 from raftoral.registry.definition import Definition
 
@@ -505,6 +505,8 @@ class Management:
                 case commands.Enact(name, version):
                     catalog.enact(txn, name, version, now)
                     return ["ok"], ()
+                case commands.AcceptCode() as accept:
+                    return _accept_code(txn, accept)
                 case commands.AddToken() as token:
                     tokens.add(txn, now - dev_clock.offset(txn), token)
                     return ["ok"], ()
@@ -891,7 +893,18 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
     txn.delete(b"q/" + key)
     for group in groups(txn):
         _forget_member(txn, group, node_id)
+    accepted.forget_node(txn, node_id)
     return ["ok"], (TopologyChanged(), NodeForgotten(node_id))
+
+
+def _accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Sequence[Event]]:
+    present = [each.id for each in nodes(txn)]
+    if code.node in present:
+        record = accepted.Accepted(code.is_forced, max(present))
+        accepted.add(txn, code.name, code.digest, code.node, record)
+        source = accepted.Source(code.since, code.version, code.source, code.helpers)
+        accepted.put_source(txn, code.name, source)
+    return ["ok"], ()
 
 
 def _amend(

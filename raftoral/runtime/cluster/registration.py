@@ -11,26 +11,25 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.errors import Unavailable, UsageError
+from raftoral.errors import UsageError
 from raftoral.formats import MIGRATED, NEWEST
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.cluster import management
 from raftoral.machines.commands import REPLICAS, AddNode, FormCluster, MoveNode
+from raftoral.runtime.base.routing import retry_unavailable
 from raftoral.runtime.cluster.joining import FOUNDER
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Callable, Iterable
 
     from raftoral.groups.host import Host
     from raftoral.machines.command_codec import Command
-    from raftoral.registry.definition import Definition
+    from raftoral.replay.effects import Workflow
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.storage.base import Identity
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftoral.node")
 
@@ -53,7 +52,7 @@ async def register_node(host: Host, me: Identity, config: NodeConfig, groups: in
     if config.groups is not None:
         await propose(FormCluster(me.cluster, config.groups))
     else:
-        await _retry_unavailable(partial(host.read_barrier, MANAGEMENT, timeout=timeout_s))
+        await retry_unavailable(partial(host.read_barrier, MANAGEMENT, timeout=timeout_s))
     known = management.node(host.groups[MANAGEMENT].state, me.node)
     addresses = config.reachable_at, config.http
     if known is not None and (known.address, known.http) != addresses:
@@ -95,15 +94,17 @@ async def wait_for_replicas(host: Host, expect: int, report_waiting: Callable[[s
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def deploy_all(definitions: Iterable[Definition], service: DefinitionService) -> list[str]:
+async def deploy_all(
+    workflows: Iterable[Workflow[Any, Any]], service: DefinitionService
+) -> list[str]:
     """Deploy the application's Python workflows, and return the error messages of those that are refused.
 
     This node does not own runs of a refused workflow.
     """
     refused = []
-    for definition in definitions:
+    for workflow in workflows:
         try:
-            await _retry_unavailable(partial(service.deploy, definition))
+            await retry_unavailable(partial(service.deploy_own, workflow))
         except UsageError as error:
             refused.append(str(error))
             log.warning("%s", error)
@@ -113,14 +114,6 @@ async def deploy_all(definitions: Iterable[Definition], service: DefinitionServi
 async def _propose_with_retry(host: Host, timeout_s: float, command: Command) -> None:
     """Propose a command in group 0, retrying while it is unavailable. Raises `UsageError` if it is refused."""
     request = partial(host.propose, MANAGEMENT, command.encode(), timeout=timeout_s)
-    result = await _retry_unavailable(request)
+    result = await retry_unavailable(request)
     if result[0] == "refused":
         raise UsageError(result[2])
-
-
-async def _retry_unavailable(request: Callable[[], Awaitable[T]]) -> T:
-    while True:
-        try:
-            return await request()
-        except Unavailable:
-            await asyncio.sleep(PAUSE_SECONDS)

@@ -64,7 +64,7 @@ class Replays:
 
     async def describe(self, name: str, version: int | None) -> WorkflowView:
         """Return a deployed version with its diagram."""
-        definition = await self._definitions.find(name, version)
+        definition = await self._definitions.show(name, version)
         schemas = await self._schemas(definition)
         async with self._lock:
             response = await self._process_for(definition, schemas).request(
@@ -87,7 +87,7 @@ class Replays:
             raise InvalidInput(
                 f"request 1 to {WINDOW_MAX} events, counted from 1, not {first} to {last}"
             )
-        definition = await self._definitions.find(run.name, run.version)
+        definition = await self._definitions.show(run.name, run.version)
         key = [str(definition), run.id, run.generation, run.started_at]
         schemas = await self._schemas(definition)
         async with self._lock:

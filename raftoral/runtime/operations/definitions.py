@@ -14,7 +14,7 @@ from raftoral.runtime.canary_views import ComparisonView
 from raftoral.runtime.operations import arguments, responses
 from raftoral.runtime.operations.arguments import Author, Kind, Name, Version, Wire, list_of
 from raftoral.runtime.operations.base import Operation
-from raftoral.runtime.views import DefinitionView, WorkflowView
+from raftoral.runtime.views import DefinitionView, HistoryBatch, WorkflowView
 
 if TYPE_CHECKING:
     from raftoral.registry import definition as stored
@@ -227,3 +227,26 @@ class CompareVersions(
     version: VersionOrNewest = None
     max_failed: MaxFailed = None
     min_runs: MinRuns = None
+
+
+class LiveHistories(
+    Operation[HistoryBatch],
+    route="GET /v1/live-histories/{name}",
+    scope="read values",
+    response=responses.LiveHistories,
+):
+    """Return a batch of a workflow's live runs, for `raftoral replay-check` and `raftoral deploy`.
+
+    Pass each response's `after` until it is empty. Encrypted runs stay encrypted unless `decrypt` is set.
+    """
+
+    name: Name
+    after: str = ""
+    decrypt: bool = False
+    exact = False
+
+    def response_of(self, result: HistoryBatch) -> responses.LiveHistories:
+        return responses.LiveHistories(b64encode(result.data).decode(), result.after)
+
+    def result_of(self, response: responses.LiveHistories) -> HistoryBatch:
+        return HistoryBatch(b64decode(response.data), response.after)

@@ -37,6 +37,14 @@ class Missing(SimpleNamespace):
 
 
 @_response
+class LiveHistories(SimpleNamespace):
+    """A batch of live runs (base64). `after` selects the next batch, and is empty in the last one."""
+
+    data: Secret[str]
+    after: Public[str]
+
+
+@_response
 class StoredDefinition(SimpleNamespace):
     """A deployed version: its source and its complete stored form (base64)."""
 

@@ -38,6 +38,7 @@ EXEMPT = {
     "ClusterCalls.show_clock": "reads no run",
     "ClusterCalls.advance_clock": "only in development mode; see tests/runtime/cluster/test_dev_clock.py",
     "ClusterCalls.finish_upgrade": "needs nodes of an earlier release; see tests/golden",
+    "ClusterCalls.live_histories": "only reads; see tests/runtime/definitions/test_release_check.py",
     "ClusterCalls.backup": "a restore loses acknowledged requests by design; see `make drill`",
     "ClusterCalls.amend(signature)": "decides who may deploy, and changes no run",
     "ClusterCalls.deploy_all(signature)": "decides who may deploy, and changes no run",

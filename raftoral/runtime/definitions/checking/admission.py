@@ -1,0 +1,226 @@
+"""Admits an application's code with ``since`` to a node: checks it if it is new there, and records it.
+
+Invariants: until its code is admitted, a node votes, but owns no run and acts as if it lacked that code. A refusal
+records nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raftoral.errors import DefinitionRefused, Unavailable
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.cluster import management
+from raftoral.machines.commands import AcceptCode
+from raftoral.registry import accepted
+from raftoral.registry.definition import python_definition
+from raftoral.runtime.base.routing import retry_unavailable
+from raftoral.runtime.definitions.checking.batches import Batch, decrypt_batch
+from raftoral.runtime.definitions.checking.check import check_release
+from raftoral.runtime.definitions.checking.reading import NEEDS_UPGRADE
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable
+
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.registry.loader import Loader
+    from raftoral.replay.effects import Workflow
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.config import NodeConfig
+    from raftoral.runtime.definitions.checking.reading import BatchReader
+    from raftoral.runtime.definitions.checking.reports import Report
+    from raftoral.runtime.execution.replays.guard import Guard
+    from raftoral.values import Value
+
+log = logging.getLogger("raftoral.node")
+
+Functions: TypeAlias = "list[Workflow[Any, Any]]"
+
+LISTED_RUNS_MAX: Final = 20
+POLL_S: Final = 0.2
+UNREADABLE_AFTER_S: Final = 30.0
+"""How long a group may be unavailable, while group 0 is available, before the check skips its runs."""
+ABSENT_PEER_S: Final = 15.0
+"""How long a refusing node waits for a peer that has not started yet."""
+UPGRADE_LINGER_S: Final = 3.0
+"""How long it keeps voting before the upgrade is finished, when it cannot ask its peers."""
+
+_ENCRYPTED: Final = (
+    "`raftoral replay-check --fetch` shows the reason, which may quote encrypted values"
+)
+
+
+class Admission:
+    """One node's decisions on its own code. Call all methods on the node's loop."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        routing: Routing,
+        reader: BatchReader,
+        loader: Loader,
+        guard: Guard,
+    ) -> None:
+        self._config = config
+        self._routing = routing
+        self._reader = reader
+        self._loader = loader
+        self._guard = guard
+        self._unreadable: set[GroupId] = set()
+        self._forced: set[str] = set()
+        """The workflows whose refusal is overridden."""
+        self._has_refused = False
+        # The local replica is enough, so a restart on unchanged code does not depend on group 0's leader.
+        loader.unchecked = frozenset(
+            name for name, functions in self._functions().items() if self._needs_check(functions)
+        )
+        routing.serve("check.pending", self._serve_pending)
+
+    def _functions(self) -> dict[str, Functions]:
+        return accepted.editable_functions(self._loader.declared_workflows())
+
+    def _record_of(self, functions: Functions) -> accepted.Accepted | None:
+        name, digest = functions[0].name, accepted.digest_of(functions)
+        return accepted.find(self._routing.topology, name, digest, self._routing.node)
+
+    def _needs_check(self, functions: Functions) -> bool:
+        if not self._routing.supports("since"):
+            return True
+        record = self._record_of(functions)
+        return not self._config.dev and (record is None or record.is_forced)
+
+    async def check_at_start(self, show_progress: Callable[[str], None]) -> None:
+        """Check the application's code. Raises `DefinitionRefused` once no starting peer needs this node's vote."""
+        seen = {*self._routing.peers()}
+        try:
+            await self._check(self._functions().values(), show_progress)
+        except DefinitionRefused:
+            self._has_refused = True
+            show_progress("its code is refused; it stops when the other nodes have checked theirs")
+            await self._wait_for_peers(seen)
+            raise
+
+    async def check_addition(self, workflow: Workflow[Any, Any]) -> None:
+        """Check a function that is about to be added to a running node. Raises `DefinitionRefused`."""
+        if not self._routing.supports("since"):
+            raise DefinitionRefused(NEEDS_UPGRADE)
+        if not self._config.dev:
+            self._unreadable.clear()
+            functions = accepted.editable_functions([*self._loader.declared_workflows(), workflow])
+            await self._check([functions[workflow.name]], lambda _: None)
+
+    async def record(self) -> None:
+        """Record in group 0 that this node runs its code, which has been checked and deployed."""
+        for name, functions in self._functions().items():
+            for function in functions:
+                if function.since:
+                    command = AcceptCode(
+                        name,
+                        accepted.digest_of(functions),
+                        self._routing.node,
+                        function.since,
+                        function.version,
+                        python_definition(function).source,
+                        python_definition(function).helpers,
+                        name in self._forced,
+                    ).encode()
+                    await retry_unavailable(partial(self._routing.propose, MANAGEMENT, command))
+
+    async def _check(
+        self, workflows: Iterable[Functions], show_progress: Callable[[str], None]
+    ) -> None:
+        refused = []
+        for functions in filter(self._needs_check, workflows):
+            name = functions[0].name
+            if not self._routing.supports("since"):
+                raise DefinitionRefused(f"workflow {name}: {NEEDS_UPGRADE}")
+            report = await check_release(functions, self._batches(name, show_progress), self._guard)
+            if self._routing.encryption.is_on:
+                report.incompatible = [
+                    each._replace(reason=_ENCRYPTED) for each in report.incompatible
+                ]
+            for warning in report.warnings:
+                log.warning("%s", warning)
+            if not report.is_refused:
+                log.info("%s", "; ".join([*report.lines(), *report.notes]))
+            elif self._config.allow_incompatible_runs or self._record_of(functions):
+                self._force(report)
+            else:
+                refused += report.lines(LISTED_RUNS_MAX)
+        if refused:
+            refused.append(
+                "Correct the code, or start the previous code. To start anyway and park those runs, "
+                "set --allow-incompatible-runs"
+            )
+            raise DefinitionRefused("this code is refused").quoting("\n  ".join(refused))
+
+    def _force(self, report: Report) -> None:
+        """Accept refused code, but keep it from the runs that it would fail or compensate wrongly."""
+        self._forced.add(report.name)
+        for run in report.incompatible:
+            self._loader.incompatible_runs[run.key] = (
+                f"the code was accepted with --allow-incompatible-runs, although {run}; {run.remedy}"
+            )
+        lines = "\n  ".join(report.lines(LISTED_RUNS_MAX))
+        log.warning("this code is accepted only because of --allow-incompatible-runs:\n  %s", lines)
+
+    async def _batches(
+        self, name: str, show_progress: Callable[[str], None]
+    ) -> AsyncIterator[Batch]:
+        batch, count = await retry_unavailable(partial(self._reader.read, name, "")), 0
+        yield batch
+        while batch.after:
+            group, _ = self._reader.parse_cursor(batch.after)
+            show_progress(
+                f"it is checking the live runs of {name} on its code: {count:,} so far, "
+                f"in group {group} of {len(self._routing.groups())}"
+            )
+            batch = await self._read(name, group, batch.after)
+            count += sum(not run.is_completed for run in batch.runs)
+            yield await decrypt_batch(batch, self._routing.encryption.sealer)
+
+    async def _read(self, name: str, group: GroupId, cursor: str) -> Batch:
+        now = asyncio.get_running_loop().time
+        failing_since = now()
+        while group not in self._unreadable:
+            with suppress(Unavailable):
+                return await self._reader.read(name, cursor)
+            if not await self._has_majority():
+                failing_since = now()  # A node that is cut off must not skip every group.
+            elif now() - failing_since > UNREADABLE_AFTER_S:
+                self._unreadable.add(group)
+            await asyncio.sleep(POLL_S)
+        warning = f"the check skips runs of {name} in group {group}, which is unavailable"
+        return Batch(self._reader.cursor_after(group), unreadable=warning)
+
+    async def _has_majority(self) -> bool:
+        with suppress(Unavailable):
+            await self._routing.barrier(MANAGEMENT)
+            return True
+        return False
+
+    async def _wait_for_peers(self, seen: set[NodeId]) -> None:
+        """Keep voting while other nodes check their code. If all stopped as they refuse, the last would hang."""
+        if not self._routing.supports("since"):
+            await asyncio.sleep(UPGRADE_LINGER_S if seen else 0)
+            return
+        now = asyncio.get_running_loop().time
+        deadline = now() + ABSENT_PEER_S
+        pending: set[NodeId] = set()
+        while True:
+            responses = await self._routing.call_all("check.pending", self._serve_pending, [])
+            # A peer that is too busy to respond keeps its last state.
+            pending = (pending - responses.keys()) & {*self._routing.peers()}
+            pending |= {node for node, (is_pending, *_) in responses.items() if is_pending}
+            seen |= responses.keys()
+            absent = {each.id for each in management.nodes(self._routing.topology)} - seen
+            if not (pending or (absent and now() < deadline)) or not await self._has_majority():
+                return
+            await asyncio.sleep(POLL_S)
+
+    async def _serve_pending(self) -> Value:
+        return [bool(self._loader.unchecked) and not self._has_refused]

@@ -1,0 +1,106 @@
+"""The input of the release check: a workflow's runs and versions, in batches.
+
+A batch has one encoding between nodes, in the API and in the files of `raftoral replay-check`. A new field needs a
+default; readers ignore the fields that they do not know.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple, cast
+
+from raftoral.codec import DECODE_ERRORS, pack, pack_record, record_reader, unpack_trusted
+from raftoral.errors import CodecFailed, CorruptionError
+from raftoral.replay.history import without_secrets
+from raftoral.runtime.base.sealing import Sealer
+from raftoral.runtime.execution.replays.trial_inputs import plain_events
+
+
+class RunKey(NamedTuple):
+    """Identifies a run until it is retried or migrated, or its id is used again."""
+
+    id: str
+    version: int
+    generation: int = 0
+    started_at: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RunCopy:
+    """What the check needs of one run."""
+
+    key: RunKey
+    meaning_hash: str
+    events: Sequence[bytes] = ()
+    """Its history, and then the events of its open steps that are stored outside it."""
+    reused: Sequence[tuple[Sequence[bytes], Sequence[str]]] = ()
+    """The fields of each `ReusedHistory`."""
+    signals: Sequence[tuple[str, bytes]] = ()
+    """The name and the packed payload of each unread signal."""
+    pending: Mapping[str, str] = field(default_factory=dict)
+    """As in `CodeChange`."""
+    may_be_failing: bool = False
+    """Whether its own code may stop or fail it after these events too."""
+    is_completed: bool = False
+    is_encrypted: bool = False
+    unreadable: str = ""
+    """Why it cannot be replayed on any code. This quotes no values."""
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """A part of the input. ``after`` is the cursor of the next batch; empty in the last one."""
+
+    after: str = ""
+    versions: Sequence[tuple[bytes, int]] = ()
+    """Each deployed definition without its source, and its share of the new runs. Only the first batch has them."""
+    runs: Sequence[RunCopy] = ()
+    schedules: Sequence[tuple[str, int]] = ()
+    """The id and the version of each schedule that pins one."""
+    failed: Mapping[int, int] = field(default_factory=dict)
+    """The number of failed runs by version."""
+    unreadable: str = ""
+    """Which runs are missing, and why."""
+
+    def encode(self) -> bytes:
+        """Serialize the batch."""
+        return pack_record([self])
+
+    def export(self) -> bytes:
+        """Serialize the batch without the secrets of callback tokens, for use outside the cluster."""
+        return without_secrets(self.encode())
+
+
+_read_batch: Final = record_reader(tuple[Batch])
+
+
+def decode_batch(data: bytes) -> Batch:
+    """Parse a batch. Raises `CorruptionError`."""
+    try:
+        return cast("Batch", _read_batch(data)[0])
+    except DECODE_ERRORS as error:
+        raise CorruptionError(f"these bytes hold no batch of histories: {error}") from None
+
+
+async def decrypt_batch(batch: Batch, get_sealer: Callable[[], Sealer]) -> Batch:
+    """Return a batch in plaintext. A run that cannot be decrypted becomes ``unreadable``."""
+    runs = [await _decrypt(run, get_sealer) if run.is_encrypted else run for run in batch.runs]
+    return replace(batch, runs=runs)
+
+
+async def _decrypt(run: RunCopy, get_sealer: Callable[[], Sealer]) -> RunCopy:
+    try:
+        sealer = get_sealer()
+        return replace(
+            run,
+            events=await plain_events(sealer, run.events),
+            reused=[(await plain_events(sealer, events), steps) for events, steps in run.reused],
+            signals=[
+                (name, pack(await sealer.open(unpack_trusted(payload)), floats=True))
+                for name, payload in run.signals
+            ],
+            is_encrypted=False,
+        )
+    except CodecFailed as error:
+        return RunCopy(
+            run.key, run.meaning_hash, is_completed=run.is_completed, unreadable=str(error)
+        )

@@ -1,0 +1,298 @@
+"""Decides whether code with ``since`` may be released. `replay-check`, `deploy` and a node all call `check_release`.
+
+A run continues if its version is served, and `raftoral.replay.compatibility` finds it compatible with that version.
+The code that wrote its history is gone, so the decision rests on what the run has recorded.
+"""
+
+from __future__ import annotations
+
+import inspect
+import shlex
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import unpack_trusted
+from raftoral.ids import RunId
+from raftoral.registry.app import Registry
+from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
+from raftoral.registry.loader import Loader
+from raftoral.replay import compatibility
+from raftoral.replay.compatibility import Fit, Move, NewCode, ReusedHistory, Verdict
+from raftoral.replay.failures import failure_of
+from raftoral.replay.history import RunStarted, decode
+from raftoral.replay.rules import rules_of
+from raftoral.runtime.definitions.checking.reports import IncompatibleRun, Report
+from raftoral.runtime.execution.replays.guard import TRIAL, TooSlow
+from raftoral.runtime.execution.replays.watchdog import StepTooLong
+from raftoral.runtime.explanations import plural
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterable, Iterator, Sequence
+
+    from raftoral.replay.effects import Workflow
+    from raftoral.runtime.definitions.checking.batches import Batch, RunCopy
+    from raftoral.runtime.execution.replays.guard import Guard
+    from raftoral.runtime.execution.replays.watchdog import Watchdog
+
+STEP_LIMIT_S: Final = 5.0
+"""How long the code may compute between two steps. It is the same everywhere, whatever a node's settings."""
+ABORTS_MAX: Final = 3
+"""After this many runs have exceeded that limit, the others are not replayed."""
+EXAMPLES_MAX: Final = 3
+
+_FIXED_OPTIONS: Final = ("parameters", "search", "retention", "id_retention")
+
+
+async def check_release(
+    functions: Sequence[Workflow[Any, Any]], batches: AsyncIterable[Batch], guard: Guard
+) -> Report:
+    """Check all ``functions`` of one workflow against its plaintext ``batches``."""
+    check = _Check(functions, guard)
+    async for batch in batches:
+        await check.add(batch)
+    return check.finish()
+
+
+class _Check:
+    """The state of one `check_release`."""
+
+    def __init__(self, functions: Sequence[Workflow[Any, Any]], guard: Guard) -> None:
+        self._functions = functions
+        self._newest = max(functions, key=lambda each: each.version)
+        self._name = self._newest.name
+        self._loader = Loader(Registry(workflows=functions, lint=False))
+        self._served = {
+            version: code for each in functions for version, code in each.by_version().items()
+        }
+        self._guard = guard
+        self._report = Report(self._name)
+        self._deployed: dict[int, Definition] = {}
+        self._is_unchanged: dict[int, bool] = {}
+        """For each deployed version that is served, whether its code is what was deployed."""
+        self._in_use: set[int] = set()
+        """The versions that have live runs, a share or a schedule."""
+        self._failed: Counter[int] = Counter()
+        self._unchecked: dict[str, list[str]] = {}
+        self._diverged_completed: list[str] = []
+        self._aborts = 0
+
+    async def add(self, batch: Batch) -> None:
+        for data, share in batch.versions:
+            self._add_version(Definition.decode(data), share)
+        for schedule, version in batch.schedules:
+            self._in_use.add(version)
+            if self._is_dropped(version):
+                self._report.conflicts.append(
+                    f"schedule {schedule} starts {self._name} version {version}, which no function serves; "
+                    f"change the schedule, or write since={version}"
+                )
+        self._failed.update(batch.failed)
+        if batch.unreadable:
+            self._report.warnings.append(batch.unreadable)
+        remaining = [run for run in batch.runs if self._select(run)]
+        while remaining and self._aborts < ABORTS_MAX:
+            verdicts = await self._replay_some(remaining)
+            for run, verdict in zip(remaining, verdicts, strict=False):
+                self._add_verdict(run, verdict)
+            del remaining[: len(verdicts)]
+        for run in remaining:
+            self._skip(run, f"the code has computed for too long in {ABORTS_MAX} other runs")
+
+    def finish(self) -> Report:
+        report = self._report
+        report.incompatible.sort()
+        report.conflicts += self._version_conflicts()
+        report.warnings += self._warnings()
+        since = self._newest.since
+        needed = min([*self._in_use, self._newest.version])
+        if since and needed > since and self._deployed and not report.is_refused:
+            report.notes.append(
+                f"no live run, share or schedule needs {self._name} below version {needed}; "
+                f"you can write since={needed}"
+            )
+        return report
+
+    # -------------------------------------------------------------- versions
+    def _add_version(self, deployed: Definition, share: int) -> None:
+        version = deployed.version
+        self._deployed[version] = deployed
+        if (code := self._served.get(version)) and deployed.kind == "python":
+            local = python_definition(code)
+            is_same = local.meaning_hash == deployed.meaning_hash
+            self._is_unchanged[version] = is_same or not describe_changes(deployed, local)
+        if share:
+            self._in_use.add(version)
+        if share and self._is_dropped(version):
+            self._report.conflicts.append(
+                f"{deployed} takes {share} % of the new runs, and no function serves it; write since={version} "
+                "until a newer version takes them all"
+            )
+
+    def _is_python(self, version: int) -> bool:
+        return version not in self._deployed or self._deployed[version].kind == "python"
+
+    def _is_dropped(self, version: int) -> bool:
+        is_missing = version not in self._served and version < self._newest.version
+        return is_missing and self._is_python(version)
+
+    def _version_conflicts(self) -> Iterator[str]:
+        """Yield why the catalog cannot describe a function under its highest version."""
+        highest = max(self._deployed, default=0)
+        remedy = f"write version={max(highest, self._newest.version) + 1}"
+        for local in (python_definition(each) for each in self._functions if each.since):
+            deployed = self._deployed.get(local.version)
+            if deployed is None:
+                if local.version == self._newest.version < highest:
+                    yield f"{local} is not deployed, and version {highest} is; {remedy}"
+            elif deployed.kind != "python":
+                yield f"{local} is deployed as `.rwf` code; {remedy}"
+            else:
+                old, new = Interface.of(deployed), Interface.of(local)
+                for option in _FIXED_OPTIONS:
+                    if getattr(old, option) != getattr(new, option):
+                        yield f"the code changes the `{option}` of {local}; {remedy}"
+
+    def _warnings(self) -> Iterator[str]:
+        for reason, ids in self._unchecked.items():
+            yield f"the check skips {self._some(ids, 'run')}: {reason}"
+        if self._diverged_completed:
+            yield (
+                f"the code does not replay {self._some(self._diverged_completed, 'completed run')}. A live run "
+                "that takes the same steps during the rollout would park"
+            )
+        for version, count in sorted(self._failed.items()):
+            if self._is_dropped(version):
+                yield (
+                    f"{self._name} version {version} has {plural(count, 'failed run')}, and no function serves "
+                    "it; a retry then needs `--version`"
+                )
+
+    def _some(self, ids: list[str], noun: str) -> str:
+        examples = ", ".join(sorted(ids)[:EXAMPLES_MAX]) + ", ..." * (len(ids) > EXAMPLES_MAX)
+        return f"{plural(len(ids), noun)} of {self._name} ({examples})"
+
+    # -------------------------------------------------------------- runs
+    def _select(self, run: RunCopy) -> bool:
+        """Return whether a run must be replayed. Otherwise, record its result."""
+        version = run.key.version
+        code = self._served.get(version)
+        is_served = code is not None and bool(code.since or self._has_own_code(run))
+        if not self._is_python(version):
+            return False
+        if run.is_completed:
+            return is_served and bool(run.events)
+        self._in_use.add(version)
+        if not is_served:
+            self._report.incompatible.append(self._without_code(run))
+        elif run.unreadable:
+            self._skip(run, run.unreadable)
+        return is_served and not run.unreadable
+
+    def _has_own_code(self, run: RunCopy) -> bool:
+        """Return whether a run's version is served by the very code that was deployed."""
+        if (is_unchanged := self._is_unchanged.get(run.key.version)) is not None:
+            return is_unchanged
+        return python_definition(self._served[run.key.version]).meaning_hash == run.meaning_hash
+
+    def _without_code(self, run: RunCopy) -> IncompatibleRun:
+        version, newest = run.key.version, self._newest.version
+        if (code := self._served.get(version)) is not None:
+            reason = f"the function of version {version} has changed, and has no `since`"
+            remedy = f"restore `{code.__name__}`, or give it since={version}"
+        else:
+            reason = f"no function serves version {version}"
+            remedy = (
+                f"keep {'since' if version < newest else 'version'}={version} until those runs have ended, or "
+                f"move them: `raftoral migrate {shlex.quote(self._name)} --from {version} --to {newest}`"
+            )
+        return IncompatibleRun(run.key, reason, _first_line(code or self._newest), remedy)
+
+    def _skip(self, run: RunCopy, reason: str) -> None:
+        if not run.is_completed:
+            self._report.unchecked += 1
+            self._unchecked.setdefault(reason, []).append(run.key.id)
+
+    async def _replay_some(self, runs: Sequence[RunCopy]) -> list[Verdict]:
+        """Return the verdicts of ``runs`` from one job, which ends at the first run that is aborted."""
+        verdicts: list[Verdict] = []
+
+        def job(watchdog: Watchdog) -> None:
+            for run in watchdog.each([*runs]):
+                verdict = self._verdict(run)
+                if watchdog.aborts:  # The code has caught it.
+                    return
+                verdicts.append(verdict)
+
+        try:
+            await self._guard.run_job((TRIAL, self._name, 0), job, STEP_LIMIT_S)
+        except TooSlow as error:
+            self._aborts += 1
+            return [*verdicts, Verdict(Fit.CANNOT_TELL, f"a step {error.reason}")]
+        return verdicts
+
+    def _verdict(self, run: RunCopy) -> Verdict:
+        """Replay a run on the code of its version. This runs in a job."""
+        code = python_definition(self._served[run.key.version])
+        move = Move(
+            RunId(run.key.id),
+            run.events,
+            [ReusedHistory(*each) for each in run.reused],
+            replay_only=run.is_completed,
+            pending=run.pending,
+            is_broken=run.may_be_failing,
+            is_edit=not self._has_own_code(run),
+        )
+        new = NewCode(self._loader.start(code), partial(self._loader.check_started, code))
+        try:
+            verdict = compatibility.check(move, new, None)
+            if verdict.fits and run.signals:
+                started = decode(run.events[0])
+                assert isinstance(started, RunStarted), "every history starts with RunStarted"
+                signals = [(name, unpack_trusted(payload)) for name, payload in run.signals]
+                if why := self._loader.why_set_aside(None, code, signals, rules_of(started.rules)):
+                    return Verdict(Fit.DIFFERS, why)
+        except StepTooLong:
+            raise
+        except BaseException as error:  # Even a KeyboardInterrupt comes from the application here.
+            name, message, _ = failure_of(error)
+            return Verdict(Fit.CANNOT_TELL, f"the replay fails: {name!s}: {message!s}")
+        return verdict
+
+    def _add_verdict(self, run: RunCopy, verdict: Verdict) -> None:
+        if verdict.fits:
+            self._report.compatible += not run.is_completed
+        elif run.is_completed:
+            self._diverged_completed.append(run.key.id)
+        else:
+            code = self._served[run.key.version]
+            reason = " ".join(map(str.strip, verdict.reason.splitlines()))
+            line = verdict.line if verdict.line[-1:].isdecimal() else _first_line(code)
+            remedy = self._remedy(verdict)
+            self._report.incompatible.append(IncompatibleRun(run.key, reason, line, remedy))
+
+    def _remedy(self, verdict: Verdict) -> str:
+        version = max(
+            max(self._deployed, default=0) + 1,
+            self._newest.version,
+            *(each + 1 for each in self._in_use),
+        )
+        if verdict.crashes:
+            return "correct the line that raises the exception"
+        if verdict.is_compensation:
+            return (
+                "keep the deployed function unchanged until those runs have left their sagas; meanwhile, edit a "
+                f"copy with version={version}, since={version}"
+            )
+        guarded = f"write version={version}, and keep the old code for `run_version() < {version}`"
+        if verdict.divergence is not None and verdict.divergence.cause == "arguments":
+            return (
+                "if a `Compute` may keep its recorded result, add `.allow_changed_arguments()` to it; "
+                f"otherwise {guarded}"
+            )
+        return f"if the change is intended, {guarded}"
+
+
+def _first_line(workflow: Workflow[Any, Any]) -> str:
+    code = inspect.unwrap(workflow.function).__code__
+    return f"{code.co_filename}:{code.co_firstlineno}"

@@ -1,0 +1,250 @@
+"""Reads the batches of the release check from all groups. This runs no workflow code.
+
+A cursor is ``GROUP/RUN``: the group that is being read, and the last live run that was visited there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from hashlib import sha256
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import pack
+from raftoral.errors import InvalidInput, RaftoralError, Unavailable, UsageError
+from raftoral.ids import MANAGEMENT, GroupId, NodeId, RunId
+from raftoral.machines import keyspace
+from raftoral.machines.records import counters, runs
+from raftoral.machines.runs import listing, mail, restored_runs
+from raftoral.machines.schedules import schedules
+from raftoral.owner.stalls import CRASH_REASON
+from raftoral.registry import catalog
+from raftoral.replay.code_changes import is_failing
+from raftoral.runtime.definitions.checking.batches import (
+    Batch,
+    RunCopy,
+    RunKey,
+    decode_batch,
+    decrypt_batch,
+)
+from raftoral.runtime.execution.driver import live_runs
+from raftoral.runtime.execution.replays.replayer import SLOW_REASON
+from raftoral.runtime.execution.replays.reused_steps import histories_to_reuse
+from raftoral.runtime.views import HistoryBatch
+from raftoral.runtime.visibility import owner_views
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.driver.executor import Executor
+    from raftoral.values import Value
+
+VISITED_MAX: Final = 200
+"""How many live runs, of any workflow, one batch visits. The node's loop waits for that."""
+BATCH_BYTES: Final = 256 * 1024
+"""A batch ends with the run that makes its histories exceed this size."""
+PART_BYTES: Final = 512 * 1024
+KEEP_PARTS_S: Final = 60.0
+"""A batch that exceeds one peer message is sent in parts, and kept for this long after each."""
+COMPLETED_MAX: Final = 3
+"""How many completed runs each group contributes."""
+
+NEEDS_UPGRADE: Final = (
+    "`since` needs the upgrade to release 0.6 to be finished. Run the code without `since` on all nodes, "
+    "then `raftoral upgrade --finish`"
+)
+
+
+class BatchReader:
+    """One node's source of batches, for itself, its peers and its API."""
+
+    def __init__(self, routing: Routing, executors: Mapping[GroupId, Executor]) -> None:
+        self._routing = routing
+        self._executors = executors
+        self._large: dict[bytes, tuple[bytes, asyncio.TimerHandle]] = {}
+        routing.serve("check.batch", self._serve_batch)
+        routing.serve("check.part", self._serve_part)
+        routing.serve("check.states", self._serve_states)
+
+    async def export(self, name: str, after: str, *, decrypt: bool) -> HistoryBatch:
+        """Return a batch for a caller of the API."""
+        batch = await self.read(name, after)
+        if decrypt:
+            batch = await decrypt_batch(batch, self._routing.encryption.sealer)
+        return HistoryBatch(batch.export(), batch.after)
+
+    async def read(self, name: str, after: str) -> Batch:
+        """Return the batch at a cursor, as stored; the first one for "". Raises `Unavailable`."""
+        if not after:
+            await self._routing.barrier(MANAGEMENT)
+        if not self._routing.supports("since"):
+            raise UsageError(NEEDS_UPGRADE)
+        if not after:
+            return self._first_batch(name)
+        group, last = self.parse_cursor(after)
+
+        async def fetch(node: NodeId, _groups: list[GroupId]) -> Batch:
+            if node == self._routing.node:
+                return await self._read_here(group, name, last)
+            response: Any = await self._routing.call(node, "check.batch", [group, name, last])
+            key, size, first, *_ = response
+            data = bytearray(first)
+            while len(data) < size:
+                response = await self._routing.call(node, "check.part", [key, len(data)])
+                data += response
+            return decode_batch(bytes(data))
+
+        return (await self._routing.gather_groups(fetch, [group]))[0]
+
+    def parse_cursor(self, cursor: str) -> tuple[GroupId, str]:
+        """Return the parts of a cursor. Raises `InvalidInput`."""
+        number, separator, last = cursor.partition("/")
+        if not separator or number not in map(str, self._routing.groups()):
+            raise InvalidInput(f"after must come from the previous batch, not be {cursor!r:.60}")
+        return GroupId(int(number)), last
+
+    def cursor_after(self, group: GroupId) -> str:
+        """Return the cursor at which the next group starts; "" after the last group."""
+        return next((f"{each}/" for each in self._routing.groups() if each > group), "")
+
+    def _first_batch(self, name: str) -> Batch:
+        topology = self._routing.topology
+        shares = catalog.shares(topology, name)
+        versions = [
+            (replace(deployed, source="", helpers=b"").encode(), shares.get(number, 0))
+            for number in catalog.version_numbers(topology, name)
+            if (deployed := catalog.find(topology, name, number))
+        ]
+        return Batch(self.cursor_after(MANAGEMENT) if versions else "", versions)
+
+    async def _read_here(self, group: GroupId, name: str, last: str) -> Batch:
+        self._routing.check_here([group])
+        await self._routing.barrier(group)
+        reader = self._routing.state(group)
+        batch = Batch() if last else _group_summary(reader, name)
+        live, last = _next_live_runs(reader, name, last)
+        copies = {run.id: _copy_of(reader, run) for run in live}
+        for states in await asyncio.gather(
+            *(self._fetch_states(group, node, live) for node in {run.owner for run in live} if node)
+        ):
+            for run_id, may_be_failing, pending, *_ in states:
+                copy = copies[run_id]
+                copies[run_id] = replace(
+                    copy, pending=pending, may_be_failing=copy.may_be_failing or may_be_failing
+                )
+        after = f"{group}/{last}" if last else self.cursor_after(group)
+        return replace(batch, after=after, runs=[*copies.values(), *batch.runs])
+
+    async def _fetch_states(self, group: GroupId, owner: NodeId, live: Sequence[runs.Run]) -> Any:
+        """Return what an owner knows of its runs beyond their histories; nothing if it does not respond."""
+        owned: list[Any] = [[run.id, run.chain] for run in live if run.owner == owner]
+        with suppress(RaftoralError, TimeoutError):
+            if owner == self._routing.node:
+                return await self._serve_states(group, owned)
+            async with asyncio.timeout(self._routing.extend(owner_views.TIMEOUT_S, trips=2)):
+                return await self._routing.call(owner, "check.states", [group, owned])
+        return []
+
+    async def _serve_states(self, group: GroupId, owned: list[tuple[RunId, bytes]]) -> Value:
+        """Return `RunCopy.may_be_failing` and `RunCopy.pending` for runs, each given with its history's digest."""
+        self._routing.check_here([group])
+        reader, executor = self._routing.state(group), self._executors[group]
+        states: list[Any] = []
+        for run_id, chain_digest in owned:
+            run, cached = runs.find(reader, run_id), executor.cached.get(run_id)
+            if run is None or run.chain != chain_digest or (cached and cached.core.is_catching_up):
+                states.append([run_id, True, {}])  # Its next event may be its failure.
+                continue
+            steps = executor.pending_steps(run_id)
+            attempts = live_runs.attempts(executor, run_id, steps)
+            attempted = {each.path for each in attempts if each.error}
+            pending = {each.path: each.name if each.path in attempted else "" for each in steps}
+            replay = cached.core.replay if cached else None
+            states.append([run_id, replay is not None and is_failing(replay), pending])
+        return states
+
+    async def _serve_batch(self, group: GroupId, name: str, last: str) -> Value:
+        """Return the key, the size and the first part of an encoded batch."""
+        data = (await self._read_here(group, name, last)).encode()
+        key = sha256(data).digest()
+        if len(data) > PART_BYTES:
+            self._keep(key, data)
+        return [key, len(data), data[:PART_BYTES]]
+
+    async def _serve_part(self, key: bytes, start: int) -> Value:
+        if key not in self._large:
+            raise Unavailable("this batch of histories has expired; try again")
+        data, expiry = self._large.pop(key)
+        expiry.cancel()
+        if start + PART_BYTES < len(data):
+            self._keep(key, data)
+        return data[start : start + PART_BYTES]
+
+    def _keep(self, key: bytes, data: bytes) -> None:
+        expiry = asyncio.get_running_loop().call_later(KEEP_PARTS_S, self._large.pop, key, None)
+        self._large[key] = data, expiry
+
+
+def _group_summary(reader: Reader, name: str) -> Batch:
+    """Return a group's schedules, failed runs and some recently started runs that have completed."""
+    recent = chain.from_iterable(
+        islice(listing.newest_first(reader, wanted), VISITED_MAX)
+        for wanted in (listing.Filter(name=name), listing.Filter(runs.COMPLETED))
+    )
+    completed = {run.id: run for run in recent if (run.name, run.status) == (name, runs.COMPLETED)}
+    small = (run for run in completed.values() if run.size <= BATCH_BYTES)
+    return Batch(
+        runs=[_copy_of(reader, run) for run in islice(small, COMPLETED_MAX)],
+        schedules=[
+            (each.id, spec.version)
+            for each in schedules.by_id(reader)
+            if (spec := each.plan).name == name and spec.version
+        ],
+        failed={
+            version: count
+            for (status, workflow, version), count in counters.counts(reader).items()
+            if (status, workflow) == (runs.FAILED, name) and count
+        },
+    )
+
+
+def _next_live_runs(reader: Reader, name: str, last: str) -> tuple[list[runs.Run], str]:
+    """Return a workflow's next live runs after the id ``last``, and the id to continue after; "" at the end."""
+    found, size = [], 0
+    start = keyspace.LIVE + last.encode() + b"\0"
+    for visited, (key, _) in enumerate(reader.scan(keyspace.LIVE, start), 1):
+        run = runs.find(reader, RunId(key.removeprefix(keyspace.LIVE).decode()))
+        assert run is not None, "an index refers to a missing run"
+        if run.name == name:
+            found.append(run)
+            size += run.size
+        if visited == VISITED_MAX or size > BATCH_BYTES:
+            return found, run.id
+    return found, ""
+
+
+def _copy_of(reader: Reader, run: runs.Run) -> RunCopy:
+    key = RunKey(run.id, run.version, run.generation, run.started_at)
+    if run.fault.startswith((CRASH_REASON, SLOW_REASON)) and run.live:
+        reason = "it is parked because its code computes for too long or ends the process"
+        return RunCopy(key, run.meaning_hash, unreadable=reason)
+    events = runs.history(reader, run.id)
+    if not run.live:
+        return RunCopy(key, run.meaning_hash, events, is_completed=True, is_encrypted=run.encrypted)
+    return RunCopy(
+        key,
+        run.meaning_hash,
+        [*events, *runs.events_outside_history(reader, run)],
+        [(each.events, sorted(each.retried)) for each in histories_to_reuse(reader, run)],
+        [
+            (name, pack(payload, floats=True, bytes_max=sys.maxsize))
+            for name, payload in mail.unread_signals(reader, run.id)
+        ],
+        may_be_failing=bool(run.fault) and not restored_runs.is_parked(run),
+        is_encrypted=run.encrypted,
+    )

@@ -1,0 +1,58 @@
+"""The result of the release check, and its text."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.runtime.definitions.checking.batches import RunKey
+
+
+class IncompatibleRun(NamedTuple):
+    """A run that would not continue. Only ``reason`` may quote its values. ``line`` is ``file:number``."""
+
+    key: RunKey
+    reason: str
+    line: str
+    remedy: str
+
+    def __str__(self) -> str:
+        where = "" if f"{self.line.rpartition(':')[0]}:" in self.reason else f" ({self.line})"
+        return f"run {self.key.id} would not continue: {self.reason}{where}"
+
+
+@dataclass(slots=True)
+class Report:
+    """The result for one workflow. ``conflicts`` are the reasons for a refusal that concern no single run."""
+
+    name: str
+    compatible: int = 0
+    unchecked: int = 0
+    incompatible: list[IncompatibleRun] = field(default_factory=list)
+    conflicts: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def runs(self) -> int:
+        """The number of runs that the check was given, except for the completed ones."""
+        return self.compatible + self.unchecked + len(self.incompatible)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether the code must not be released."""
+        return bool(self.incompatible or self.conflicts)
+
+    def lines(self, runs_max: int | None = None) -> Iterator[str]:
+        """Yield the totals, then the reasons for a refusal with their remedies."""
+        yield f"{self.name}: {self.compatible:,} of {self.runs:,} runs continue"
+        shown = self.incompatible[:runs_max]
+        yield from map(str, shown)
+        if more := len(self.incompatible) - len(shown):
+            yield f"and {more:,} more; `raftoral replay-check --fetch` lists them all"
+        for remedy in dict.fromkeys(each.remedy for each in self.incompatible):
+            yield f"help: {remedy}"
+        yield from self.conflicts

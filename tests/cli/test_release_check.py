@@ -1,0 +1,148 @@
+"""`replay-check` and `deploy` on Python code, with and without `since`."""
+
+import json
+
+import pytest
+
+from raftoral import BlockingNode, DefinitionRefused
+from raftoral.cli import main, release_check
+from raftoral.registry.apps import load_app
+from raftoral.runtime.definitions.checking import check
+from raftoral.runtime.history.rhx import write_rhx
+from raftoral.testing import World
+from tests.runtime.definitions.editing import FIXED, HARMLESS, RENAMED_STEP, SECOND, write_app
+from tests.waiting import until
+
+CRASHES = {"    price = ": "    guest += 1\n    price = "}
+
+
+@pytest.fixture
+def app(tmp_path, monkeypatch):
+    """Return a function that writes an edited application, and returns its argument."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "histories").mkdir()
+    return lambda *edits: f"{write_app(tmp_path, *edits)}:registry"
+
+
+@pytest.fixture
+def save(tmp_path):
+    """Return a function that saves a run of an application after its first step."""
+
+    def save_run(spec, run_id):
+        registry = load_app(spec)
+        world = World(registry, mocks={"quote": {"cents": 5}})
+        world.start(registry.declared_workflows()[0], "ann", run_id=run_id)
+        world.signal(run_id, "ask", 1)
+        world.run()
+        (tmp_path / f"histories/{run_id}.rhx").write_bytes(write_rhx(world.exported(run_id)))
+        world.close()
+
+    return save_run
+
+
+def start_runs(node, *ids):
+    """Take runs past their first step."""
+    for run_id in ids:
+        node.signal(run_id, "ask", 1, start="stay", input=[run_id])
+    until(lambda: all("accept" in node.show(run_id).waiting_for for run_id in ids))
+
+
+def test_code_that_a_node_would_not_run_gets_a_warning(app, save, capsys):
+    """The exit code stays 0, as the check before an amendment needs."""
+    save(app(FIXED), "a")
+    for edit, warning in [({}, ""), (HARMLESS, "has other code"), (SECOND, "version 1 is not in")]:
+        assert main(["replay-check", app(FIXED, edit), "histories"]) == 0
+        errors = capsys.readouterr().err
+        assert (warning in errors, bool(errors)) == (True, bool(warning))
+
+
+def test_a_history_is_tried_on_an_older_version_only_without_its_own(app, save):
+    """A newer version must still replay it."""
+    old, new = app(FIXED), app(FIXED, SECOND, RENAMED_STEP)
+    save(new, "new")
+    assert main(["replay-check", old, new, "histories"]) == 0
+    assert main(["replay-check", old, "histories"]) == 1
+    save(old, "old")
+    assert main(["replay-check", old, new, "histories"]) == 1
+
+
+def test_with_since_a_saved_history_replays_on_its_own_version(app, save, capsys):
+    """The command says that it has seen no live run."""
+    save(app(), "a")
+    guarded = {'Compute("quote"': 'Compute("quote" if run_version() < 2 else "offer"'}
+    assert main(["replay-check", app(SECOND, guarded), "histories"]) == 0
+    assert "has no copy of the live runs" in capsys.readouterr().err
+    assert main(["replay-check", app(SECOND, RENAMED_STEP), "histories"]) == 1
+    assert "run a would not continue: " in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_the_check_gives_up_on_code_that_loops(app, save, capsys, monkeypatch):
+    """Otherwise each run would take the whole limit."""
+    for module in (check, release_check):
+        monkeypatch.setattr(module, "STEP_LIMIT_S", 0.1)
+    first = app()
+    for run_id in "abcde":
+        save(first, run_id)
+    looping = app({"    price = ": "    while guest:\n        pass\n    price = "})
+    assert main(["replay-check", looping, "histories", "--json"]) == 1
+    report = json.loads(capsys.readouterr().out)["stay"]
+    assert (len(report["incompatible"]), report["unchecked"]) == (3, 2)
+
+
+@pytest.mark.long
+def test_both_commands_check_all_live_runs(app, tmp_path, capsys):
+    """`--fetch` replaces its copy, which then serves offline unless it is damaged."""
+    first, renamed = app(), app(SECOND, RENAMED_STEP)
+    with BlockingNode(load_app(first), http="127.0.0.1:0", trust="user", groups=2) as node:
+        url = ["--node", node.node.url]
+        assert main(["replay-check", renamed, "histories", "--fetch", *url]) == 0
+        start_runs(node, "a", "b", "c")
+        capsys.readouterr()
+        assert main(["replay-check", renamed, "histories", "--fetch", "--json", *url]) == 1
+        offline = json.loads(capsys.readouterr().out)
+        assert [each["run"] for each in offline["stay"]["incompatible"]] == ["a", "b", "c"]
+        assert main(["deploy", renamed, "--json", *url]) == 1
+        assert json.loads(capsys.readouterr().out)["checks"] == offline
+        assert main(["deploy", app(HARMLESS), *url]) == 0
+        assert main(["amend", app(HARMLESS), *url]) == 2
+        assert main(["deploy", app(SECOND), "--percent", "10", *url]) == 0
+        assert [each.state for each in node.definitions()] == ["active", "draft"]
+        node.terminate("a")
+        assert main(["replay-check", first, "histories", "--fetch", *url]) == 0
+    capsys.readouterr()
+    assert main(["replay-check", renamed, "histories"]) == 1
+    assert "stay: 0 of 2 runs continue" in capsys.readouterr().out
+    copy = tmp_path / "histories/stay.live"
+    copy.write_bytes(copy.read_bytes()[:-40])
+    assert main(["replay-check", renamed, "histories"]) == 2
+    assert "--fetch replaces it" in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_deploy_tells_a_crash_from_a_divergence(app, capsys):
+    """Without `since`, neither changes the exit code."""
+    with BlockingNode(load_app(app(FIXED)), http="127.0.0.1:0", trust="user", groups=1) as node:
+        start_runs(node, "a")
+        for edit in (RENAMED_STEP, CRASHES):
+            assert (
+                main(["deploy", app(FIXED, SECOND, edit), "--dry-run", "--node", node.node.url])
+                == 0
+            )
+            assert ("warning: stay version 2 crashes" in capsys.readouterr().out) == (
+                edit is CRASHES
+            )
+
+
+@pytest.mark.long
+def test_a_function_that_is_deployed_after_the_start_is_checked_too(app, tmp_path):
+    """A refused one does not enter the registry."""
+    with BlockingNode(load_app(app()), data=tmp_path / "data", groups=1) as node:
+        start_runs(node, "a")
+    with BlockingNode(data=tmp_path / "data") as node:
+        with pytest.raises(DefinitionRefused, match="run a would not continue"):
+            node.deploy(load_app(app(RENAMED_STEP)).workflows["stay", 1])
+        node.deploy(load_app(app({"# accepted": "nights += 0"})).workflows["stay", 1])
+        node.signal("a", "accept", 1)
+        until(lambda: "arrive" in node.show("a").waiting_for)
+        assert "nights += 0" in node.definition("stay").source

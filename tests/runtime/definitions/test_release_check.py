@@ -1,0 +1,360 @@
+"""The check of edited code with `since`: offline and on starting nodes, in virtual time."""
+
+import asyncio
+import re
+
+import pytest
+
+from raftoral import UsageError
+from raftoral.registry import accepted
+from raftoral.runtime.cluster import registration
+from raftoral.runtime.definitions.checking import admission, check, reading
+from raftoral.security.keys import create_ring
+from tests.runtime.definitions.editing import (
+    FIXED,
+    HARMLESS,
+    RENAMED_STEP,
+    RUNS,
+    SECOND,
+    SIGNALS,
+    Hotel,
+)
+from tests.runtime.executors import run
+from tests.runtime.non_members import without_seats
+from tests.runtime.pods import eventually
+
+MARK = ".allow_changed_arguments()"
+STEP = 'yield from Compute("spa", book, "spa")'
+ACCEPTED = {"booked", "busy", "arrived"}
+QUOTED = {"quoted", *ACCEPTED}
+FAILS = {'yield from ReceiveSignal("leave", int)': 'raise WorkflowFailed("Closed")'}
+EDITS = [
+    (RENAMED_STEP, QUOTED),
+    ({'"hello"': '"welcome"'}, QUOTED),
+    ({'@activity("quote")': '@activity("price")'}, QUOTED),
+    ({"    cents: int": "    cents: int\n    tax: int"}, QUOTED),
+    ({"# accepted": STEP}, ACCEPTED),
+    ({'"key"': '"card"'}, ACCEPTED),
+    ({"book, guest)": 'book, guest.replace("busy", "other"))'}, {"busy"}),
+    ({'yield from ReceiveSignal("ask"': 'guest += 1\n    yield from ReceiveSignal("ask"'}, {*RUNS}),
+    (FAILS, {"arrived"}),
+    (SECOND | {"stay(guest: str": "stay(guest: str, floor: int"}, {*RUNS}),
+    (HARMLESS, set()),
+    ({"booking": "reserve"}, set()),
+    ({"def free": "def release", " free,": " release,", "free]": "release]"}, set()),
+    ({"    cents: int": "    cents: int\n    def __repr__(self): return 'quote'"}, set()),
+    ({"    cents: int": "    cents: int\n    tax: int = 0"}, set()),
+    ({'"hello")': f'"welcome"){MARK}'}, set()),
+    ({"book, guest)": f"book, guest.upper()){MARK}"}, set()),
+    ({"# accepted": 'yield from Log("accepted")'}, set()),
+    ({"    return price": f"    {STEP}\n    return price"}, set()),
+    (SECOND | {"# accepted": f"if run_version() >= 2:\n        {STEP}"}, set()),
+]
+"""Each edit, with the runs that would not continue."""
+
+
+def named(refusal):
+    """Return the runs that a refusal names."""
+    return {*re.findall(r"run (\S+) would not continue", refusal)}
+
+
+@pytest.fixture
+def checks(monkeypatch):
+    """Collect the reports of the checks on nodes."""
+    reports = []
+
+    async def recording(*arguments):
+        reports.append(await check.check_release(*arguments))
+        return reports[-1]
+
+    monkeypatch.setattr(admission, "check_release", recording)
+    return reports
+
+
+@pytest.fixture
+def keys(tmp_path, monkeypatch):
+    """Return a key file, which commands also find."""
+    create_ring(tmp_path / "keys")
+    monkeypatch.setenv("RAFTORAL_ENCRYPTION", str(tmp_path / "keys"))
+    return str(tmp_path / "keys")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("nodes", "is_encrypted"), [(1, False), (1, True), (5, False)])
+@run
+async def test_the_command_and_a_starting_node_name_the_same_runs(
+    tmp_path, keys, nodes, is_encrypted
+):
+    """Each has a line and a remedy. No refusal parks a run or records anything."""
+    async with Hotel(tmp_path, encryption=keys if is_encrypted else None) as hotel:
+        first, pod = await hotel.open(nodes), nodes - 1
+        for edit, expected in EDITS:
+            code = hotel.code(edit)
+            report = await hotel.check(code)
+            assert {each.key.id for each in report.incompatible} == expected, edit
+            assert (report.runs, report.unchecked) == (len(RUNS), 0)
+            refusal = await hotel.restart(code, pod)
+            assert (named(refusal), bool(refusal)) == (expected, bool(expected)), edit
+            if refusal:
+                for line in re.findall("would not continue: .*", refusal):
+                    assert re.search(r"stay_\d+\.py:\d+", line)
+                assert "\n  help: " in refusal
+                assert not (is_encrypted and re.search("hello|suite|'key'", refusal))
+                assert not await hotel.restart(first, pod)
+                engine, digest = hotel.engines[pod], accepted.digest_of(code.declared_workflows())
+                assert not accepted.find(
+                    engine.services.routing.topology, "stay", digest, engine.node
+                )
+                assert len(await hotel.node().definitions()) == 1
+            assert not await hotel.node().list("parked"), edit
+        for run_id in RUNS.keys() - {"busy"}:
+            await hotel.send(run_id, *SIGNALS[RUNS[run_id] :])
+            assert (await hotel.node().reaches(run_id, "completed")).result == 5
+
+
+@run
+async def test_only_code_that_is_new_to_a_node_is_checked(tmp_path, checks):
+    """The previous image starts, although a newer run parks on it. `versions` shows the source that runs."""
+    async with Hotel(tmp_path) as hotel:
+        first, second = await hotel.open(), hotel.code(SECOND, {"# accepted": "nights += 0"})
+        assert not await hotel.restart(second)
+        assert [each.compatible for each in checks] == [0, len(RUNS)]
+        assert "nights += 0" in (await hotel.node().definition("stay", 1)).source
+        await hotel.node().start("stay", "later", id="later")
+        assert named("\n".join((await hotel.check(first)).lines())) == {"later"}
+        assert not await hotel.restart(first)
+        assert "nights += 0" not in (await hotel.node().definition("stay", 1)).source
+        assert "nights += 0" in (await hotel.node().definition("stay", 2)).source
+        await hotel.send("later", "ask")
+        assert await hotel.parked() == {"later"}
+        assert not await hotel.restart(second)
+        assert not await hotel.restart(second)
+        assert (await hotel.parked(), len(checks)) == (set(), 2)
+
+
+@pytest.mark.long
+@run
+async def test_a_node_that_joins_with_recorded_code_and_dev_are_exempt(tmp_path, checks):
+    """Every other node checks for itself, since runs move on during a rollout."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(3, runs={"quoted": 1})
+        assert len(checks) == 1
+        edited = hotel.code({"# accepted": STEP})
+        owner = (await hotel.node().show("quoted")).owner - 1
+        early, late = {0, 1, 2} - {owner}
+        assert not await hotel.restart(edited, early)
+        await hotel.send("quoted", "accept")
+        await asyncio.sleep(1)
+        assert named(await hotel.restart(edited, late)) == {"quoted"}
+        assert not await hotel.restart(edited, late, dev=True, join=())
+        assert named(await hotel.restart(hotel.code(RENAMED_STEP), 3)) == {"quoted"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("edit", "expected"), [(HARMLESS, set()), (RENAMED_STEP, QUOTED)])
+@run
+async def test_nodes_that_restart_together_all_reach_a_decision(tmp_path, edit, expected):
+    """The last one starts late, and needs the votes of those that have already refused."""
+    async with Hotel(tmp_path) as hotel:
+        first, code = await hotel.open(3), hotel.code(edit)
+
+        async def restart(pod, registry):
+            await asyncio.sleep(4 * pod)
+            return await hotel.restart(registry, pod)
+
+        await hotel.stop(0, 1, 2)
+        refusals = await asyncio.gather(*(restart(pod, code) for pod in range(3)))
+        assert [*map(named, refusals)] == [expected] * 3
+        if expected:
+            await asyncio.gather(*(hotel.restart(first, pod) for pod in range(3)))
+        assert not await hotel.parked()
+
+
+@pytest.mark.long
+@run
+async def test_a_node_votes_and_shows_progress_while_it_checks(tmp_path, monkeypatch):
+    """It owns no run meanwhile, and does not count as having the code."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(3)
+        released, decrypt = asyncio.Event(), admission.decrypt_batch
+
+        async def slowly(*arguments):
+            await released.wait()
+            return await decrypt(*arguments)
+
+        monkeypatch.setattr(admission, "decrypt_batch", slowly)
+        restart = asyncio.create_task(hotel.restart(hotel.code(HARMLESS), 2))
+        await eventually(
+            lambda: 2 in hotel.engines and "in group 1 of 2" in hotel.engines[2].waiting
+        )
+        await hotel.stop(1)
+        await hotel.send("arrived", "leave")
+        await hotel.node().reaches("arrived", "completed")
+        assert not await hotel.parked()
+        assert {each.owner for each in await hotel.node().list("running")} == {1}
+        (missing,) = await hotel.node().missing([await hotel.node().definition("stay")])
+        assert "still checking" in missing[3]
+        released.set()
+        assert not await restart
+
+
+@run
+async def test_an_override_parks_the_named_runs(tmp_path):
+    """That includes a run that the code would fail, also after a restart without the setting."""
+    async with Hotel(tmp_path) as hotel:
+        first, failing = await hotel.open(), hotel.code(FAILS)
+        for allowed in (True, False):
+            assert not await hotel.restart(failing, allow_incompatible_runs=allowed)
+            assert await hotel.parked() == {"arrived"}
+            assert "would fail at once" in (await hotel.node().show("arrived")).reason
+        assert not await hotel.restart(first)
+        await hotel.send("arrived", "leave")
+        await hotel.node().reaches("arrived", "completed")
+
+
+@run
+async def test_since_rises_once_nothing_needs_the_old_version(tmp_path):
+    """A live run, a share and a schedule each refuse it. Failed runs only warn."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, FAILS, runs={"new": 0, "failed": 3})
+        await hotel.node().put_schedule("yearly", "stay", ["ann"], when="@yearly", version=1)
+        both, only_new = hotel.code(SECOND), hotel.code(SECOND, {"since=1": "since=2"})
+        refusal = await hotel.restart(only_new)
+        assert named(refusal) == {"new"}
+        for text in ("takes 100 %", "schedule yearly", "migrate stay --from 1 --to 2"):
+            assert text in refusal
+        assert not await hotel.restart(both)
+        await hotel.node().migrate("new", 2)
+        assert not (await hotel.check(both)).notes
+        await hotel.node().drop_schedule("yearly")
+        assert "you can write since=2" in (await hotel.check(both)).notes[0]
+        assert "has 1 failed run" in (await hotel.check(only_new)).warnings[0]
+        assert not await hotel.restart(only_new)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("option", "edit"),
+    [
+        ("parameters", {"stay(guest: str": "stay(guest: str, floor: int = 0"}),
+        (
+            "search",
+            {
+                "since=1": 'since=1, search=("n",)',
+                "    return price": '    yield from Checkpoint("n", 1)\n    return price',
+            },
+        ),
+        ("retention", {"since=1": 'since=1, retention="9d"'}),
+    ],
+)
+@run
+async def test_a_changed_interface_needs_a_higher_version(tmp_path, option, edit):
+    """The remedy is accepted."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(runs={"new": 0})
+        assert f"`{option}` of stay version 1; write version=2" in await hotel.restart(
+            hotel.code(edit)
+        )
+        assert not await hotel.restart(hotel.code(edit, SECOND))
+
+
+@run
+async def test_a_run_that_a_bug_has_parked_blocks_no_release(tmp_path):
+    """The fix resumes it."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(runs={"zero": 0})
+        await hotel.send("zero", *SIGNALS, value=0)
+        assert await hotel.parked() == {"zero"}
+        assert not await hotel.restart(hotel.code(HARMLESS))
+        assert not await hotel.restart(hotel.code({"// nights": "// (nights or 1)"}))
+        await hotel.node().reaches("zero", "completed")
+
+
+@run
+async def test_a_compensation_without_a_record_needs_the_deployed_code(tmp_path):
+    """Adding `since` is no edit, and a saga that has ended does not count."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, FIXED)
+        assert named(await hotel.restart(hotel.code(HARMLESS))) == {"booked", "busy"}
+        assert not await hotel.restart(hotel.code())
+
+
+@run
+async def test_a_compensation_in_flight_is_no_new_failure(tmp_path):
+    """It has no event yet, so its owner reports it. Code that would drop it is refused."""
+    slow = {"    return None": "    import asyncio\n    await asyncio.sleep(3600)"}
+    declines = {'"arrive", int)': '"arrive", int)\n    raise WorkflowFailed("Full")'}
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, slow, declines, runs={"arrived": 3})
+        assert not (await hotel.check(hotel.code(declines, HARMLESS))).is_refused
+        (found,) = (await hotel.check(hotel.code())).incompatible
+        assert "compensation of `room` has started" in found.reason
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("is_encrypted", [True, False])
+@run
+async def test_unread_signals_and_steps_to_reuse_are_checked(tmp_path, keys, is_encrypted):
+    """Neither is in the run's history."""
+    late_step = {
+        'yield from ReceiveSignal("arrive", int)': STEP,
+        "retry(9": "retry(1",
+        "    return what": "    import asyncio\n    return await asyncio.sleep(2, what)",
+    }
+    async with Hotel(tmp_path, encryption=keys if is_encrypted else None) as hotel:
+        await hotel.open(1, late_step, runs={"new": 0, "busy": 2})
+        await hotel.send("new", "leave")
+        await hotel.node().reaches("busy", "failed", 30)
+        await hotel.node().retry("busy")
+        assert not (await hotel.check(hotel.code(late_step, {"1h": "2h"}))).is_refused
+        edit = {'"leave", int': '"leave", list[str]', 'Compute("spa"': 'Compute("pool"'}
+        busy, new = (await hotel.check(hotel.code(late_step, edit))).incompatible
+        assert "must not be repeated" in busy.reason
+        assert "unread signal `leave`" in new.reason
+
+
+@run
+async def test_completed_and_unreadable_runs_only_warn(tmp_path, keys, monkeypatch, caplog):
+    """A command without any key is an error, because it would check nothing."""
+    async with Hotel(tmp_path, encryption=keys) as hotel:
+        await hotel.open(runs={"new": 0, "done": 4})
+        code = hotel.code(RENAMED_STEP)
+        report = await hotel.check(code)
+        assert not report.is_refused
+        assert "does not replay 1 completed run of stay (done)" in report.warnings[0]
+        monkeypatch.delenv("RAFTORAL_ENCRYPTION")
+        with pytest.raises(UsageError, match="set RAFTORAL_ENCRYPTION"):
+            await hotel.check(code)
+        assert not await hotel.restart(code, encryption=None)
+        assert "the check skips 1 run of stay (new)" in caplog.text
+
+
+@pytest.mark.long
+@run
+async def test_a_node_without_a_replica_reads_batches_in_parts(tmp_path, monkeypatch, checks):
+    """If the group has lost its majority, the node starts with a warning."""
+    monkeypatch.setattr(reading, "PART_BYTES", 100)
+    monkeypatch.setattr(reading, "VISITED_MAX", 2)
+    with without_seats():
+        async with Hotel(tmp_path, groups=1) as hotel:
+            await hotel.open(5)
+            assert not hotel.engines[4].executors
+            assert named(await hotel.restart(hotel.code(RENAMED_STEP), 4)) == QUOTED
+            assert not await hotel.restart(hotel.code(HARMLESS), 4)
+            assert checks[-1].compatible == len(RUNS)
+            await hotel.stop(1, 2)
+            await hotel.stop(4)
+            assert not await hotel.restart(hotel.code(RENAMED_STEP), 4)
+            assert "group 1, which is unavailable" in checks[-1].warnings[0]
+
+
+@run
+async def test_since_is_refused_until_the_upgrade_is_finished(tmp_path, monkeypatch):
+    """Nodes of the previous release could not read what its runs record."""
+    monkeypatch.setattr(registration, "NEWEST", 4)
+    async with Hotel(tmp_path) as hotel:
+        first = await hotel.open(1, FIXED, runs={"new": 0})
+        assert "raftoral upgrade --finish" in await hotel.restart(hotel.code())
+        assert not await hotel.restart(first)
+        await hotel.node().finish_upgrade()
+        assert not await hotel.restart(hotel.code())
