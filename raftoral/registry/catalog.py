@@ -117,14 +117,15 @@ def for_new_runs(
     """Return the version for a new run: the newest active version, or None.
 
     If that version receives only a share of the runs, a hash of the run id decides, so a repeated start selects
-    the same version. A version above ``newest`` is selected only if no other is active.
+    the same version. A Python version above ``newest`` is selected only if no other is active.
     """
     chosen = None
     for version, data in _versions(reader, name):
         current = state_of(reader, name, version)
         if current.state == ACTIVE:
             chosen = data
-            if crc32(run_id.encode()) % 100 < current.percent and version <= (newest or version):
+            is_usable = version <= (newest or version) or _decode_cached(data).kind == "rwf"
+            if is_usable and crc32(run_id.encode()) % 100 < current.percent:
                 break
     return None if chosen is None else _decode_cached(chosen)
 
