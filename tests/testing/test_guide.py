@@ -26,7 +26,7 @@ pytestmark = pytest.mark.long
 
 PAGES = (
     "python", "errors", "messages", "parallel", "sagas", "outcomes", "children", "long-running",
-    "python-versions",
+    "python-code",
 )  # fmt: skip
 STARTED_S = 5.0
 
@@ -73,7 +73,7 @@ class Simulated(StackCluster):
         ("python", "greet"),
         ("errors", "refund_too_much"),
         ("messages", "approve"),
-        ("python-versions", "both"),
+        ("python-code", "both"),
     ],
 )
 def test_what_a_guide_asks_of_a_node_holds(
