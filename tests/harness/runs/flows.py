@@ -68,6 +68,8 @@ def _step(name, activity, options):
     """Return a call of a service, which gets the options too and behaves as they say."""
     suffix = "_plain" if options.get("plain") else ""
     step = Compute(name, f"service.{activity}{suffix}", options=options)
+    if "wording" in options:  # Only edited code adds it; see `tests.harness.runs.editing`.
+        step = step.allow_changed_arguments()
     if options.get("once"):
         step = step.at_most_once()
     elif "tries" in options:

@@ -1,4 +1,4 @@
-"""The places where a story is played. All are judged by the same laws, and must agree with one virtual node.
+"""The places where a story is played. All are judged by the same laws, and most must agree with one virtual node.
 
 A place first removes from a story what it does not have. The one node then plays the same reduced story.
 """
@@ -12,6 +12,7 @@ from tests.harness.pauses import random_pauses
 from tests.harness.runs import world_stage
 from tests.harness.runs.cluster_stage import ClusterPlayer, ClusterStage
 from tests.harness.runs.comparison import DIFFER, Comparison
+from tests.harness.runs.editing import EditingClusterPlayer, EditingPlayer, with_releases
 from tests.harness.runs.player import play
 from tests.harness.runs.real_stage import RealPlayer, RealStage
 from tests.harness.runs.record import Violation
@@ -49,6 +50,17 @@ def in_slices(story):
     with random_pauses(crc32(dumps(story).encode()), rest_max_s=0.001):
         record = play(story)
     return _agreed(record)
+
+
+def with_edits(story):
+    """Play a story on one node that restarts on edited and on earlier code."""
+    return play(with_releases(_without_bugs(story)), player_class=EditingPlayer)
+
+
+def with_rolling_edits(story):
+    """Like `with_edits`, on three simulated nodes that crash, and so run different code."""
+    stage = ClusterStage(crc32(dumps(story).encode()))
+    return play(with_releases(_without_bugs(story)), stage, EditingClusterPlayer)
 
 
 def in_world(story):
@@ -102,6 +114,8 @@ PLACES = {
     "node": play,
     "cluster": on_cluster,
     "slices": in_slices,
+    "edits": with_edits,
+    "rolling": with_rolling_edits,
     "world": in_world,
     "rwf": as_rwf,
     "real": on_real_node,

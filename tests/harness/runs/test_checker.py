@@ -46,6 +46,7 @@ EXEMPT = {
     "ClusterCalls.deploy(path)": "names a `.rwf` source in diagnostics",
     "ClusterCalls.describe": "runs in another process, which virtual time cannot wait for",
     "RunCalls.stops": "replays in another process, which virtual time cannot wait for",
+    "Compute.allow_changed_arguments": "matters only on edited code; see the places `edits` and `rolling`",
     "event HeartbeatNoted": "activities do send heartbeats, but these are stored outside the history",
     "event HistoryFull": "needs 20,000 events, the time of a hundred stories",
 }

@@ -63,6 +63,19 @@ def test_fixed_seeds_keep_the_laws_and_agree(place):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("place", "seeds"), [("edits", range(20)), ("rolling", range(3))])
+def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
+    """Some runs call their services from several releases, so the laws have something to judge."""
+    mixed = 0
+    for seed in seeds:
+        check(record := PLACES[place](generate(seed)))
+        calls = [each for each in record.services.calls if each.service == "work"]
+        releases = {(each.run, each.options.get("wording")) for each in calls}
+        mixed += len(releases) > len(dict(releases))
+    assert mixed
+
+
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 def test_a_real_node_keeps_the_laws_and_agrees():

@@ -1,0 +1,83 @@
+"""Plays a story on a function with ``since``, which is edited or rolled back whenever a node restarts.
+
+The first release marks nothing. Each later one passes its own ``wording`` to the steps without a compensation, and to
+the compensations that `undone_by` builds, and marks them. Version 2 stays a function of its own.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+from raftoral import Workflow, run_version
+from tests.harness.runs.cluster_stage import ClusterPlayer
+from tests.harness.runs.flows import FLOW, QUERIES, V1, _generation
+from tests.harness.runs.player import Player
+from tests.harness.runs.story import dumps
+
+
+def _reworded(tree, wording):
+    kind, name, options, *parts = tree
+    if kind in ("call", "start"):
+        return tree  # The input of a child cannot be marked.
+    # The laws expect a retry to repeat a step whose input it has booked again. A mark would prevent that.
+    if kind in ("work", "lease") and not options.get("booked"):
+        options = {**options, "wording": wording}
+    elif "undo" in options:
+        options = {**options, "undo": {**options["undo"], "wording": wording}}
+    return [kind, name, options, *(_reworded(part, wording) for part in parts)]
+
+
+def _edited(generations, kept, wording):
+    first, *later = generations
+    return (yield from _generation([_reworded(first, wording), *later], kept, run_version()))
+
+
+def _second_release(generations: Any, kept: Any):
+    return (yield from _edited(generations, kept, "second"))
+
+
+def _third_release(generations: Any, kept: Any):
+    return (yield from _edited(generations, kept, "third"))
+
+
+RELEASES = [
+    Workflow(FLOW, 1, function, since=1, queries=QUERIES)
+    for function in (V1.function, _second_release, _third_release)
+]
+
+
+def with_releases(story):
+    """Return a story with restarts in place of its amendments, and with a few more."""
+    random = Random(dumps(story))
+    actions = [
+        {**each, "do": "restart"} if each["do"] == "amend" else each
+        for each in story.get("actions", ())
+    ]
+    for _ in range(3):
+        restart = {"do": random.choice(("restart", "crash")), "gap": random.choice((0.1, 0.5, 1))}
+        actions.insert(random.randint(0, len(actions)), restart)
+    return {**story, "actions": actions}
+
+
+class EditingPlayer(Player):
+    """Starts on the first release, and restarts on any other than the last."""
+
+    def __init__(self, story, stage):
+        super().__init__(story, stage)
+        self._releases = Random(dumps(story))
+        self.workflows[1] = RELEASES[0]
+
+    def definition(self, workflow):
+        """Return what is deployed for a workflow. The catalog keeps the first code of a version."""
+        return super().definition(RELEASES[0] if workflow in RELEASES else workflow)
+
+    async def _start_node(self):
+        if self.node is not None:
+            others = [each for each in RELEASES if each is not self.workflows[1]]
+            self.workflows[1] = self._releases.choice(others)
+        await super()._start_node()
+
+
+class EditingClusterPlayer(EditingPlayer, ClusterPlayer):
+    """Only the nodes that restart get the other release."""
