@@ -177,7 +177,7 @@ def _import_in_package(path: Path, root: Path, name: str) -> ModuleType:
     _add_to_path(root)
     if not _is_found_at(package, root / package):
         if package in sys.stdlib_module_names or package == "raftoral":
-            return _import_script(path)  # Its imports mean the library.
+            raise UsageError(f"the package of {path} would hide the library {package}; rename it")
         sys.path.insert(0, str(root))
         for loaded in [each for each in sys.modules if each.partition(".")[0] == package]:
             del sys.modules[loaded]

@@ -97,11 +97,23 @@ def package_module(path: Path) -> tuple[Path, str] | None:
     imported, level = _imports(path)
     root = package_root(path, level)
     parts = path.relative_to(root).with_suffix("").parts
-    has_namesake = (path.parent / f"{parts[0]}.py").is_file() or _is_package(path.parent / parts[0])
-    uses_package = "" in imported or (parts[0] in imported and not has_namesake)
+    uses_package = "" in imported or (parts[0] in imported and not _has_namesake(path, root))
     if len(parts) == 1 or not uses_package or any("." in part for part in parts):
         return None
     return root, ".".join(parts).removesuffix(".__init__")
+
+
+def _has_namesake(path: Path, root: Path) -> bool:
+    """Return whether the name of a file's package imports a neighbour, or a library without that file."""
+    package, *below = path.relative_to(root).parts
+    if (path.parent / f"{package}.py").is_file() or _is_package(path.parent / package):
+        return True
+    with suppress(ImportError, ValueError):
+        if package.isidentifier() and (spec := find_spec(package)) and spec.origin:
+            return not any(
+                Path(each, *below).is_file() for each in spec.submodule_search_locations or ()
+            )
+    return False
 
 
 def package_root(path: Path, level: int = 0) -> Path:
@@ -113,7 +125,8 @@ def package_root(path: Path, level: int = 0) -> Path:
 
 
 def _is_package(folder: Path) -> bool:
-    return folder.name.isidentifier() and (folder / "__init__.py").is_file()
+    is_project = (folder / "pyproject.toml").is_file()  # Some have a stray `__init__.py`.
+    return folder.name.isidentifier() and (folder / "__init__.py").is_file() and not is_project
 
 
 def _imports(path: Path) -> tuple[set[str], int]:

@@ -117,6 +117,22 @@ def test_a_script_in_a_package_stays_a_script():
     assert load_file(Path("depot/flows.py")).__name__ == "flows"
 
 
+def test_a_package_with_the_name_of_a_library_does_not_hide_it():
+    """Its files could import the library when all were scripts."""
+    write("msgpack/__init__.py")
+    write("msgpack/flows.py", "from msgpack import packb\n")
+    assert load_file(Path("msgpack/flows.py")).packb(1) == b"\x01"
+
+
+def test_the_folder_of_a_project_is_no_package():
+    """Even if it has an `__init__.py`."""
+    package(root="depot")
+    write("depot/depot/flows.py", "from depot import prices\n")
+    write("depot/__init__.py")
+    write("depot/pyproject.toml")
+    assert load_file(Path("depot/depot/flows.py")).__name__ == "depot.flows"
+
+
 def test_the_names_that_a_module_had_as_a_script_still_work():
     """Histories and retry filters contain them."""
     sys.path[:] = [each for each in sys.path if not Path(each, "flows.py").exists()]
