@@ -32,11 +32,6 @@ class Loaded(NamedTuple):
     chain: bytes
     info: CertificateInfo | None
 
-    @property
-    def until(self) -> datetime | None:
-        """The expiry time, if it is known."""
-        return self.info.until if self.info else None
-
 
 class ApiCertificate:
     """The API's certificate. The servers and the health checks share one instance, from any thread.

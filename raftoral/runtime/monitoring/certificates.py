@@ -1,0 +1,41 @@
+"""The warnings about certificates that only their own node can give."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.runtime.monitoring.health import check_api_certificate
+from raftoral.runtime.views import WarningView
+from raftoral.values import millis_of, millis_since_epoch
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.runtime.monitoring.observed import Observed
+
+
+def api_certificate_expiry(engine: Observed) -> Iterator[WarningView]:
+    """Warn if the API has a certificate of its own that expires soon. The cluster's rules cover the node's."""
+    certificate = engine.api_certificate
+    if certificate and (info := certificate.current().info) and not certificate.of_node:
+        until, lifetime = millis_since_epoch(info.until), millis_of(info.lifetime)
+        yield from check_api_certificate(certificate.files.cert, until, lifetime, engine.wall())
+
+
+def refused_certificates(engine: Observed) -> Iterator[WarningView]:
+    """Warn of certificate files that have changed but are not in use, and of those in use that peers would refuse."""
+    holders = (engine.tls, engine.api_certificate)
+    for refusal in dict.fromkeys(each.refusal for each in holders if each and each.refusal):
+        yield WarningView(
+            "certificate_refused",
+            "warning",
+            f"this node keeps using its old certificate: {refusal}",
+            "Put the right files in place before the node restarts; it loads them by itself",
+        )
+    if engine.tls is not None and engine.tls.loaded.distrust:
+        yield WarningView(
+            "certificate_untrusted",
+            "warning",
+            engine.tls.loaded.distrust,
+            "Replace the files; the node loads them by itself",
+        )
