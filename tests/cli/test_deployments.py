@@ -25,7 +25,7 @@ from urllib.request import urlopen
 import pytest
 import yaml
 
-from raftoral import Client
+from raftoral import BlockingNode, Client
 from raftoral.runtime.settings import find
 from raftoral.security.certificates import create_authority, issue
 
@@ -250,6 +250,17 @@ def test_an_example_starts_a_cluster_and_stops_a_node(
         assert len(lines) == 2
         for line in lines:
             here.execute(machines[0], shlex.split(line))
+
+
+def test_alerts_select_series_that_exist():
+    """A histogram has none under its bare name."""
+    with BlockingNode(listen="127.0.0.1:0", groups=1) as node:
+        families = re.findall(r"^# TYPE (\w+) (\w+)", node.metrics(), re.MULTILINE)
+    series = {name + "_bucket" * (kind == "histogram") for name, kind in families}
+    page = (DEPLOY.parent / "docs/operate/monitoring.md").read_text()
+    table = page.partition("| alert on |")[2].partition("\n\n")[0]
+    for alerts in (table, (DEPLOY / "chart/alerts.yaml").read_text()):
+        assert set() < {*re.findall(r"raftoral_\w+", alerts)} <= series
 
 
 def test_clients_and_prometheus_reach_the_api_but_not_the_peers():

@@ -241,6 +241,7 @@ def test_helm_adopts_the_objects_of_the_manifest():
     [
         ("orders", {"replica": 3}, "replica"),
         ("orders", {"tls": {"enabled": "false"}}, "boolean"),
+        ("orders", {"tls": {"enabled": None}}, "enabled"),
         ("orders", {"tls": {"issuerRef": {"name": "ca"}}}, "needs tls.enabled"),
         ("orders", {"monitoring": {"enabled": True}}, "needs monitoring.tokenSecretName"),
         ("my.orders", {}, "use a letter"),
