@@ -146,3 +146,10 @@ def emit_from_forks():
     """Emit more than the connection buffers, from three forks at once."""
     with multiprocessing.get_context("fork").Pool(3) as pool:
         pool.map(_emit_large_items, "abc")
+
+
+def print_pid(fails):
+    """Print the process id, without ending the line."""
+    print(os.getpid(), end=" ")
+    if fails:
+        raise ValueError

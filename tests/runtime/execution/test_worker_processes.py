@@ -59,9 +59,9 @@ class Call:
 
 
 @asynccontextmanager
-async def pool(size=1):
+async def pool(size=1, **options):
     """Yield the `Attempts` of a node with that many workers."""
-    attempts = Attempts(Registry(), asyncio.get_running_loop(), 1, size)
+    attempts = Attempts(Registry(), asyncio.get_running_loop(), 1, size, **options)
     try:
         async with asyncio.timeout(60):
             yield attempts
@@ -371,3 +371,22 @@ def test_an_activity_in_the_nodes_script_can_spawn_processes(tmp_path, monkeypat
             assert (await Call(attempts, spawning.pid).outcome).value == [4, 9]
 
     asyncio.run(main())
+
+
+@pytest.mark.long
+def test_an_activity_process_is_replaced_after_its_calls_and_loses_no_output(monkeypatch, capfd):
+    """Failed calls count, and waiting calls go to the next process."""
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    monkeypatch.setenv("RAFTORAL_ACTIVITY_PROCESS_MAX_CALLS", "2")
+    limit = Node(**settings()).config.activity_process_max_calls
+    with pytest.raises(UsageError, match="--activity-process-max-calls must be a whole number"):
+        Node(activity_process_max_calls=0)
+
+    async def main():
+        async with pool(process_max_calls=limit) as attempts:
+            calls = [Call(attempts, spawning.print_pid, n == 1) for n in range(5)]
+            assert [(await each.outcome).ok for each in calls] == [n != 1 for n in range(5)]
+
+    asyncio.run(main())
+    pids = capfd.readouterr().out.split()
+    assert [*map(pids.index, pids)] == [0, 0, 2, 2, 4]
