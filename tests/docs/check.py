@@ -79,7 +79,7 @@ class Shell:
         self.bash.stdin.write(
             f"{{ {command}\n}} </dev/null >{out} 2>&1; echo $? >{code}\n".encode()
         )
-        is_node = command.startswith("raftoral start")
+        is_node = command.startswith(("raftoral start", "raftoral dev"))
         has_ended = _soon(
             lambda: (
                 code.exists()
