@@ -1,6 +1,7 @@
 """Stop a node gracefully, however its server ends the worker processes.
 
 - Before Python 3.13, a process that `multiprocessing` has forked skips `atexit`. Granian's workers are such processes.
+- The processes of Celery's pool skip it too, but send a signal of their own.
 - Hypercorn terminates all its workers as soon as one has exited. So a worker that only forwards calls waits for a
   sibling whose node is stopping.
 
@@ -60,6 +61,9 @@ class ExitHook:
         self._stop, self._process = stop, os.getpid()
         self._finalizer: Any = None
         atexit.register(self._run)
+        self._celery = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
+        if self._celery is not None:
+            self._celery.connect(self._run, weak=False, dispatch_uid=id(self))
         if sys.version_info < (3, 13) and _start_method() in ("fork", "forkserver"):
             from multiprocessing.util import Finalize
 
@@ -68,10 +72,12 @@ class ExitHook:
     def cancel(self) -> None:
         """Remove the hook."""
         atexit.unregister(self._run)
+        if self._celery is not None:
+            self._celery.disconnect(dispatch_uid=id(self))
         if self._finalizer is not None:
             self._finalizer.cancel()
 
-    def _run(self) -> None:
+    def _run(self, **_details: object) -> None:
         if os.getpid() == self._process:
             self._stop()
 

@@ -157,11 +157,11 @@ def summarize(certificate: x509.Certificate) -> CertificateInfo:
     names: list[str] = []
     addresses: list[str] = []
     is_authority = False
-    with suppress(x509.ExtensionNotFound):
+    with suppress(x509.ExtensionNotFound, ValueError):
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
         names = extension.value.get_values_for_type(x509.DNSName)
         addresses = [*map(str, extension.value.get_values_for_type(x509.IPAddress))]
-    with suppress(x509.ExtensionNotFound):
+    with suppress(x509.ExtensionNotFound, ValueError):
         is_authority = certificate.extensions.get_extension_for_class(
             x509.BasicConstraints
         ).value.ca

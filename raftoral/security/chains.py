@@ -38,7 +38,10 @@ def issuers_of(
         with suppress(
             ValueError, x509.InvalidVersion
         ):  # OpenSSL reads more than the standard allows.
-            trusted.append(x509.load_der_x509_certificate(data))
+            if (
+                certificate := x509.load_der_x509_certificate(data)
+            ).subject:  # It is parsed lazily.
+                trusted.append(certificate)
     chain = []
     while issuer := _best_issuer(current, trusted, now) or _best_issuer(current, untrusted, now):
         if is_trusted := issuer in trusted:

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -137,6 +138,21 @@ def test_hypercorn_lets_the_node_stop_although_another_worker_is_done_first(tmp_
             with suppress(ProcessLookupError):
                 os.killpg(server.pid, signal.SIGKILL)
     assert (tmp_path / "finished").exists()
+
+
+def test_a_process_of_celerys_pool_stops_its_node(monkeypatch):
+    """Django's signals stand in for Celery's, which have the same interface."""
+    from django.dispatch import Signal
+
+    shutdown, stops = Signal(), []
+    monkeypatch.setitem(
+        sys.modules, "celery.signals", SimpleNamespace(worker_process_shutdown=shutdown)
+    )
+    hook = exits.ExitHook(lambda: stops.append("stop"))
+    shutdown.send(None, pid=os.getpid(), exitcode=0)
+    hook.cancel()
+    shutdown.send(None, pid=os.getpid(), exitcode=0)
+    assert stops == ["stop"]
 
 
 def test_a_worker_waits_only_for_a_live_sibling_and_not_for_ever(tmp_path, monkeypatch):
