@@ -32,6 +32,7 @@ __all__ = ["served"]
 
 COMMANDS = [
     "start",
+    "init",
     "dev",
     "config",
     "check",
