@@ -1,13 +1,16 @@
 """Group 0's record of the code that each node has run, for workflows with ``since``.
 
 Such code is accepted if the live runs replay on it, so the catalog's hash of a version says only what was deployed
-first. A *digest* identifies all of an application's functions for one workflow: their code, models and versions.
+first. A *digest* identifies all of an application's functions for one workflow: their code, types and versions.
 
 The writing functions run in the replicated ``apply``.
 """
 
 from __future__ import annotations
 
+import inspect
+import re
+from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -21,7 +24,9 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader, Transaction
     from raftoral.registry.definition import Definition
-    from raftoral.replay.effects import Workflow
+    from raftoral.replay.effects import Activity, Workflow
+
+_ADDRESS: Final = re.compile(r"0x[0-9a-fA-F]+")
 
 _BY_DIGEST: Final = b"accepted/digest/"
 _BY_NODE: Final = b"accepted/node/"
@@ -49,12 +54,37 @@ def editable_functions(
     return {name: found for name, found in by_name.items() if any(each.since for each in found)}
 
 
-def digest_of(functions: Iterable[Workflow[Any, Any]]) -> str:
-    """Return the digest of the functions of one workflow."""
-    parts = []
+def activity_types(activities: Iterable[Activity[Any, Any]]) -> str:
+    """Return a digest of the annotations of activities that is the same in every process."""
+    described = []
+    for each in activities:
+        with suppress(TypeError, ValueError, NameError):  # No signature, or a lazy annotation.
+            signature = inspect.signature(each.function)
+            hints = [(name, one.annotation) for name, one in signature.parameters.items()]
+            # Metadata may print addresses, and sets in an order that depends on the hash seed.
+            text = _ADDRESS.sub("", repr([hints, signature.return_annotation]))
+            described.append([each.name, sorted(re.findall(r"\w+", text))])
+    return sha256(pack_record(sorted(described))).hexdigest()
+
+
+def digest_of(functions: Iterable[Workflow[Any, Any]], types: str) -> str:
+    """Return the digest of the functions of one workflow. ``types`` is from `activity_types`.
+
+    The meaning hash ignores type hints, but they decide how recorded values are read. So the sources count too.
+    """
+    parts: list[object] = [types]
     for function in sorted(functions, key=lambda each: each.version):
         code = python_definition(function)
-        parts.append([function.since or 0, code.version, code.meaning_hash, code.reach])
+        parts.append(
+            [
+                function.since or 0,
+                code.version,
+                code.meaning_hash,
+                code.reach,
+                code.text_hash,
+                code.helpers,
+            ]
+        )
     return sha256(pack_record(parts)).hexdigest()
 
 

@@ -38,6 +38,8 @@ EDITS = [
     ({"book, guest)": 'book, guest.replace("busy", "other"))'}, {"busy"}),
     ({'yield from ReceiveSignal("ask"': 'guest += 1\n    yield from ReceiveSignal("ask"'}, {*RUNS}),
     (FAILS, {"arrived"}),
+    ({"stay(guest: str": "stay(guest: int"}, {*RUNS}),
+    ({"(what: str) -> str": "(what: str) -> int"}, ACCEPTED),
     (SECOND | {"stay(guest: str": "stay(guest: str, floor: int"}, {*RUNS}),
     (HARMLESS, set()),
     ({"booking": "reserve"}, set()),
@@ -101,7 +103,11 @@ async def test_the_command_and_a_starting_node_name_the_same_runs(
                 assert "\n  help: " in refusal
                 assert not (is_encrypted and re.search("hello|suite|'key'", refusal))
                 assert not await hotel.restart(first, pod)
-                engine, digest = hotel.engines[pod], accepted.digest_of(code.declared_workflows())
+                engine, types = (
+                    hotel.engines[pod],
+                    accepted.activity_types(code.activities.values()),
+                )
+                digest = accepted.digest_of(code.declared_workflows(), types)
                 assert not accepted.find(
                     engine.services.routing.topology, "stay", digest, engine.node
                 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.errors import DefinitionRefused, Unavailable
@@ -80,11 +80,15 @@ class Admission:
         )
         routing.serve("check.pending", self._serve_pending)
 
+    @cached_property
+    def _activity_types(self) -> str:
+        return accepted.activity_types(self._loader.activities())
+
     def _functions(self) -> dict[str, Functions]:
         return accepted.editable_functions(self._loader.declared_workflows())
 
     def _record_of(self, functions: Functions) -> accepted.Accepted | None:
-        name, digest = functions[0].name, accepted.digest_of(functions)
+        name, digest = functions[0].name, accepted.digest_of(functions, self._activity_types)
         return accepted.find(self._routing.topology, name, digest, self._routing.node)
 
     def _needs_check(self, functions: Functions) -> bool:
@@ -120,7 +124,7 @@ class Admission:
                 if function.since:
                     command = AcceptCode(
                         name,
-                        accepted.digest_of(functions),
+                        accepted.digest_of(functions, self._activity_types),
                         self._routing.node,
                         function.since,
                         function.version,

@@ -18,6 +18,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 from raftoral.registry.loader import Loader
 from raftoral.replay import compatibility
+from raftoral.replay.code_changes import FAILS_AT_ONCE
 from raftoral.replay.compatibility import Fit, Move, NewCode, ReusedHistory, Verdict
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import RunStarted, decode
@@ -278,7 +279,10 @@ class _Check:
             *(each + 1 for each in self._in_use),
         )
         if verdict.crashes:
-            return "correct the line that raises the exception"
+            return (
+                "correct the line that raises the exception; "
+                "if the previous code raises it too, let the run park there first"
+            )
         if verdict.is_compensation:
             return (
                 "keep the deployed function unchanged until those runs have left their sagas; meanwhile, edit a "
@@ -289,6 +293,10 @@ class _Check:
             return (
                 "if a `Compute` may keep its recorded result, add `.allow_changed_arguments()` to it; "
                 f"otherwise {guarded}"
+            )
+        if verdict.reason.startswith(FAILS_AT_ONCE):
+            return (
+                f"if the previous code fails such a run too, let it end there; otherwise {guarded}"
             )
         return f"if the change is intended, {guarded}"
 
