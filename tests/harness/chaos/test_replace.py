@@ -1,0 +1,13 @@
+"""The drill of replaced disks, at a small size."""
+
+import pytest
+
+from tests.harness.chaos.replace import replace_all
+from tests.runtime.cluster.releases import EARLIER
+
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+
+
+def test_nodes_of_release_0_5_are_replaced_one_by_one_with_empty_disks(tmp_path):
+    """Readiness needs nothing new from them. No group loses its majority, and the ledger is exact."""
+    replace_all(tmp_path, 2, EARLIER[4])
