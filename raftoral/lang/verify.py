@@ -112,6 +112,11 @@ _NEW_STATEMENTS: Final = {
 """The source syntax of each statement that format 1 lacks; see `raftoral.formats.FEATURES`."""
 
 
+def is_effect(kind: str) -> bool:
+    """Return whether a kind of statement is allowed only in a workflow, and not in a function."""
+    return kind in _EFFECTS
+
+
 def decode(data: bytes) -> Unit:
     """Decode and validate a stored program. Raises `CorruptionError` if it is malformed."""
     match unpack_record(data):

@@ -71,7 +71,9 @@ def test_a_change_is_told_with_its_table(folder: Path, capsys: pytest.CaptureFix
     assert out.startswith("python.rhx: keep version 1, 5 events: incompatible\n")
     assert "  `one` is called `two` now\n" in out
     assert "changed.py:9" in out
-    (folder / "changed.rwf").write_text(TEXT.replace("compute one", "log name\n  compute one"))
+    (folder / "changed.rwf").write_text(
+        TEXT.replace("compute one", "checkpoint seen = name\n  compute one")
+    )
     assert main(["replay", "rwf.rhx", "--on", "changed.rwf", "--json"]) == 1
     (found,) = json.loads(capsys.readouterr().out)
     assert (found["fits"], found["cause"]) == (False, "inserted")

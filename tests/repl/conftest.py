@@ -30,7 +30,7 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shutil.copy(DEMO, tmp_path)
     shutil.copy(shop.__file__, tmp_path)
     Path("other.rwf").write_text(
-        Path(DEMO).read_text().replace("  saga {", '  log "new"\n  saga {')
+        Path(DEMO).read_text().replace("  saga {", "  checkpoint new = 1\n  saga {")
     )
     options = {"real": True, "signals": [Signal("approve", {"by": "eve"}, "3h")]}
     mocks = {shop.charge: Takes("2s", "p-1")}

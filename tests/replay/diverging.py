@@ -69,9 +69,9 @@ def inserted() -> Flow[Any]:
     return paid
 
 
-def inserted_log() -> Flow[Any]:
-    """Write a line more, which needs no answer: all that follows is told."""
-    yield from Log("begin")
+def inserted_checkpoint() -> Flow[Any]:
+    """Set one more checkpoint, which needs no answer: all that follows is told."""
+    yield from Checkpoint("begin", 1)
     yield from before()
 
 

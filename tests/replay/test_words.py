@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral import CallWorkflow, ContinueAsNew, Log, StartWorkflow, WorkflowFailed
+from raftoral import CallWorkflow, ContinueAsNew, StartWorkflow, WorkflowFailed
 from raftoral.errors import NonDeterminismError
 from raftoral.ids import RunId
 from raftoral.registry.app import Registry
@@ -99,7 +99,6 @@ def doing(action: Any) -> Callable[[], Flow[Any]]:
             START.on_close("cancel"),
             "`k` had the close policy `abandon`, and has `cancel` now",
         ),
-        (Log("a"), Log("b"), "`log#0` logs a different text"),
         (
             ContinueAsNew(),
             ContinueAsNew().on_newest(),

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from raftoral import CallWorkflow, ContinueAsNew, Log, Registry, workflow
+from raftoral import CallWorkflow, Checkpoint, ContinueAsNew, Log, Registry, workflow
 from raftoral.testing import hash_seeds, replay, run, run_twice
 
 
@@ -15,6 +15,7 @@ def counter(version, first="first"):
     @workflow("counter", version=version)
     def flow(number: int):
         yield from Log(f"{number} of {version}" if number else first)
+        yield from Checkpoint("note", "" if number else first)
         if number < 2:
             yield from ContinueAsNew(number + 1).on_newest()
 
@@ -27,7 +28,7 @@ def test_an_earlier_generation_is_logged_saved_and_replayed(tmp_path):
     assert tested.log == ["first", "1 of 1", "2 of 1"]
     tested.save(path)
     replay(path, counter(1))
-    with pytest.raises(AssertionError, match=r"in generation 0, .* logs a different text"):
+    with pytest.raises(AssertionError, match=r"in generation 0, `note`"):
         replay(path, counter(1, "other"))
 
 
@@ -61,7 +62,7 @@ def test_a_child_that_cannot_be_loaded_is_left_out_with_a_warning(monkeypatch):
 
 SCRIPT = """
 from dataclasses import dataclass
-from raftoral import CallWorkflow, ContinueAsNew, Log, workflow
+from raftoral import CallWorkflow, Checkpoint, ContinueAsNew, Log, workflow
 from raftoral.testing import hash_seeds, run_twice
 
 @dataclass
@@ -73,7 +74,7 @@ def listed(items):
 
 @workflow("cook", version=1)
 def cook(menu: Menu):
-    yield from Log(" ".join(listed(frozenset(menu.dishes))))
+    yield from Checkpoint("dishes", " ".join(listed(frozenset(menu.dishes))))
     if menu.dishes:
         yield from ContinueAsNew(Menu([]))
 

@@ -15,6 +15,7 @@ from raftoral.lang.evaluate import effects, flows, groups, pure
 from raftoral.lang.evaluate.errors import Errors
 from raftoral.lang.evaluate.expressions import ExpressionContext, Function, expression, noop
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, FLOW, PURE, Flow, Frame, Pure
+from raftoral.lang.evaluate.loop_numbers import renumber_loops
 from raftoral.lang.evaluate.notes import Instrumentation
 from raftoral.lang.ir import query_slots
 from raftoral.lang.verify import decode
@@ -36,7 +37,12 @@ class Program:
     def __init__(self, unit: Unit, notes: Notes | None = None) -> None:
         self.unit = unit
         compiler = Compiler(unit, notes)
-        self.body: Flow = compiler.workflow()
+        self.body: Flow = compiler.workflow(unit.body)
+        body = renumber_loops(unit.body)
+        self.body_ignoring_logs = (
+            self.body if body is None else Compiler(unit, notes).workflow(body)
+        )
+        """The body for runs with the rule ``ignores_logs``."""
         self.queries = {
             name: (cells, query_slots(cells, ir), compiler.expr(ir))
             for name, _, cells, ir in unit.queries
@@ -67,11 +73,11 @@ class Compiler:
         self.number = 0
         self.lines = flows.Lines()
 
-    def workflow(self) -> Flow:
+    def workflow(self, body: Node) -> Flow:
         """Compile the functions and return the workflow's body."""
         self.functions_of(self.unit.functions, self.unit.places)
         self.number, self.lines = 0, flows.Lines(self.unit.path, self.unit.spans[::2])
-        return self.flow(self.unit.body)
+        return self.flow(body)
 
     def functions_of(self, functions: Node, places: Sequence[Node] = ()) -> None:
         """Compile functions for use by code that is compiled later. Callees must precede their callers.

@@ -70,7 +70,8 @@ class Evaluation:
         self._frame: Frame = [Meter(unit.fuel, self._shared), *[None] * unit.slots]
         for slot, field in enumerate(unit.inputs, 1):
             self._frame[slot] = values[field[0]]
-        self.generator: Generator[Effect[Any], Any, Value] = run_body(program.body, self._frame)
+        body = program.body_ignoring_logs if rules.ignores_logs else program.body
+        self.generator: Generator[Effect[Any], Any, Value] = run_body(body, self._frame)
 
     def __iter__(self) -> Generator[Effect[Any], Any, Value]:
         """Return the generator, so that Python workflows can ``yield from`` an evaluation."""
