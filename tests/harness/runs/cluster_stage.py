@@ -79,13 +79,13 @@ class Member:
         """Whether a process runs, and has opened its store."""
         return self.engine is not None and hasattr(self.engine, "services")
 
-    def start(self):
-        """Start a process on the disk."""
-        cluster = self.cluster
+    def start(self, registry=None):
+        """Start a process on the disk, by default with the cluster's current code."""
+        cluster, previous = self.cluster, self.registry
         loop = self.loop = _Loop(cluster.events, cluster.note)
         clock = ProcessClock(loop, 0)
         threads = self.threads = LockstepThreads(loop)
-        registry = self.registry = cluster.node.registry
+        registry = self.registry = registry or cluster.node.registry
         local = Local("sim", self.id, f"n{self.id}")
         transport = self.transport = SimTransport(cluster.network, local, loop, clock)
 
@@ -123,10 +123,16 @@ class Member:
                 await engine.start()
                 cluster.note(await engine.failed)
             except Exception as error:
-                if not loop.dead:
+                if not loop.dead and cluster.rolls_back(error):
+                    cluster.events.after(0, self._restart, previous)
+                elif not loop.dead:
                     cluster.note(error)
 
         self.main = loop.create_task(main())
+
+    def _restart(self, registry):
+        self.kill()
+        self.start(registry)
 
     def kill(self):
         """End the process now. The disk keeps what was synced, and a random part of the rest."""
@@ -253,6 +259,8 @@ class ClusterStage:
         self.network = Network(self.events, self.random, Counter(), grid_seconds=0.001, wire=False)
         self.members = [Member(self, node) for node in NODES]
         self.node = None
+        self.rolls_back = lambda _error: False
+        """Whether a node whose start fails with an error starts again on its previous code."""
 
     def note(self, error):
         """Record an error that has escaped to a loop."""

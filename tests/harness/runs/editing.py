@@ -9,7 +9,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from raftoral import Workflow, run_version
+from raftoral import DefinitionRefused, Workflow, run_version
 from tests.harness.runs.cluster_stage import ClusterPlayer
 from tests.harness.runs.flows import FLOW, QUERIES, V1, _generation
 from tests.harness.runs.player import Player
@@ -24,7 +24,7 @@ def _reworded(tree, wording):
     if kind in ("work", "lease") and not options.get("booked"):
         options = {**options, "wording": wording}
     elif "undo" in options:
-        options = {**options, "undo": {**options["undo"], "wording": wording}}
+        options = {**options, "undo_edit": {"wording": wording}}
     return [kind, name, options, *(_reworded(part, wording) for part in parts)]
 
 
@@ -73,11 +73,31 @@ class EditingPlayer(Player):
         return super().definition(RELEASES[0] if workflow in RELEASES else workflow)
 
     async def _start_node(self):
+        previous = self.workflows[1]
         if self.node is not None:
-            others = [each for each in RELEASES if each is not self.workflows[1]]
+            others = [each for each in RELEASES if each is not previous]
             self.workflows[1] = self._releases.choice(others)
-        await super()._start_node()
+        try:
+            await super()._start_node()
+        except DefinitionRefused as error:
+            if not self.rolls_back(error):
+                raise
+            self.workflows[1] = previous
+            await super()._start_node()
+
+    def rolls_back(self, error):
+        """Return whether a start was refused for the one reason that these edits allow, or for a hidden one.
+
+        If no owner has the earlier code, nothing shows that a run was about to fail on that too.
+        """
+        reasons = [line for line in str(error).splitlines() if "would not continue" in line]
+        is_hidden = self.story.get("encrypted")
+        return bool(reasons) and all(is_hidden or "would fail at once" in each for each in reasons)
 
 
 class EditingClusterPlayer(EditingPlayer, ClusterPlayer):
     """Only the nodes that restart get the other release."""
+
+    def __init__(self, story, stage):
+        super().__init__(story, stage)
+        stage.rolls_back = self.rolls_back

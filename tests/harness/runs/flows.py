@@ -111,9 +111,10 @@ def _work(name, options, _parts, version):
 
 def _book(name, options, _parts, _version):
     """A step with a compensation: one with the options ``undo``, or one that is refused ``refusals`` times."""
-    step = _step(name, "book", options)
+    step = _step(name, "book", {key: options[key] for key in options if key != "undo_edit"})
     if "undo" in options:
-        step = step.undone_by(lambda key: _step(None, "unbook", {**options["undo"], "of": key}))
+        undo = options["undo"] | options.get("undo_edit", {})
+        step = step.undone_by(lambda key: _step(None, "unbook", {**undo, "of": key}))
     else:
         script = {"script": ["busy"] * options.get("refusals", 0)}
         step = step.compensate("service.unbook", script, booking=RESULT)

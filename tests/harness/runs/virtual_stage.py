@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from random import Random
 
-from raftoral import NodeStopped, Unavailable
+from raftoral import DefinitionRefused, NodeStopped, Unavailable
 from raftoral.ids import NodeId
 from raftoral.kv import MemoryKeyValue
 from raftoral.runtime.engine import Engine
@@ -222,7 +222,11 @@ class VirtualStage:
         threads = self._threads = engine._attempts._threads = LockstepThreads(self._loop)
         settle = engine._attempts.settle_part
         engine._attempts.settle_part = lambda *part: threads.blocking(settle(*part))
-        await engine.start()
+        try:
+            await engine.start()
+        except DefinitionRefused:
+            await engine.stop()
+            raise
         node._engine = engine
         self.node = node
 

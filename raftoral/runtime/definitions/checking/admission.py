@@ -99,6 +99,8 @@ class Admission:
 
     async def check_at_start(self, show_progress: Callable[[str], None]) -> None:
         """Check the application's code. Raises `DefinitionRefused` once no starting peer needs this node's vote."""
+        while self._loader.unchecked and management.cluster(self._routing.topology) is None:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(POLL_S)  # The founder has yet to record the cluster's format.
         seen = {*self._routing.peers()}
         try:
             await self._check(self._functions().values(), show_progress)
