@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
 from raftoral.transactions import text
-from raftoral.transactions.database import ALTER_WAIT_S, POSTGRESQL, log
+from raftoral.transactions.database import ALTER_WAIT_S, MYSQL, POSTGRESQL, log
 from raftoral.transactions.rows import NEW_COLUMNS
 
 if TYPE_CHECKING:
@@ -92,7 +92,9 @@ def migrate(database: Database, table: sa.Table, *outboxes: sa.Table) -> None:
             for name in NEW_COLUMNS if each is table else ():
                 if name not in existing:
                     _add_column(database, name)
-            text.widen(database, which)
+            if database.vendor == MYSQL:
+                with database.autocommit():
+                    text.widen(database, which)
         except sa.exc.DBAPIError as error:
             # The old table works as before, so a program without the right to alter it must keep running.
             log.warning("cannot migrate the table %s: %s", each.fullname, error.orig)

@@ -90,23 +90,20 @@ def in_ascii(message: str) -> str:
 
 
 def widen(database: Database, which: str) -> None:
-    """Let a table hold any text. If it does not yet, the server copies it, and writes wait for that."""
-    if database.vendor != MYSQL or not database.columns(which):
+    """Let a table of MySQL hold any text. If it does not yet, the server copies it, and writes wait for that."""
+    columns = database.execute(f"SHOW FULL COLUMNS FROM {{{which}}}").rows
+    # `CONVERT TO CHARACTER SET` would change the types too, which Alembic then wants to undo.
+    changes = [
+        f"MODIFY {name} {kind} CHARACTER SET {CHARACTER_SET} COLLATE {COLLATION} "
+        f"{'NULL' if nullable == 'YES' else 'NOT NULL'}"
+        for name, kind, collation, nullable, *_ in columns
+        if name in COLUMNS[which] and collation and not collation.startswith(CHARACTER_SET)
+    ]
+    if not changes:
         return
-    with database.autocommit():
-        columns = database.execute(f"SHOW FULL COLUMNS FROM {{{which}}}").rows
-        # `CONVERT TO CHARACTER SET` would change the types too, which Alembic then wants to undo.
-        changes = [
-            f"MODIFY {name} {kind} CHARACTER SET {CHARACTER_SET} COLLATE {COLLATION} "
-            f"{'NULL' if nullable == 'YES' else 'NOT NULL'}"
-            for name, kind, collation, nullable, *_ in columns
-            if name in COLUMNS[which] and collation and not collation.startswith(CHARACTER_SET)
-        ]
-        if not changes:
-            return
-        ((previous,),) = database.execute("SELECT @@lock_wait_timeout").rows
-        database.execute(f"SET SESSION lock_wait_timeout = {ALTER_WAIT_S}")
-        try:
-            database.execute(f"ALTER TABLE {{{which}}} {', '.join(changes)}")
-        finally:
-            database.execute(f"SET SESSION lock_wait_timeout = {int(previous)}")
+    ((previous,),) = database.execute("SELECT @@lock_wait_timeout").rows
+    database.execute(f"SET SESSION lock_wait_timeout = {ALTER_WAIT_S}")
+    try:
+        database.execute(f"ALTER TABLE {{{which}}} {', '.join(changes)}")
+    finally:
+        database.execute(f"SET SESSION lock_wait_timeout = {int(previous)}")

@@ -7,10 +7,13 @@ from django.db import migrations
 
 from raftoral.django.database import Database
 from raftoral.transactions import text
+from raftoral.transactions.database import MYSQL
 
 
 def _widen(which: str, _apps: Any, editor: Any) -> None:
-    text.widen(Database(editor.connection.alias, keeps_connection=True), which)
+    database = Database(editor.connection.alias, keeps_connection=True)
+    if database.vendor == MYSQL and database.columns(which):
+        text.widen(database, which)
 
 
 class Migration(migrations.Migration):

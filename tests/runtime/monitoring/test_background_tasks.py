@@ -2,14 +2,17 @@
 
 import asyncio
 import threading
+from hashlib import sha256
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from raftoral import BlockingNode, Flow, Interceptor, Registry, workflow
 from raftoral.codec import pack, unpack_trusted
+from raftoral.errors import CodecFailed
 from raftoral.runtime.base import background
 from raftoral.runtime.cluster import seeds
+from raftoral.runtime.cluster.guarded_codec import GuardedSealer
 from raftoral.runtime.history import reporting
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.runtime.monitoring.symptoms import Symptoms
@@ -86,3 +89,19 @@ def test_a_lookup_that_hangs_leaves_the_other_seeds(monkeypatch):
     join = ("localhost:1", "127.0.0.1:2")
     assert (*asyncio.run(seeds.Seeds(transport, Mock(join=join), tasks).query()),) == join
     assert [each[:3] for each in tasks.reports()] == [("dns", "localhost:1", "TimeoutError")]
+
+
+def test_the_outcomes_of_a_codec_are_recorded():
+    """Without its message, which may quote a value."""
+    codec = Mock(
+        encode=AsyncMock(side_effect=[OSError("secret"), b"x"]),
+        digest=lambda data: sha256(data).digest(),
+    )
+    guard = Mock(wait_for_turn=AsyncMock(), watchdog=Mock(may_enter=bool))
+    record = Tasks().add(background.CODEC, "Vault")
+    sealer = GuardedSealer(codec, (), guard, record)
+    with pytest.raises(CodecFailed):
+        asyncio.run(sealer.seal(1))
+    assert record.report()[2:5] == ("CodecFailed", 0, None)
+    asyncio.run(sealer.seal(1))
+    assert record.report()[2:5] == ("", 0, 0)
