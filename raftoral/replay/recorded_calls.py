@@ -52,7 +52,7 @@ def matches_end(wait: ComputeWait, event: ActivityEnded) -> bool:
     # A saga repeats a step in doubt under its old key. And an unrecorded compensation may use the changed values.
     is_safe = options.undo is None or (bool(event.undo) if event.ok else not is_in_doubt(event))
     is_marked = options.any_arguments or event.any_arguments
-    return is_safe and is_marked and _has_activity(wait.effect, event.call)
+    return is_safe and is_marked and has_activity(wait.effect, event.call)
 
 
 def changed_attempt(wait: ComputeWait, event: Attempt) -> str:
@@ -60,7 +60,7 @@ def changed_attempt(wait: ComputeWait, event: Attempt) -> str:
     effect = wait.effect
     if is_same_call(effect, wait.call, event.attempted, wait.rules):
         return ""
-    if not _has_activity(effect, event.attempted):
+    if not has_activity(effect, event.attempted):
         remedy = "keep its activity, or make the change under `if run_version() >= ...`"
     elif effect.options.undo is not None:
         remedy = "it has a compensation, so keep its arguments until it has ended"
@@ -84,7 +84,8 @@ def _paths(history: Sequence[bytes], kind: type[Event]) -> set[str]:
     return {unpack_first(data, 2)[1] for data in history if is_kind(data, kind)}
 
 
-def _has_activity(effect: Compute[Any], recorded: bytes) -> bool:
+def has_activity(effect: Compute[Any], recorded: bytes) -> bool:
+    """Return whether a recorded call is one of the activity of ``effect``."""
     match unpack_trusted(recorded):
         case [str(activity), *_]:
             return str(activity) == effect.call.activity  # Without its tag.
@@ -138,7 +139,7 @@ def changed_compensation(
         call = call_bytes(now, rules)
         if is_same_call(now, call, event.undo, rules):
             return ""
-        if _has_activity(now, event.undo):
+        if has_activity(now, event.undo):
             if now.options.any_arguments or event.any_undo:
                 return ""
             remedy += ". To correct it, build it in `undone_by` with `.allow_changed_arguments()`"

@@ -20,7 +20,7 @@ from raftoral.replay import history as h
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.handlers import StaleReplay
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.recorded_calls import as_called
+from raftoral.replay.recorded_calls import as_called, has_activity
 from raftoral.replay.rules import CURRENT, rules_of
 from raftoral.replay.waits import (
     CallbackWait,
@@ -309,7 +309,7 @@ class ForkRun:
     def _recorded_results(self, wait: Wait) -> deque[RecordedEvent] | None:
         """Return the recorded events of a step, or None if the next one is no longer valid."""
         queue = self._recorded.get(wait.path)
-        if not queue or _request_key(queue[0].wait) != _request_key(wait):
+        if not queue or not _is_same_request(queue[0].wait, wait):
             return None
         match queue[0].event:
             case h.TimerStarted() if (
@@ -546,6 +546,15 @@ class ForkRun:
 def _mailbox_key(wait: Wait) -> str:
     """Return the key of the mailbox that a step reads. It starts with a slash, so it cannot be a path."""
     return f"/{wait.effect.name}" if isinstance(wait, SignalWait | UpdateWait) else "/"
+
+
+def _is_same_request(recorded: Wait | None, wait: Wait) -> bool:
+    """Return whether the result of a recorded step is valid for ``wait``."""
+    match recorded, wait:
+        case ComputeWait(call=call), ComputeWait(effect=now) if now.options.any_arguments:
+            return has_activity(now, call)
+        case _:
+            return bool(_request_key(recorded) == _request_key(wait))
 
 
 def _request_key(wait: Wait | None) -> Any:

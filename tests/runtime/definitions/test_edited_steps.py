@@ -2,9 +2,10 @@
 
 import pytest
 
-from raftoral import RunConflict, UsageError
+from raftoral import ResultExpired, RunConflict, UsageError
 from raftoral.replay.history import ActivityEnded, decode
 from raftoral.runtime.base.sealing import mask_event
+from raftoral.runtime.control.cuts import Cuts
 from tests.runtime.definitions.releases import MARK, Project
 
 GO = "\nyield from ReceiveSignal('go')\n"
@@ -242,6 +243,38 @@ def test_a_run_that_its_own_code_failed_is_retried_on_the_fix(app):
             await app.node.retry("r")
         await app.release(step("once"))
         assert not (await app.view()).retry_refusal
+        await app.node.retry("r")
+        assert ((await app.view()).status, app.calls) == ("completed", ["send once"])
+
+
+def test_a_run_that_is_deleted_during_the_check_of_its_retry_has_expired(tmp_path, monkeypatch):
+    """That is not mistaken for a history that cannot be cut."""
+    app, find = Project(tmp_path), Cuts.find
+
+    async def find_after_deletion(cuts, run_id, generation, events, options):
+        if options.on_other_code:
+            await app.node.delete(run_id)
+        return await find(cuts, run_id, generation, events, options)
+
+    @app.play
+    async def _():
+        app.fail("pay")
+        await app.release(step("pay"))
+        await app.start()
+        monkeypatch.setattr(Cuts, "find", find_after_deletion)
+        with pytest.raises(ResultExpired):
+            await app.node.retry("r")
+
+
+def test_the_retry_of_a_parent_continues_its_corrected_child(app):
+    """Before the fix, it is refused as futile."""
+    parent = "@workflow('parent', version=1)\ndef parent(): yield from CallWorkflow('child', flow)"
+
+    @app.play
+    async def _():
+        await app.release(step("once") + FAIL, more=parent)
+        assert "would fail again" in (await app.start("parent")).retry_refusal
+        await app.release(step("once"), more=parent)
         await app.node.retry("r")
         assert ((await app.view()).status, app.calls) == ("completed", ["send once"])
 
