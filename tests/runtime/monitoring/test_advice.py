@@ -43,7 +43,12 @@ def test_a_scrape_is_incomplete_while_nobody_counts_a_group(monkeypatch, leader,
         return [WarningView(code, "error", "") for code in codes]
 
     monkeypatch.setattr(metrics, "all_warnings", warnings)
-    for name in ("_workflow_and_activity_metrics", "_node_metrics", "_cache_metrics"):
+    for name in (
+        "_workflow_and_activity_metrics",
+        "_node_metrics",
+        "_cache_metrics",
+        "_background_metrics",
+    ):
         monkeypatch.setattr(metrics, name, lambda _engine: [])
     engine = SimpleNamespace(
         node=1,
