@@ -54,3 +54,25 @@ def test_a_command_after_a_signal_keeps_that_signal(command, status):
     events = session.run.root.trace.events
     assert any(isinstance(event, h.SignalReceived) for event in events)
     assert events[-1].status == status
+
+
+TICKETS = """
+from raftoral import Parallel, ReceiveSignal, Update, workflow
+
+
+@workflow("tickets", version=1)
+def tickets():
+    numbers = iter(range(9))
+    yield from ReceiveSignal("go", int)
+    yield from Parallel(None, *(Update(name, int, lambda _: next(numbers)) for name in "ab"))
+    return next(numbers)
+"""
+
+
+def test_each_handler_changes_the_state_once():
+    """A fork tries both handlers before it takes the older update, and cannot rewind an iterator."""
+    Path("tickets.py").write_text(TICKETS)
+    session = opened("tickets.py", "new tickets()", "update b(1)", "update a(1)", "signal go(1)")
+    events = session.run.root.trace.events
+    assert [each.answer for each in events if isinstance(each, h.UpdateAnswered)] == [0, 1]
+    assert events[-1].value == 2
