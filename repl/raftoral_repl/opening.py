@@ -73,6 +73,12 @@ class Cluster:
         """Return the state of a run."""
         return self._client.show(run)
 
+    def has_run(self, run: str) -> bool:
+        """Return whether a node is reachable and has this run."""
+        with suppress(RaftoralError):
+            return bool(self.url and self.show(run))
+        return False
+
     def runs(self, **filters: Any) -> list[RunView]:
         """Return runs as `Client.list` does."""
         return self._client.list(**filters)

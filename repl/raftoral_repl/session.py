@@ -169,13 +169,19 @@ class Session:
         earlier generation of a run that continued as new.
         """
         sources, before = self.sources, self.sources.draft
-        if is_folder(target):
+        is_run = (
+            "/" not in target
+            and not is_file(target)
+            and (is_folder(target) or is_source(target))
+            and sources.cluster.has_run(target)
+        )
+        if not is_run and is_folder(target):
             if not (files := workflow_files([Path(target)])):
                 raise UsageError(f"the files in {target} have no workflow")
             sources.folders, target = (target,), str(next(iter(files.values())))
         if on and is_folder(on):
             on = str(workflow_file(Path(on), sources.history(target, generation).name))
-        is_code = is_source(target)
+        is_code = not is_run and is_source(target)
         code_paths = [target if is_code else None, on, sources.app]
         spec = next((each for each in code_paths if each and is_source(each)), None)
         sources.draft = draft = None if spec is None else Draft(spec, sources.modules)

@@ -2,7 +2,9 @@
 
 import gc
 import sys
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -149,6 +151,19 @@ def test_a_run_id_with_a_colon_is_no_code():
     assert not any(map(is_source, ["depot:acme", "depot.flows:17", "email:parser", "a:b", ":"]))
     assert is_source("depot.flows:registry")
     assert "depot" not in sys.modules
+
+
+@pytest.mark.parametrize("name", ["plans", "depot.flows:registry"])
+def test_the_id_of_a_run_wins_over_a_folder_or_a_module(name):
+    """Earlier releases opened the run."""
+    package()
+    plans()
+    session = opened("plans", "new ship()")
+    stored = replace(session.opened.view, run_id=name)
+    cluster = session.sources.cluster = Mock(history=Mock(return_value=stored))
+    session.open(name)
+    assert session.opened.view.run_id == name
+    cluster.has_run.assert_called_once_with(name)
 
 
 def test_a_folder_stands_for_its_workflows():
