@@ -139,7 +139,7 @@ class Admission:
     async def _check(
         self, workflows: Iterable[Functions], show_progress: Callable[[str], None]
     ) -> None:
-        refused = []
+        refused: list[str] = []
         for functions in filter(self._needs_check, workflows):
             name = functions[0].name
             if not self._routing.supports("since"):
