@@ -6,7 +6,6 @@ A *helper* is any piece that is hashed besides the workflow itself: a function, 
 from __future__ import annotations
 
 from dataclasses import replace
-from difflib import unified_diff
 from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import DECODE_ERRORS, record_reader
@@ -36,6 +35,8 @@ def trim_helpers(definitions: Sequence[Definition]) -> list[Definition]:
 
 def diff_lines(old: Definition, new: Definition) -> list[str]:
     """Return the unified diff of two versions: of their sources, and of the helpers whose digests differ."""
+    from difflib import unified_diff  # Every node imports this module, and few show a diff.
+
     sides = [old.source.splitlines(), new.source.splitlines()]
     if old.kind == new.kind == "python":
         before, after = _helpers(old), _helpers(new)
