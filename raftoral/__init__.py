@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         RunParked,
         ScheduleConflict,
         StorageFailed,
+        Unanswered,
         Unauthenticated,
         Unavailable,
         UnknownCallback,
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import (
         RESULT,
         TIMED_OUT,
+        AcceptedUpdate,
         Activity,
         Branch,
         Callback,
@@ -106,6 +108,7 @@ __version__ = "0.6.0"
 __all__ = [
     "RESULT",
     "TIMED_OUT",
+    "AcceptedUpdate",
     "Activity",
     "ActivityContext",
     "AsyncClient",
@@ -163,6 +166,7 @@ __all__ = [
     "SleepUntil",
     "StartWorkflow",
     "StorageFailed",
+    "Unanswered",
     "Unauthenticated",
     "Unavailable",
     "UnknownCallback",

@@ -121,6 +121,15 @@ class RunEnded(UsageError):
     code = "run_ended"
 
 
+class Unanswered(UsageError):
+    """A run accepted an update and may have done a part of its work, but did not respond. The message says why.
+
+    If the run is retried, the same update id gives the response. A new id would repeat the work.
+    """
+
+    code = "unanswered"
+
+
 class RunParked(UsageError):
     """The run has stopped until its code is corrected or it is cancelled; the message says why.
 

@@ -33,6 +33,7 @@ _STATUS: Final[tuple[tuple[type[errors.RaftoralError], int], ...]] = (
     (errors.ResultExpired, 410),
     (errors.RunConflict, 409),
     (errors.RunEnded, 409),
+    (errors.Unanswered, 409),
     (errors.RunParked, 409),
     (errors.CallbackOver, 409),
     (errors.ScheduleConflict, 409),

@@ -38,11 +38,13 @@ METHODS: Final = {
 }
 METHODS["RetryWithOptions"] = METHODS["Retry"]
 METHODS["SignalWithStart"] = METHODS["Signal"]
+METHODS["UpdateWithOptions"] = METHODS["Update"]
 _OMITTED: Final = {
     "Retry": ("version", "other_undo", "dry_run"),
     "Signal": ("start", "input", "version", "queue", "key", "priority"),
+    "Update": ("wait", "start", "input", "version", "queue", "key", "priority"),
 }
-"""Fields that only another method has. A node of release 0.4 would ignore them and act, but lacks that method."""
+"""Fields that only another method has. An earlier release would ignore them and act, but lacks that method."""
 
 
 def path_fields(endpoint: Endpoint) -> dict[str, str]:

@@ -237,7 +237,7 @@ class Holder:
 
     async def _send(self, op: Operation[T]) -> T:
         """Send an operation. As on a node, a start is refused if the local code differs from the deployed code."""
-        if not isinstance(op, runs.Start | runs.Signal):
+        if not isinstance(op, runs.Start | runs.Signal | runs.Update):
             return await self._remote.call(op)
         if (local := op.code or self._local_workflow(op)) is None or local.since:
             return cast("T", await self._remote.call(op))
@@ -252,7 +252,9 @@ class Holder:
                 raise DefinitionRefused(reason) from None
         return cast("T", await self._remote.call(op))
 
-    def _local_workflow(self, op: runs.Start | runs.Signal) -> Workflow[Any, Any] | None:
+    def _local_workflow(
+        self, op: runs.Start | runs.Signal | runs.Update
+    ) -> Workflow[Any, Any] | None:
         """Return the local workflow that a start by name refers to, or None."""
         if (workflow := op.workflow if isinstance(op, runs.Start) else op.start) is None:
             return None

@@ -564,10 +564,11 @@ _LIST: Final = (
     ),
     _page(
         "RPY29",
-        "`ContinueAsNew` skips a `finally` or leaves a saga",
+        "`ContinueAsNew` skips a `finally`, or leaves a saga or an accepted update",
         """`ContinueAsNew` ends the generation where it stands. Unlike `return`, it runs no step of an enclosing
         `finally`, and the compensations of an enclosing saga are dropped. Continue as new after the block. If the
-        next generation is meant to clean up instead, as for a lock that is held across generations, allow it.""",
+        next generation is meant to clean up instead, as for a lock that is held across generations, allow it.
+        The sender of an accepted update gets `Unanswered`, so respond first.""",
         """
         @workflow("watch", version=1)
         def watch(name: str) -> Flow[None]:

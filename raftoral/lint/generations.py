@@ -1,4 +1,4 @@
-"""Report a `ContinueAsNew` that skips clean-up or drops compensations (RPY29)."""
+"""Report a `ContinueAsNew` that skips clean-up, drops compensations or leaves an update unanswered (RPY29)."""
 
 from __future__ import annotations
 
@@ -24,24 +24,89 @@ def check_generations(names: Names, visitor: Visitor) -> None:
             _check(names, visitor, inside, loss, "`try` statement")
         elif isinstance(node, ast.Call) and names.effect(node) == "Saga":
             _check(names, visitor, node.args, "drops the compensations of its saga", "saga")
+    if "accepted" in names.kinds.values():
+        _track_updates(names, visitor, names.function.node.body, set())
 
 
 def _check(
     names: Names, visitor: Visitor, inside: Sequence[ast.AST], loss: str, enclosing: str
 ) -> None:
     """Report the first of the nodes ``inside`` that continues as new, itself or in a helper."""
+    if (node := _find(names, inside)) is not None:
+        visitor.report(
+            "RPY29",
+            f"`ContinueAsNew` {loss}",
+            node,
+            "the generation ends here, without unwinding",
+            help=(
+                f"continue as new after the {enclosing}",
+                "if the next generation cleans up instead, say so: "
+                "`# raftoral: allow RPY29 because ...`",
+            ),
+        )
+
+
+def _find(names: Names, inside: Sequence[ast.AST]) -> ast.AST | None:
+    """Return the first `ContinueAsNew` in some nodes, or the node that uses the helper which has it."""
     for each in inside:
         for where, node, _ in walk(names, [each]):
             if isinstance(node, ast.Call) and where.effect(node) == "ContinueAsNew":
-                visitor.report(
-                    "RPY29",
-                    f"`ContinueAsNew` {loss}",
-                    node if where.function is names.function else each,
-                    "the generation ends here, without unwinding",
-                    help=(
-                        f"continue as new after the {enclosing}",
-                        "if the next generation cleans up instead, say so: "
-                        "`# raftoral: allow RPY29 because ...`",
-                    ),
-                )
-                return
+                return node if where.function is names.function else each
+    return None
+
+
+# ------------------------------------------------------------------ accepted updates
+def _track_updates(
+    names: Names, visitor: Visitor, block: Sequence[ast.stmt], held: set[str]
+) -> set[str]:
+    """Return the variables that may hold an open update after a block, given those ``held`` before it."""
+
+    def after(*blocks: Sequence[ast.stmt]) -> set[str]:
+        return set().union(*(_track_updates(names, visitor, each, held) for each in blocks))
+
+    for statement in block:
+        match statement:
+            case (
+                ast.If(test, body, orelse)
+                | ast.While(test, body, orelse)
+                | ast.For(_, test, body, orelse)
+            ):
+                held = held - _handled(test)
+                held = after(body, orelse)
+            case ast.Match(_, cases):
+                held = after(*(each.body for each in cases))
+            case ast.With(_, body):
+                held = after(body)
+            case ast.Try(body, handlers, orelse, finalbody):
+                held = after(body + orelse, *(each.body for each in handlers))
+                held = after(finalbody)
+            case ast.Assign([ast.Name(name)], value) if names.kind(value) == "accepted":
+                held = held - _handled(value) | {name}
+            case ast.Expr(ast.Call(ast.Attribute(ast.Name(name), "append"), [value])) if (
+                names.kind(value) == "accepted"
+            ):
+                held = held - _handled(value) | {name}
+            case _:
+                held = held - _handled(statement)
+                if held and (node := _find(names, [statement])) is not None:
+                    visitor.report(
+                        "RPY29",
+                        f"`ContinueAsNew` may leave an update in `{min(held)}` without a response",
+                        node,
+                        "its sender gets `Unanswered`",
+                        help=("respond or refuse first; only unread updates carry over",),
+                    )
+                if isinstance(statement, ast.Return | ast.Raise | ast.Continue):
+                    return set()
+    return held
+
+
+def _handled(node: ast.AST) -> set[str]:
+    """Return the variables that some code may respond to: all that it uses for more than a payload or an id."""
+    parts = [*ast.walk(node)]
+    read = {
+        each.value
+        for each in parts
+        if isinstance(each, ast.Attribute) and each.attr in ("value", "id")
+    }
+    return {each.id for each in parts if isinstance(each, ast.Name) and each not in read}

@@ -235,7 +235,11 @@ class Uses(ast.NodeVisitor):
             return
         elif effect == "ForEach" and len(node.args) > 1:
             self.check_order(node.args[1], node.args[1])
-        if isinstance(node.func, ast.Attribute) and effect in ("SetCell", "AwaitCallback"):
+        if isinstance(node.func, ast.Attribute) and effect in (
+            "SetCell",
+            "AwaitCallback",
+            "Respond",
+        ):
             self.visit(node.func.value)
         self._parts(node, skipped=None)
 

@@ -22,6 +22,10 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 REPLAYED: Final = "event:update.replayed"
+ACCEPTED: Final = "event:accept"
+
+UPGRADE_CHECK_MS: Final = 1_000
+"""How often a run that cannot accept an update checks whether the cluster supports `ACCEPTED`."""
 
 CHECKED_ITEMS_MAX: Final = 10_000
 """A handler that reaches more items is assumed to change them."""
@@ -130,6 +134,8 @@ def _run_handler(
             f"effect, but a handler cannot take steps; {_ADVICE.format('take the steps')}"
         )
         raise _Unusable(["ImpureHandler", message, {}])
+    if wait.effect.is_later:
+        return event
     try:
         response = wait.rules.values.encode(returned)
     except (Exception, SystemExit) as error:

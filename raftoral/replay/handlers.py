@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftoral.codec import decoded
 from raftoral.errors import UsageError
 from raftoral.replay.effects.versions import current_version
-from raftoral.replay.history import Paused, Resumed, UpdateAnswered, Yielded, is_beside
+from raftoral.replay.history import (
+    Paused,
+    Resumed,
+    UpdateAccepted,
+    UpdateAnswered,
+    Yielded,
+    is_beside,
+)
 from raftoral.replay.muting import current_log_fields
 
 if TYPE_CHECKING:
@@ -68,13 +75,13 @@ class Handlers:
         """Revert the early call if ``event`` overtakes it."""
         if self.early is None or isinstance(event, Yielded | Paused | Resumed):
             return
-        if type(event) is UpdateAnswered:
+        if isinstance(event, UpdateAnswered | UpdateAccepted):
             if not (event.replayed and event[:2] == self.early.event[:2]):
                 self.revert()
         elif not is_beside(data):
             self.revert()
 
-    def replay(self, event: UpdateAnswered, wait: UpdateWait) -> bool:
+    def replay(self, event: UpdateAnswered | UpdateAccepted, wait: UpdateWait) -> bool:
         """Make the change of a ``replayed`` update. Return whether the handler accepts it."""
         early, self.early = self.early, None
         if early is not None:
@@ -88,7 +95,7 @@ class Handlers:
         return True
 
 
-def _argument_of(event: UpdateAnswered, wait: UpdateWait) -> Any:
+def _argument_of(event: UpdateAnswered | UpdateAccepted, wait: UpdateWait) -> Any:
     """Return what the handler got, even if a limit of its type has been tightened since."""
     values, kind = wait.rules.values, wait.effect.kind
     try:

@@ -39,7 +39,9 @@ from raftoral.replay.history import (
     StartsStep,
     TimerFired,
     TimerStarted,
+    UpdateAccepted,
     UpdateAnswered,
+    UpdateResponded,
     ValueRecorded,
     WaitInput,
     decode,
@@ -75,6 +77,8 @@ CLOSED: Final = "closed"
 WAIT: Final = "wait"
 """The kind of a recorded timer whose effect cannot be determined from the history."""
 
+RESPONDS_LATER: Final = "responding later"
+"""The arguments of a step that only accepts an update."""
 
 _ONE_STEP_PER_EVENT: Final = frozenset({"set", "end", CLOSED})
 """The kinds for which every event is a separate step."""
@@ -167,6 +171,18 @@ def _step_of(event: Event) -> Step | None:
             return Step("receive", path, None, f"receive {path}")
         case UpdateAnswered(path):
             return Step("update", path, None, f"update {path}")
+        case UpdateAccepted(path):
+            return _accepting_step(path)
+        case UpdateResponded(path, _, accepted, True, value):
+            return Step(
+                "response",
+                path,
+                (accepted, True, value),
+                f"respond to {accepted} with {short(value)}",
+            )
+        case UpdateResponded(path, _, accepted, _, value):
+            name = as_error(value).name
+            return Step("response", path, (accepted, False, name), f"refuse {accepted} with {name}")
         case ValueRecorded(path, kind):
             return Step(kind, path, None, f"{kind} {path}")
         case CallbackOpened(path):
@@ -187,6 +203,10 @@ def _step_of(event: Event) -> Step | None:
             return Step("end", END, (status, _comparable(status, value)), _end_text(status, value))
         case _:
             assert_never(event)
+
+
+def _accepting_step(path: str) -> Step:
+    return Step("update", path, RESPONDS_LATER, f"update {path}, {RESPONDS_LATER}")
 
 
 def _comparable(status: str, value: Any) -> Any:
@@ -361,6 +381,8 @@ def _step_of_wait(wait: Wait) -> Step | None:
             return Step("sleep", path, None, f"sleep {path}")
         case SignalWait(path):
             return Step("receive", path, None, f"receive {path}")
+        case UpdateWait(path, effect) if effect.is_later:
+            return _accepting_step(path)
         case UpdateWait(path):
             return Step("update", path, None, f"update {path}")
         case ValueWait(path, _, kind):

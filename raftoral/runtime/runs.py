@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.facade import RunCalls
-    from raftoral.runtime.views import HistoryView, RunView, Steps, StreamItem
+    from raftoral.runtime.views import HistoryView, RunView, Steps, StreamItem, UpdateStage
 
 R = TypeVar("R")
 
@@ -79,10 +79,11 @@ class Run(Generic[R]):
         id: str | None = None,
         timeout: float | None = None,
         returns: Any = Any,
+        wait: UpdateStage = "response",
     ) -> Any:
         """Send an update to the run and return its response. The same ``id`` is handled only once."""
         return await self._node.update(
-            self.id, update, payload, id=id, timeout=timeout, returns=returns
+            self.id, update, payload, id=id, timeout=timeout, returns=returns, wait=wait
         )
 
     async def query(self, query: str, *, consistent: bool = False, returns: Any = Any) -> Any:

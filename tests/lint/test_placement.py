@@ -128,3 +128,26 @@ def test_a_checkpoint_that_a_handler_or_another_branch_sets(body, warns, tmp_pat
 def test_a_searched_checkpoint_that_is_not_indexed(body, warns, tmp_path):
     """There is no warning if code that the lint cannot read may create it."""
     assert codes(tmp_path, body, ', search=("status",)') == ["RPY31"] * warns
+
+
+@pytest.mark.parametrize(
+    ("body", "warns"),
+    [
+        ("yield from ContinueAsNew(add.value)", True),
+        ("if add.value:\n    yield from add.respond()\nyield from again()", True),
+        ("other.append(add)\nyield from again()", True),
+        ("other.append(add)\nif not other:\n    yield from again()", False),
+        ("yield from add.refuse(ValueError())\nyield from again()", False),
+        ("if add.value:\n    return\nyield from add.respond()\nyield from again()", False),
+    ],
+)
+def test_continuing_as_new_with_an_open_update(body, warns, tmp_path):
+    """One path without a response is enough."""
+    assert codes(tmp_path, f'add = yield from Update("add").later()\n{body}') == ["RPY29"] * warns
+
+
+def test_a_response_that_is_not_yielded_is_an_error(tmp_path):
+    """Its sender would wait in vain."""
+    body = '    add = yield from Update("add").later()\n    add.respond(1)'
+    (tmp_path / "app.py").write_text(CODE.format("", body))
+    assert [each.code for each in check_paths([tmp_path]).reports[0].errors] == ["RPY01"]

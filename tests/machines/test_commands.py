@@ -65,6 +65,7 @@ EVERY: list[Command] = [
     commands.DeleteDescendants(RunId("r-1"), Index(9), "r-1/0/kid"),
     commands.LockFamily(RunId("r-1"), True),
     commands.SurveyedCounters(["r-1", "r-2"], [0, 3], ["r-2"]),
+    commands.UpdateWithStart(RunId("r-1"), "add", "u-1", b"\x01", b"\x90", True, b"d"),
     commands.SignalWithStart(RunId("r-1"), "event", "s-1", b"\x01", b"\x90", True),
     commands.MarkIdle(["r-1"], [3], [1_000]),
     commands.AddPendingBar("r-1", 1, "pay", 0),

@@ -19,6 +19,7 @@ from raftoral.replay.history import (
     CellSet,
     ChildRequested,
     UpdateAnswered,
+    UpdateResponded,
     encode,
     sealed_in,
 )
@@ -86,7 +87,12 @@ def _published(event: Event) -> bytes | None:
                     return call
                 case _:
                     return None
-        case ChildRequested(input=value) | CellSet(value=value) | UpdateAnswered(answer=value):
+        case (
+            ChildRequested(input=value)
+            | CellSet(value=value)
+            | UpdateAnswered(answer=value)
+            | UpdateResponded(value=value)
+        ):
             return None if sealed_in(value) else encode(event, floats=True)
         case _:
             return b""

@@ -43,7 +43,9 @@ from raftoral.replay.history import (
     SignalReceived,
     StepEnd,
     TimerFired,
+    UpdateAccepted,
     UpdateAnswered,
+    UpdateResponded,
     sealed_in,
 )
 from raftoral.replay.origins import Evidence
@@ -221,6 +223,8 @@ class _History:
             case ActivityEnded(path, ok=True):
                 return not path.startswith(UNDO) and path not in self._compensated
             case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
+                return True
+            case UpdateAccepted() | UpdateResponded(cleanup=False):
                 return True
             case _:
                 return isinstance(event, SignalReceived) or (

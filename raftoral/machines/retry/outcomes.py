@@ -30,6 +30,7 @@ from raftoral.replay.history import (
     StepSkipped,
     TimerFired,
     TimerStarted,
+    UpdateAccepted,
     UpdateAnswered,
     ValueRecorded,
     encode,
@@ -211,7 +212,7 @@ class _Recorder:
                     self._put(path, Outcome(kind, self._turn(at)))
                 case StepSkipped(path):
                     self._put(UNDO + path.removeprefix(UNDO), Outcome(ACTIVITY, self._turn(at)))
-                case SignalReceived(path) | UpdateAnswered(path, ok=True):
+                case SignalReceived(path) | UpdateAnswered(path, ok=True) | UpdateAccepted(path):
                     self._put(path, Outcome(MESSAGE, self._turn(at)))
                 case ValueRecorded(path):
                     self._put(path, Outcome(VALUE, self._turn(at)))

@@ -18,7 +18,9 @@ from raftoral.replay.history import (
     GenerationEnd,
     RunEnded,
     SignalReceived,
+    UpdateAccepted,
     UpdateAnswered,
+    UpdateResponded,
     decode,
 )
 
@@ -54,8 +56,10 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
             return False
         if path in outcomes:
             return at == last_of_step[path] and outcomes[path].may_have_effect
-        if isinstance(event, CallbackEnded | ChildEnded | UpdateAnswered):
+        if isinstance(event, CallbackEnded | ChildEnded | UpdateAnswered | UpdateAccepted):
             return event.ok
+        if isinstance(event, UpdateResponded):
+            return not event.cleanup
         return isinstance(event, SignalReceived | ChildRequested) and at not in unfinished
 
     return {at for at, event in enumerate(events) if is_work(at, event)}

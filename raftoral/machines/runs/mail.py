@@ -6,6 +6,7 @@ There is one mailbox per name, in arrival order. Invariants:
   also for another payload.
 - Only the oldest message of a mailbox can be received, and only once.
 - An update's response is kept, and a refused update stays refused after a retry.
+  `raftoral.machines.runs.open_updates` has the rules for one that the code responds to later.
 - An acknowledged message that the run never received stays in its mailbox, where `describe_unread` finds it.
 
 The cluster's *format* is the version of what its nodes may write. Before format 4, commands do not set the
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
-    from raftoral.replay.history import UpdateAnswered
+    from raftoral.replay.history import MailReceived, UpdateAccepted, UpdateAnswered
     from raftoral.values import Value
 
 MAILBOX_MAX: Final = 1_000
@@ -70,7 +71,11 @@ class _MessageRecord(NamedTuple):
     outlived: bool = False
     """Whether the run's end refused the message, and the run was then retried or restarted."""
     with_start: bool = False
-    """Whether the signal restarts a run that completes without receiving it (`machines.starts.signal_starts`)."""
+    """Whether the message restarts a run that completes without receiving it (`machines.starts.signal_starts`)."""
+    accepted: str = ""
+    """The path of the update's latest `UpdateAccepted`, even if a retry has dropped that event."""
+    unanswered: str = ""
+    """Why an accepted update gets no response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +174,7 @@ def deliver_with_start(
 
 
 def update(context: CommandContext, command: commands.Update) -> Result:
-    """Add an update to its mailbox. For a duplicate, return the stored response if there is one."""
+    """Add an update to its mailbox. For a duplicate, return its outcome if it has one."""
     run = get_run(context, command.run_id)
     seen = UPDATE.find(context.txn, run.id, command.update_id)
     if seen is None:
@@ -178,6 +183,49 @@ def update(context: CommandContext, command: commands.Update) -> Result:
             seen = seen._replace(log_index=context.index, digests=_payload_digests(command))
         _deliver(context, run, UPDATE, seen, command.update_id, command.payload)
         return ["ok", "delivered"]
+    _check_same_update(run, seen, command)
+    if seen.outlived:
+        raise Refused("run_ended", outlived_message(run.id, command.update_id))
+    response = _stored_response(context.txn, run, command.update_id)
+    if response is not None:
+        return ["ok", "answered", *response]
+    if seen.unanswered:
+        return ["ok", "unanswered", unanswered_message(run.id, command.update_id, seen)]
+    if not run.live:
+        raise Refused("run_ended", f"run {run.id} has ended without answering this update")
+    return ["ok", "seen"]
+
+
+def is_duplicate_update_with_start(
+    reader: Reader, run: Run, command: commands.UpdateWithStart
+) -> bool:
+    """Like `is_duplicate_with_start`, for an update."""
+    seen = UPDATE.find(reader, run.id, command.update_id)
+    if seen is None:
+        return False
+    _check_same_update(run, seen, command)
+    return seen.with_start or seen.ok is not None or bool(seen.accepted)
+
+
+def deliver_update_with_start(
+    context: CommandContext, run: Run, command: commands.UpdateWithStart, *, bounded: bool
+) -> None:
+    """Like `deliver_with_start`, for an update."""
+    update_id = command.update_id
+    seen = UPDATE.find(context.txn, run.id, update_id)
+    if seen is not None and not seen.outlived and is_unread_update(context.txn, run.id, seen):
+        UPDATE.put(context.txn, run.id, update_id, seen._replace(with_start=True))
+        return
+    seen = _MessageRecord(
+        command.name, 0, log_index=context.index, digests=_payload_digests(command), with_start=True
+    )
+    _deliver(context, run, UPDATE, seen, update_id, command.payload, bounded=bounded)
+
+
+def _check_same_update(
+    run: Run, seen: _MessageRecord, command: commands.Update | commands.UpdateWithStart
+) -> None:
+    """Raise `Refused` if an update's id was already used with another name or payload."""
     _check_name(run, UPDATE, command.update_id, seen, command.name)
     if seen.digests and set(seen.digests).isdisjoint(_payload_digests(command)):
         raise Refused(
@@ -185,14 +233,6 @@ def update(context: CommandContext, command: commands.Update) -> Result:
             f"run {run.id} already has an update {seen.name} with the id {command.update_id} and another "
             "payload; use a new id for a new update",
         )
-    if seen.outlived:
-        raise Refused("run_ended", outlived_message(run.id, command.update_id))
-    response = _stored_response(context.txn, run, command.update_id)
-    if response is not None:
-        return ["ok", "answered", *response]
-    if not run.live:
-        raise Refused("run_ended", f"run {run.id} has ended without answering this update")
-    return ["ok", "seen"]
 
 
 def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _MessageRecord, name: str) -> None:
@@ -205,7 +245,7 @@ def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _MessageRecord, name:
         )
 
 
-def _payload_digests(command: commands.Update) -> list[bytes]:
+def _payload_digests(command: commands.Update | commands.UpdateWithStart) -> list[bytes]:
     """Return two digests of an update's payload. A duplicate has at least one of them.
 
     Validation may fill in a random default, and two clients may spell one value differently.
@@ -265,12 +305,42 @@ def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> 
     _remove_oldest(context.txn, run.id, SIGNAL, event.signal_id, event.value)
 
 
+def receive_update(
+    context: CommandContext, run: Run, event: UpdateAnswered | UpdateAccepted
+) -> _MessageRecord:
+    """Remove a received update from its mailbox and return its record; refuse unless it is the oldest."""
+    return _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
+
+
 def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
     """Remove a handled update, which must be the oldest in its mailbox, and store its response."""
-    seen = _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
-    data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
-    UPDATE.put(context.txn, run.id, event.update_id, seen._replace(ok=event.ok, response=data))
-    context.events.append(Answered(run.id, event.update_id))
+    seen = receive_update(context, run, event)
+    store_response(context, run, event.update_id, seen, event.ok, event.answer)
+
+
+def store_response(
+    context: CommandContext, run: Run, update_id: str, seen: _MessageRecord, ok: bool, value: Value
+) -> None:
+    """Store a response or a refusal, unless the update was accepted and got one before a retry."""
+    data = pack(value, floats=True, bytes_max=EVENT_BYTES_MAX)
+    if not seen.accepted or seen.response is None:
+        conclude_update(context, run, update_id, seen._replace(ok=ok, response=data, unanswered=""))
+    elif ok != seen.ok or (ok and payload_digest(data) != payload_digest(seen.response)):
+        text = (
+            f"update {seen.name} ({update_id}) has another outcome after the retry, but its sender "
+            f"keeps the earlier {'response' if seen.ok else 'refusal'}"
+        )
+        context.events.append(Warned(run.id, text))
+
+
+def conclude_update(
+    context: CommandContext, run: Run, update_id: str, seen: _MessageRecord
+) -> None:
+    """Store a record with a response, a refusal or ``unanswered``. Every received update gets its outcome here."""
+    UPDATE.put(context.txn, run.id, update_id, seen)
+    if seen.accepted:
+        context.txn.delete(keyspace.open_update_key(run.id, update_id))
+    context.events.append(Answered(run.id, update_id))
 
 
 def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
@@ -351,12 +421,12 @@ def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
 
 # ------------------------------------------------------------------ retrying
 def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> None:
-    """Remove the updates that an ended run never responded to, because their senders got `RunEnded`.
+    """Remove the updates that an ended run never received, because their senders got `RunEnded`.
 
     Updates stored before format 4 stay in their mailboxes, unless ``of_any_format`` is set.
     """
     for update_id, seen in [*UPDATE.pending(txn, run_id)]:
-        if seen.ok is None and (seen.log_index or of_any_format):
+        if seen.ok is None and not seen.accepted and (seen.log_index or of_any_format):
             txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
             UPDATE.put(txn, run_id, update_id, seen._replace(outlived=True))
 
@@ -380,7 +450,7 @@ def set_aside_unread(context: CommandContext, run: Run, reason: str) -> None:
 def restore(
     txn: Transaction,
     run_id: RunId,
-    event: SignalReceived | UpdateAnswered,
+    event: MailReceived,
     *,
     of_any_format: bool = False,
 ) -> None:
@@ -398,7 +468,11 @@ def restore(
             f"{kind.noun} {mail_id} came with the history that this run was forked from, so it cannot "
             "be taken again; fork anew, before it was taken"
         )
-    if not (seen.log_index or of_any_format):
+    if seen.accepted:
+        # Even if the code refused it later: otherwise newer updates would reach other waits, and repeat their steps.
+        if isinstance(event, history.UpdateAnswered) and not event.ok:
+            return
+    elif not (seen.log_index or of_any_format):
         kind.put(txn, run_id, mail_id, _MessageRecord(seen.name, seen.number))
     elif seen.ok is False:
         return
@@ -422,16 +496,26 @@ def has_signal_with_start(reader: Reader, run: Run) -> bool:
     return any(seen.with_start for _, seen in SIGNAL.pending(reader, run.id))
 
 
+def has_update_with_start(reader: Reader, run: Run) -> bool:
+    """Return whether a run has an unread update with start."""
+    return any(seen.with_start for _, seen in UPDATE.pending(reader, run.id))
+
+
+def is_unread_update(reader: Reader, run_id: RunId, seen: _MessageRecord) -> bool:
+    """Return whether an update is in its mailbox."""
+    return reader.get(UPDATE.mail_key(run_id, seen.name, seen.number)) is not None
+
+
 def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[str]:
     """Describe the messages in a run's mailboxes, oldest first. With a ``limit``, return only some of them.
 
-    An update that an ended run never responded to is left out: it was refused.
+    An update that an ended run never received is left out: it was refused.
     """
     messages = (
         (seen.log_index, f"{kind.noun} {seen.name} ({mail_id})")
         for kind in (SIGNAL, UPDATE)
         for mail_id, seen in kind.pending(reader, run.id)
-        if kind is SIGNAL or run.live or seen.ok
+        if kind is SIGNAL or run.live or seen.ok or seen.accepted
     )
     return [text for _, text in sorted(islice(messages, limit), key=itemgetter(0))]
 
@@ -478,6 +562,14 @@ def outlived_message(run_id: RunId, update_id: str) -> str:
     return (
         f"run {run_id} ended without responding to update {update_id}, and a retry does not receive it; "
         "send it again with a new id"
+    )
+
+
+def unanswered_message(run_id: RunId, update_id: str, seen: _MessageRecord) -> str:
+    """Return the message of `Unanswered`."""
+    return (
+        f"run {run_id} accepted update {seen.name} ({update_id}) and may have done a part of its work, "
+        f"but did not respond: {seen.unanswered}"
     )
 
 

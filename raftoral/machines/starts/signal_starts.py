@@ -6,12 +6,14 @@ latest of these signals carried. So no state is ever visible in which the run ha
 
 The exception is a run that has made no *progress* since it was last started: it has not received any signal, and no
 signal with start has arrived. It would only complete again, forever. Each restart thus uses up a receipt or an arrival.
+
+An update with start follows the same rules. For it, the receipt of an update is progress too.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
@@ -27,7 +29,7 @@ from raftoral.machines.context import (
 )
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs, search
-from raftoral.machines.runs import lifecycle, mail, owners
+from raftoral.machines.runs import lifecycle, mail, open_updates, owners
 from raftoral.machines.schedules import scheduled_runs
 from raftoral.machines.starts import generations, starting, transitions
 from raftoral.machines.starts.transitions import Transition
@@ -40,9 +42,11 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
 
+_Message: TypeAlias = commands.SignalWithStart | commands.UpdateWithStart
+
 
 class _NextStart(NamedTuple):
-    """How to restart a run: ``start`` and ``pinned`` of its latest `commands.SignalWithStart`.
+    """How to restart a run: ``start`` and ``pinned`` of its latest message with start.
 
     ``marked_at`` is the log index at which an existing run became `Run.restartable`, or 0 if it always was.
     """
@@ -52,8 +56,8 @@ class _NextStart(NamedTuple):
     marked_at: Index
 
 
-def signal(context: CommandContext, command: commands.SignalWithStart) -> Result:
-    """Deliver a signal with start. The result is ``["ok", what happened, _NextStart.marked_at]``."""
+def send(context: CommandContext, command: _Message) -> Result:
+    """Deliver a message with start. The result is ``["ok", what happened, _NextStart.marked_at]``."""
     start, txn = _decode_start(command), context.txn
     check_slot(txn, command.run_id)
     run = runs.find(txn, command.run_id)
@@ -67,14 +71,17 @@ def signal(context: CommandContext, command: commands.SignalWithStart) -> Result
                 f"run {run.id} belongs to workflow {run.name}, not {start.name}; use another id",
             )
         stored = _next_start(txn, run.id)
-        if mail.is_duplicate_with_start(txn, run, command):
+        if _is_duplicate(txn, run, command):
             return ["ok", "seen", 0 if stored is None else stored.marked_at]
         marked_at = context.index if stored is None else stored.marked_at
         if run.live:
             outcome = "delivered"
-            note_progress(txn, run)
+            if isinstance(command, commands.SignalWithStart):
+                note_progress(txn, run)
+            else:
+                note_update_progress(context, run)
         else:
-            outcome, run = "restarted", _restart_completed(context, run, start)
+            outcome, run = "restarted", _restart_completed(context, run, start, command)
     check_sealed(run, unpack_value(start.input))
     if not run.restartable:
         runs.put(txn, run._replace(restartable=True), run)
@@ -82,11 +89,20 @@ def signal(context: CommandContext, command: commands.SignalWithStart) -> Result
     next_start = _NextStart(command.start, command.pinned, marked_at)
     txn.put(keyspace.next_start_key(run.id), pack_record(next_start))
     # Only a running generation can empty a full mailbox, so the signal that starts one is always accepted.
-    mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
+    if isinstance(command, commands.SignalWithStart):
+        mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
+    else:
+        mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
     return ["ok", outcome, marked_at]
 
 
-def _decode_start(command: commands.SignalWithStart) -> commands.StartRun:
+def _is_duplicate(reader: Reader, run: Run, command: _Message) -> bool:
+    if isinstance(command, commands.SignalWithStart):
+        return mail.is_duplicate_with_start(reader, run, command)
+    return mail.is_duplicate_update_with_start(reader, run, command)
+
+
+def _decode_start(command: _Message) -> commands.StartRun:
     """Return the start that a signal carries. It is checked in full now, as it may be applied much later."""
     start = commands.decode(command.start)
     if not isinstance(start, commands.StartRun) or start.run_id != command.run_id or start.parent:
@@ -110,13 +126,30 @@ def note_progress(txn: Transaction, run: Run) -> None:
     txn.put(keyspace.progress_key(run.id), b"")
 
 
-def _restart_completed(context: CommandContext, run: Run, start: commands.StartRun) -> Run:
+def note_update_progress(context: CommandContext, run: Run) -> None:
+    """Record that a run has received an update, or that an update with start has arrived while it was live."""
+    if context.supports(commands.UpdateWithStart.tag):
+        context.txn.put(keyspace.update_progress_key(run.id), b"")
+
+
+def _must_restart(reader: Reader, run: Run) -> bool:
+    if reader.get(keyspace.progress_key(run.id)) is not None:
+        return mail.has_signal_with_start(reader, run) or mail.has_update_with_start(reader, run)
+    has_progress = reader.get(keyspace.update_progress_key(run.id)) is not None
+    return has_progress and mail.has_update_with_start(reader, run)
+
+
+def _restart_completed(
+    context: CommandContext, run: Run, start: commands.StartRun, command: _Message
+) -> Run:
     """Restart a run that callers may have seen as ended. What its end has refused stays refused."""
     if run.status != runs.COMPLETED:
+        is_signal = isinstance(command, commands.SignalWithStart)
+        article, noun = ("a", "signal") if is_signal else ("an", "update")
         raise Refused(
             "run_ended",
-            f"run {run.id} has ended: it is {run.status}, and a signal starts only a completed run again; "
-            "retry the run or delete it, then send the signal again",
+            f"run {run.id} has ended: it is {run.status}, and {article} {noun} starts only a completed run again; "
+            f"retry the run or delete it, then send the {noun} again",
         )
     starting.check_capacity(context.txn)
     mail.refuse_updates(context.txn, run.id, of_any_format=True)
@@ -130,12 +163,12 @@ def _restart_completed(context: CommandContext, run: Run, start: commands.StartR
 
 
 def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -> Run:
-    """Restart a run that this entry has completed, if it has an unread signal with start and has made progress.
+    """Restart a run that this entry has completed, if it has an unread message with start and has made progress.
 
     Messages and a user's ``pause`` carry over, as if the run had continued as new.
     """
     txn = context.txn
-    if txn.get(keyspace.progress_key(run.id)) is None or not mail.has_signal_with_start(txn, run):
+    if not _must_restart(txn, run):
         return run
     stored = _next_start(txn, run.id)
     assert stored is not None, "a signal with start is stored with its start"
@@ -151,6 +184,7 @@ def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -
 def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:
     """Store the next generation of a completed run, with the settings of ``start`` and the fields ``given``."""
     transitions.clear_keys(context, Transition.RESTART, old)
+    open_updates.reopen(context.txn, old.id, ())
     outbox.drop(context.txn, old.untold)
     run = transitions.next_record(
         Transition.RESTART,

@@ -31,6 +31,7 @@ from raftoral.replay.effects.scopes import Scopes, current_scopes, scope
 from raftoral.replay.effects.versions import run_version
 from raftoral.replay.effects.waits import (
     TIMED_OUT,
+    AcceptedUpdate,
     AwaitCallback,
     Callback,
     HistoryIsLong,
@@ -39,6 +40,7 @@ from raftoral.replay.effects.waits import (
     Pending,
     Random,
     ReceiveSignal,
+    Respond,
     Sleep,
     SleepUntil,
     Update,
@@ -49,6 +51,7 @@ from raftoral.replay.effects.waits import (
 __all__ = [
     "RESULT",
     "TIMED_OUT",
+    "AcceptedUpdate",
     "Activity",
     "AwaitCallback",
     "Branch",
@@ -77,6 +80,7 @@ __all__ = [
     "Race",
     "Random",
     "ReceiveSignal",
+    "Respond",
     "RetryPolicy",
     "Saga",
     "Scopes",

@@ -110,10 +110,10 @@ class Update(Effect[T]):
     In ``Update("add", Item, check)``, the handler ``check`` is called with the value, an ``Item``. Its
     return value is the response to the sender. If it raises, the update is rejected and the run keeps waiting.
     It may change the workflow's variables, and must be deterministic. If it sets a checkpoint, yields or returns an
-    effect, or is async, the update is rejected with ``ImpureHandler``.
+    effect, or is async, the update is rejected with ``ImpureHandler``. To take steps first, use `later`.
     """
 
-    __slots__ = ("handler", "key", "kind", "name")
+    __slots__ = ("handler", "is_later", "key", "kind", "name")
 
     @overload
     def __init__(
@@ -130,9 +130,57 @@ class Update(Effect[T]):
         self.kind = declared(kind)
         self.handler = handler
         self.key: str | None = None
+        self.is_later = False
+
+    def later(self) -> Update[AcceptedUpdate[T]]:
+        """Return a copy that only accepts the update, so that the workflow can take steps before it responds.
+
+        It returns an `AcceptedUpdate`. The handler only validates: it refuses by raising, and its result is ignored.
+        """
+        copy: Update[Any] = Update(self.name, self.kind, self.handler)
+        copy.key, copy.is_later = self.key, True
+        return copy
 
     def __repr__(self) -> str:
-        return f"Update({self.name!r})"
+        return f"Update({self.name!r}){'.later()' * self.is_later}"
+
+
+class AcceptedUpdate(Generic[T]):
+    """An update whose sender waits for a response. ``value`` is its payload, and ``id`` the id that it was sent with.
+
+    Any branch may respond, once. ``is_open`` turns false then, or when the sender gets `Unanswered` because the branch
+    that held the update has lost or failed.
+    """
+
+    __slots__ = ("has_response", "id", "is_open", "name", "path", "value")
+
+    def __init__(self, path: str, name: str, id: str, value: T) -> None:
+        self.path, self.name, self.id, self.value = path, name, id, value
+        self.is_open, self.has_response = True, False
+
+    def respond(self, value: object = None) -> Respond:
+        """Return the effect that sends the response: ``yield from update.respond(total)``."""
+        return Respond(self, value)
+
+    def refuse(self, failure: Exception) -> Respond:
+        """Return the effect that raises `UpdateRefused` in the sender, with the name and fields of ``failure``."""
+        if not isinstance(failure, BaseException):
+            raise UsageError(
+                f"`refuse` takes an exception such as WorkflowFailed('SoldOut'), not {failure!r:.60}"
+            )
+        return Respond(self, None, failure)
+
+    def __repr__(self) -> str:
+        return f"AcceptedUpdate({self.name!r}, {self.value!r})"
+
+
+@dataclass(frozen=True, slots=True)
+class Respond(Effect[None]):
+    """Respond to an update with ``value``, or refuse it with ``error``. Created by `AcceptedUpdate`."""
+
+    update: AcceptedUpdate[Any]
+    value: object
+    error: BaseException | None = None
 
 
 class Callback(Effect["Pending[T]"], Generic[T]):

@@ -131,6 +131,7 @@ class UpdateResult(SimpleNamespace):
     """The run's response to an update. If ``answered`` is false, resend the update with the same id.
 
     ``hidden`` means that the caller lacks the scope ``values``, so ``value`` is null whatever the response was.
+    For a request that waits only until the update is accepted, ``answered`` means that, and ``value`` is null.
     """
 
     answered: Public[bool]

@@ -1,0 +1,108 @@
+"""Updates that a run accepts first and responds to later. In between, an update is *open*.
+
+- An update that was ever accepted is open, has a response, or is *unanswered*. It is never "not received".
+- A stored response never changes. An unanswered update may still get one, and a retry opens it again.
+- An event concerns an update only if both its id and the path of its acceptance match. So a fork's response to a
+  copied update goes nowhere, even if the fork was sent another update with that id.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines import keyspace
+from raftoral.machines.runs import mail
+from raftoral.replay.history import UpdateAbandoned, UpdateAccepted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.history import Event, UpdateResponded
+
+CONTINUED: Final = "continued"
+
+_AFTER_RETRY: Final = "; after `raftoral retry`, send the update again with the same id"
+_REASONS: Final = {
+    CONTINUED: "the run continued as new",
+    "completed": "the run completed",
+    "failed": f"the run failed{_AFTER_RETRY}",
+    "cancelled": f"the run was cancelled{_AFTER_RETRY}",
+    "terminated": f"the run was terminated{_AFTER_RETRY}",
+}
+
+
+def accept(context: CommandContext, run: Run, event: UpdateAccepted) -> None:
+    """Take an update from its mailbox and open it, unless it got its response before a retry."""
+    seen = mail.receive_update(context, run, event)
+    mail.UPDATE.put(context.txn, run.id, event.update_id, seen._replace(accepted=event.path))
+    _open(context.txn, run.id, event.update_id, event.path)
+
+
+def _open(txn: Transaction, run_id: RunId, update_id: str, path: str) -> None:
+    seen = mail.UPDATE.find(txn, run_id, update_id)
+    if seen is not None and seen.accepted == path and seen.response is None:
+        txn.put(keyspace.open_update_key(run_id, update_id), b"")
+        if seen.unanswered:
+            mail.UPDATE.put(txn, run_id, update_id, seen._replace(unanswered=""))
+
+
+def respond(context: CommandContext, run: Run, event: UpdateResponded) -> Run:
+    """Store the response to an accepted update."""
+    seen = mail.UPDATE.find(context.txn, run.id, event.update_id)
+    if seen is not None and seen.accepted and seen.accepted == event.accepted:
+        mail.store_response(context, run, event.update_id, seen, event.ok, event.value)
+    return run
+
+
+def abandon(context: CommandContext, run: Run, event: UpdateAbandoned) -> Run:
+    """Leave an update unanswered, because its branch is gone."""
+    seen = mail.UPDATE.find(context.txn, run.id, event.update_id)
+    if seen is not None and seen.accepted == event.path and seen.response is None:
+        seen = seen._replace(unanswered="the branch that held it lost or failed")
+        mail.conclude_update(context, run, event.update_id, seen)
+    return run
+
+
+def close_all(context: CommandContext, run: Run, end: str) -> None:
+    """Leave the open updates of a generation unanswered. ``end`` is the run's final status, or `CONTINUED`."""
+    for update_id in _open_ids(context.txn, run.id):
+        seen = mail.UPDATE.find(context.txn, run.id, update_id)
+        assert seen is not None, "an open update has a record"
+        # One that a retry has returned to its mailbox carries over.
+        if not (end == CONTINUED and mail.is_unread_update(context.txn, run.id, seen)):
+            mail.conclude_update(context, run, update_id, seen._replace(unanswered=_REASONS[end]))
+
+
+def reopen(txn: Transaction, run_id: RunId, kept: Iterable[Event]) -> None:
+    """Open the unanswered updates that a new generation holds in its ``kept`` events, or has in its mailboxes."""
+    held = {}
+    for event in kept:
+        if isinstance(event, UpdateAccepted):
+            held[event.path] = event.update_id
+        elif isinstance(event, UpdateAbandoned):
+            held.pop(event.path, None)
+    for path, update_id in held.items():
+        _open(txn, run_id, update_id, path)
+    for update_id, seen in [*mail.UPDATE.pending(txn, run_id)]:
+        if seen.accepted:
+            _open(txn, run_id, update_id, seen.accepted)
+
+
+def describe(reader: Reader, run_id: RunId) -> list[str]:
+    """Describe the open updates that a run's code holds, oldest first."""
+    found = [
+        (seen.log_index, f"{seen.name} ({update_id})")
+        for update_id in _open_ids(reader, run_id)
+        if (seen := mail.UPDATE.find(reader, run_id, update_id))
+        and not mail.is_unread_update(reader, run_id, seen)
+    ]
+    return [text for _, text in sorted(found)]
+
+
+def _open_ids(reader: Reader, run_id: RunId) -> list[str]:
+    prefix = keyspace.open_update_key(run_id, "")
+    return [key[len(prefix) :].decode() for key, _ in reader.scan(prefix)]

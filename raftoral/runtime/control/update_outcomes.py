@@ -1,0 +1,129 @@
+"""Waits for the outcome of an update that its run's group has stored, on any node."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.errors import RunEnded, Unanswered, UpdateRefused
+from raftoral.machines.cluster import management
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
+from raftoral.owner.updates import ACCEPTED
+from raftoral.replay.failures import as_error
+from raftoral.runtime.base.backpressure import release_early
+from raftoral.runtime.base.subscriptions import STEPS, Topic
+from raftoral.runtime.control.reactions import Reactions, wait_limit
+from raftoral.runtime.peer_records import read_response, to_row
+
+if TYPE_CHECKING:
+    from raftoral.ids import GroupId, RunId
+    from raftoral.kv import Reader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.base.subscriptions import Subscriptions
+    from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.values import Value
+
+
+class UpdateOutcome(NamedTuple):
+    """The outcome of an update: its response, or the failure that rejected it."""
+
+    ok: bool
+    value: Value
+
+
+class UpdateOutcomes:
+    """The waits of one node's senders. All methods must be called on the node's loop."""
+
+    def __init__(
+        self, routing: Routing, lookup: Lookup, subscriptions: Subscriptions, reactions: Reactions
+    ) -> None:
+        self._routing = routing
+        self._lookup = lookup
+        self._subscriptions = subscriptions
+        self._reactions = reactions
+        routing.serve("run.answer", self._serve)
+
+    async def wait(
+        self,
+        run_id: RunId,
+        update_id: str,
+        timeout: float | None,
+        *,
+        until_accepted: bool,
+        outcome: UpdateOutcome | None = None,
+    ) -> Value:
+        """Return an update's response, or None if the caller waits only ``until_accepted``.
+
+        Pass its ``outcome`` if that is known. Raises `UpdateRefused`, `Unanswered`, `RunEnded` or `TimeoutError`.
+        """
+        release_early()
+        clock, group = asyncio.get_running_loop().time, self._routing.group_of(run_id)
+        deadline = math.inf if timeout is None else clock() + timeout
+        # A refusal may have followed an acceptance.
+        if outcome is None or (until_accepted and not outcome.ok):
+            outcome = await self._subscriptions.until(
+                Topic(group, run_id, STEPS),
+                lambda: self._read(group, run_id, update_id, until_accepted),
+                timeout,
+            )
+        if outcome is None:
+            verb = "accepted" if until_accepted else "responded to"
+            raise TimeoutError(
+                f"run {run_id} has not {verb} update {update_id} within {timeout} s; "
+                "send it again with the same id"
+            )
+        if not outcome.ok:
+            failure = as_error(await self._routing.encryption.open(outcome.value))
+            raise UpdateRefused(failure.name, failure.message, failure.details)
+        seconds = max(0, min(wait_limit(timeout), deadline - clock()))
+        await self._reactions.wait_for_update(run_id, update_id, seconds)
+        return None if until_accepted else await self._routing.encryption.open(outcome.value)
+
+    async def _read(
+        self, group: GroupId, run_id: RunId, update_id: str, until_accepted: bool
+    ) -> UpdateOutcome | None:
+        """Return the outcome of an update, or None if it has none yet."""
+        routing = self._routing
+        if not routing.is_here(group):
+            request: list[Value] = [run_id, update_id]
+            if until_accepted and routing.supports(ACCEPTED):
+                request.append(True)
+            response = await routing.call_group(group, "run.answer", request)
+            return None if response is None else read_response(UpdateOutcome, response)
+        await self._lookup.find(group, run_id)
+        try:
+            return stored_outcome(routing.state(group), run_id, update_id, until_accepted)
+        except (RunEnded, Unanswered):
+            await self._lookup.find_latest(
+                group, run_id
+            )  # The replica may lack a retry or a restart.
+        return stored_outcome(routing.state(group), run_id, update_id, until_accepted)
+
+    async def _serve(self, run_id: str, update_id: str, until_accepted: bool = False) -> Value:
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
+        await self._lookup.find_latest(group, checked_id)
+        outcome = await self._read(group, checked_id, update_id, until_accepted)
+        cluster_format = management.cluster_format(self._routing.topology)
+        return None if outcome is None else to_row(outcome, cluster_format)
+
+
+def stored_outcome(
+    state: Reader, run_id: RunId, update_id: str, until_accepted: bool = False
+) -> UpdateOutcome | None:
+    """Return the outcome of an update in a replica, or None if it has none yet. Raises `Unanswered` or `RunEnded`."""
+    seen = mail.UPDATE.find(state, run_id, update_id)
+    if until_accepted and seen is not None and seen.accepted:
+        return UpdateOutcome(True, None)
+    if (stored := mail.answer_of(state, run_id, update_id)) is not None:
+        return UpdateOutcome(*stored)
+    if seen is not None and seen.unanswered:
+        raise Unanswered(mail.unanswered_message(run_id, update_id, seen))
+    if mail.is_outlived(state, run_id, update_id):
+        raise RunEnded(mail.outlived_message(run_id, update_id))
+    run = runs.find(state, run_id)
+    if run is not None and not run.live:
+        raise RunEnded(f"run {run_id} is {run.status}; it ended without answering the update")
+    return None
