@@ -1,7 +1,8 @@
 """Runs the code blocks of README and `docs/`: ``python -m tests.docs.check [PAGE...]``.
 
 A page is one session of bash in a new folder. Its Python blocks are one program, and a block with a ``title`` is
-saved as that file. A command must succeed and print the lines that stand under it, where ``...`` is anything.
+saved as that file, or applied to it if it is a diff. A command must succeed, unless it ends in ``# exits with N``,
+and print the lines that stand under it, where ``...`` is anything. What follows a prompt there is typed into it.
 Blocks of ``text`` are output, not code. Comments before a block say ``before: COMMAND``, ``run by TEST`` or ``not
 run: WHY``.
 """
@@ -30,6 +31,9 @@ PAGES = [
     *sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "design"),
 ]
 _BLOCK = re.compile(r'^((?:<!--[^\n]*\n)*)```(\w*)(?: title="(.*?)")?\n(.*?)^```', re.M | re.S)
+_PROMPT = re.compile(r"^[\w/:]+> (.*)", re.M)
+_SERVER = re.compile(r"(\w+=\S+ )*(raftoral start|raftoral dev|uvicorn) ")
+_READS = re.compile(r"raftoral (show|attention|list)|curl -s localhost")
 
 
 class Block(NamedTuple):
@@ -49,6 +53,15 @@ class Block(NamedTuple):
         return [
             each.splitlines() for each in re.split(r"(?m)^\$ ", self.text.replace("\\\n", ""))[1:]
         ]
+
+    def applied_to(self, source: str) -> str:
+        """Return a text with the changes of this block, which is a diff."""
+        for hunk in self.text.split("@@\n"):
+            lines = hunk.splitlines(keepends=True)
+            old, new = ("".join(each[1:] for each in lines if each[0] != sign) for sign in "+-")
+            assert source.count(old) == 1, old
+            source = source.replace(old, new)
+        return source
 
 
 def blocks_of(page: Path) -> list[Block]:
@@ -72,32 +85,32 @@ class Shell:
             process_group=0,
         )
 
-    def _once(self, command: str) -> str:
+    def _once(self, command: str, typed: list[str]) -> str:
         self._count += 1
-        out, code = (self._folder / f".{self._count}.{end}" for end in ("out", "code"))
+        keys, out, code = (self._folder / f".{self._count}.{end}" for end in ("in", "out", "code"))
+        keys.write_text("".join(f"{line}\n" for line in typed))
         assert self.bash.stdin is not None
-        self.bash.stdin.write(
-            f"{{ {command}\n}} </dev/null >{out} 2>&1; echo $? >{code}\n".encode()
-        )
-        is_node = command.startswith(("raftoral start", "raftoral dev"))
+        self.bash.stdin.write(f"{{ {command}\n}} <{keys} >{out} 2>&1; echo $? >{code}\n".encode())
+        is_server = _SERVER.match(command)
         has_ended = _soon(
             lambda: (
                 code.exists()
                 and code.read_text()
-                and (not is_node or "serves peers" in out.read_text())
+                and (not is_server or re.search("serves peers|Uvicorn running", out.read_text()))
             )
         )
-        if not has_ended or int(code.read_text()):
+        if not has_ended or int(code.read_text()) != int(command.partition("# exits with")[2] or 0):
             raise AssertionError(f"$ {command}\n{out.read_text()}")
         return out.read_text()
 
-    def run(self, command: str, *expected: str) -> None:
-        """Run a command. One that only looks is repeated for a while, since a reader is slower than this."""
+    def run(self, command: str, *expected: str) -> str:
+        """Return the output of a command. One that only looks is repeated for a while, since a reader is slower."""
         patterns = [re.escape(" ".join(line.split())).replace(r"\.\.\.", ".*") for line in expected]
-        for _ in range(10 if re.match("raftoral (show|attention)", command) else 1):
-            printed = re.sub(" +", " ", self._once(command))
-            if all(re.search(f"(?m)^{each}$", printed) for each in patterns):
-                return
+        for attempt in range(10 if _READS.match(command) else 1):
+            time.sleep(0.3 * attempt)
+            printed = self._once(command, _PROMPT.findall("\n".join(expected)))
+            if all(re.search(f"(?m)^ ?{each}$", re.sub(" +", " ", printed)) for each in patterns):
+                return printed
         raise AssertionError(f"$ {command}\n{printed}\nlacks {expected}")
 
 
@@ -116,11 +129,16 @@ def run_page(blocks: list[Block], folder: Path) -> None:
         for block in blocks:
             for command in block.said("before:"):
                 shell.run(command)
-            if block.title:
+            if block.language == "diff":
+                file = Path(shell.run("pwd").strip(), block.title)
+                file.write_text(block.applied_to(file.read_text()))
+            elif block.title:
                 (folder / block.title).write_text(block.text)
                 shell.run(
                     f"{'python' if block.language == 'python' else 'raftoral check'} {block.title}"
                 )
+                if block.language == "rwf" and "\ntest " in block.text:
+                    shell.run(f"raftoral test {block.title}")
             elif block.language == "python":
                 program.append(block.text)
             else:

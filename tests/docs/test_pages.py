@@ -37,7 +37,13 @@ def test_every_link_leads_somewhere_and_every_page_is_in_the_site() -> None:
 
 @pytest.mark.parametrize(
     ("language", "text"),
-    [("console", "$ false"), ("console", "$ echo a\nb"), ("python", "1/0"), ("yaml", "")],
+    [
+        ("console", "$ false"),
+        ("console", "$ true # exits with 1"),
+        ("console", "$ echo a\nb"),
+        ("python", "1/0"),
+        ("yaml", ""),
+    ],
 )
 def test_a_wrong_block_fails_the_check(language: str, text: str, tmp_path: Path) -> None:
     """A failure, other output, or code that nothing runs."""

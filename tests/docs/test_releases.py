@@ -31,13 +31,7 @@ class Reader:
 
     def edit(self):
         """Apply the next block, which is a diff."""
-        source = self._source
-        for hunk in self.blocks.pop(0).text.split("@@\n"):
-            lines = hunk.splitlines(keepends=True)
-            old, new = ("".join(each[1:] for each in lines if each[0] != sign) for sign in "+-")
-            assert source.count(old) == 1, old
-            source = source.replace(old, new)
-        self._save(source)
+        self._save(self.blocks.pop(0).applied_to(self._source))
 
     def command(self):
         """Run the next block, compare its output, and return the exit code."""

@@ -66,7 +66,7 @@ def test_the_sample(file, capsys, rewrite):
         runpy.run_path("test_order.py")["test_a_large_order_is_approved"]()
     else:
         assert [each.passed for each in run_tests(file)] == [True]
-        assert shown in (ROOT / "docs" / "tutorial" / "tutorial.md").read_text()
+        assert shown in (ROOT / "docs" / "test" / "repl.md").read_text()
 
 
 @pytest.mark.long

@@ -1,0 +1,204 @@
+"""Each row of docs/ship/changes.md, on a real node with a live run."""
+
+import re
+import shutil
+from typing import NamedTuple
+
+import pytest
+
+from raftoral import BlockingNode
+from raftoral.cli import main
+from raftoral.registry.apps import load_app
+from tests.docs.check import ROOT, blocks_of
+from tests.waiting import until
+
+PAGE = ROOT / "docs/ship/changes.md"
+APP = """
+from dataclasses import dataclass
+
+from raftoral import Compute, Flow, Log, ReceiveSignal, Registry, activity, run_version, workflow
+
+@dataclass
+class Customer:
+    name: str
+
+@activity
+def send(text: str) -> str:
+    return text
+
+def mail(step, text):
+    return (yield from Compute(step, send, text).retry(2))
+
+@workflow("trial", version=1, since=1)
+def trial(customer: Customer) -> Flow[str]:
+    sent = yield from mail("first", "a")
+    sent += yield from mail("second", "b")
+    yield from ReceiveSignal("go").timeout("14d")
+    sent += yield from mail("last", "c")
+    return sent
+
+registry = Registry(workflows=[trial], activities=[send])
+"""
+RWF = "workflow offer version {0} () -> int {{\n signal go()\n await go\n return {0}\n}}"
+RWF_ROW = "a `.rwf` workflow"
+
+
+class Row(NamedTuple):
+    """An edit and its remedy, as replacements; and then the results of the live run and of a new one."""
+
+    edit: dict
+    remedy: dict
+    live: str
+    new: str
+
+
+VERSION_2 = {"version=1": "version=2"}
+SECOND = 'sent += yield from mail("second", "b")'
+EXTRA = 'sent += yield from mail("extra", "x")'
+SIGN = 'text += yield from Compute(f"sign-{step}", send, "!")'
+ROWS = {
+    "an activity's body": Row({"return text": "return text.upper()"}, {}, "abC", "ABC"),
+    "a retry policy or a timeout": Row({"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"),
+    "a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
+    "the name of a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
+    "the name of an activity's function": Row(
+        {"send": "post"}, {"@activity": '@activity("send")'}, "abc", "abc"
+    ),
+    "the arguments of a step": Row(
+        {"send, text)": "send, text * 2)"},
+        {".retry(2)": ".retry(2).allow_changed_arguments()"},
+        "abcc",
+        "aabbcc",
+    ),
+    "the steps, by adding one": Row(
+        {SECOND: f"{EXTRA}\n    {SECOND}"},
+        {**VERSION_2, EXTRA: f"if run_version() >= 2: {EXTRA}"},
+        "abc",
+        "axbc",
+    ),
+    "the steps, by removing one": Row(
+        {SECOND: "pass"}, {**VERSION_2, "pass": f"if run_version() < 2: {SECOND}"}, "abc", "ac"
+    ),
+    "the steps of a helper that versions share": Row(
+        {"return (yield": f"{SIGN}\n    return (yield"},
+        {**VERSION_2, SIGN: f"if run_version() >= 2: {SIGN}"},
+        "abc",
+        "a!b!c!",
+    ),
+    "the parameters": Row(
+        {": Customer": ": Customer, end: str", '"c"': "end"},
+        {**VERSION_2, "end: str": 'end: str = "z"'},
+        "abz",
+        "abz",
+    ),
+    "a model, by adding a field": Row(
+        {"name: str": "name: str; end: str", '"c"': "customer.end"},
+        {"end: str": 'end: str = "z"'},
+        "abz",
+        "abz",
+    ),
+}
+SINCE_ROW = "`since`, to delete an old path"
+
+
+def test_each_row_of_the_table_is_tested():
+    """A row says "nothing" only if its edit needs no remedy."""
+    table = PAGE.read_text().partition("| --- |\n")[2].partition("\n\n")[0]
+    advice = dict(re.findall(r"(?m)^\| (.*?) \| (.*?) \|", table))
+    assert list(advice) == [*ROWS, SINCE_ROW, RWF_ROW]
+    for change, row in ROWS.items():
+        assert (advice[change] == "nothing") == (not row.remedy)
+
+
+class Project:
+    """A folder with an application. Each edit gets a file of its own, since a module is imported once."""
+
+    def __init__(self, folder):
+        self.folder, self._source = folder, APP
+        self.edit({})
+
+    def edit(self, replacements):
+        """Save the application with some texts replaced."""
+        for old, new in replacements.items():
+            assert old in self._source
+            self._source = self._source.replace(old, new)
+        file = self.folder / f"{self.folder.name}_{len([*self.folder.glob('*.py')])}.py"
+        file.write_text(self._source)
+        self._app = f"{file}:registry"
+        (self.folder / "pyproject.toml").write_text(f'[tool.raftoral]\napp = "{self._app}"')
+
+    def node(self):
+        """Return a node with the current code."""
+        return BlockingNode(
+            load_app(self._app), data=self.folder / "data", listen="127.0.0.1:0", groups=1
+        )
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    """Return a data folder in which the run `live` waits for its signal."""
+    project = Project(tmp_path_factory.mktemp("first_release"))
+    with project.node() as node:
+        node.start("trial", {"name": "ann"}, id="live")
+        until(lambda: len(node.history("live").events) == 4)
+    return project.folder / "data"
+
+
+@pytest.fixture
+def project(released, tmp_path, monkeypatch):
+    """Return a copy of the first release, which is the current folder."""
+    shutil.copytree(released, tmp_path / "data")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTORAL_NODE", "data")
+    return Project(tmp_path)
+
+
+def finish(node, run_id):
+    """Send a run its signal, and return its result."""
+    node.signal(run_id, "go", {})
+    return node.wait(run_id, 30).result
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
+def test_an_edit_is_released(row, project, capsys):
+    """It is refused without its remedy."""
+    ((command, expected),) = blocks_of(PAGE)[0].commands()
+    with project.node():
+        project.edit(row.edit)
+        if row.remedy:
+            assert main(command.split()[1:]) == 1
+            assert "run live would not continue" in capsys.readouterr().out
+            project.edit(row.remedy)
+        assert main(command.split()[1:]) == 0
+        assert expected in capsys.readouterr().out
+    with project.node() as node:
+        until(lambda: node.definitions()[-1].share == 100)
+        node.start("trial", {"name": "bob"}, id="new")
+        assert (finish(node, "live"), finish(node, "new")) == (row.live, row.new)
+
+
+@pytest.mark.long
+def test_since_rises_when_the_old_runs_have_ended(project):
+    """Until then, the check refuses it."""
+    project.edit(VERSION_2)
+    with project.node() as node:
+        until(lambda: node.definitions()[-1].share == 100)
+        project.edit({"since=1": "since=2"})
+        assert main(["replay-check", "--fetch"]) == 1
+        assert finish(node, "live") == "abc"
+        assert main(["replay-check", "--fetch"]) == 0
+
+
+@pytest.mark.long
+def test_a_rwf_run_keeps_its_version_until_it_migrates(project):
+    """The node does not restart."""
+    with project.node() as node:
+        node.deploy(RWF.format(1))
+        for run_id in ("stays", "moves"):
+            node.start("offer", id=run_id)
+        (project.folder / "offer.rwf").write_text(RWF.format(2))
+        assert main(["deploy", "offer.rwf"]) == 0
+        assert finish(node, "stays") == 1
+        assert main(["migrate", "offer", "--from", "1", "--to", "2"]) == 0
+        assert finish(node, "moves") == 2
