@@ -190,7 +190,7 @@ def signal_hazards() -> Iterator[str]:
         )
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         yield (
-            "SIGCHLD is ignored, so a worker process that dies is reported with the exit code 0; "
+            "SIGCHLD is ignored, so an activity process that dies is reported with the exit code 0; "
             "call `signal.signal(signal.SIGCHLD, signal.SIG_DFL)`"
         )
 

@@ -1,4 +1,4 @@
-"""Stop a node gracefully, however its server ends the worker processes.
+"""Stop a node gracefully, however its server ends the web processes.
 
 - Before Python 3.13, a process that `multiprocessing` has forked skips `atexit`. Granian's workers are such processes.
 - The processes of Celery's pool skip it too, but send a signal of their own.

@@ -1,4 +1,4 @@
-"""The request pipeline shared by HTTP, gRPC and the Unix socket of worker processes.
+"""The request pipeline shared by HTTP, gRPC and the Unix socket of web processes.
 
 The stages, in order: authenticate, authorize, decode and validate, execute, redact, audit.
 """

@@ -1,4 +1,4 @@
-"""The aiohttp `Wire` for `AsyncClient` and worker processes. On asyncio it uses a tenth of httpx's CPU time.
+"""The aiohttp `Wire` for `AsyncClient` and web processes. On asyncio it uses a tenth of httpx's CPU time.
 
 A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`).
 """

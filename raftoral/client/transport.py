@@ -38,7 +38,7 @@ PAUSE_MAX_SECONDS: Final = 2.0
 
 
 class HttpTransport:
-    """The transport of clients and of worker processes."""
+    """The transport of clients and of web processes."""
 
     def __init__(self, http: Connection, headers: Mapping[str, str] | None = None) -> None:
         self.http = http

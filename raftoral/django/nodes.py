@@ -50,7 +50,7 @@ REQUEST_S: Final = 30.0
 class _ReloadingNode(Node):
     """A node that retries the calls that name a workflow while the web server reloads.
 
-    During a reload, an old worker process may still be the node, and lack a version that this process has.
+    During a reload, an old web process may still be the node, and lack a version that this process has.
     """
 
     _entered_at = 0.0

@@ -18,7 +18,7 @@ incoming: ContextVar[Mapping[str, str]] = ContextVar("incoming")
 """The trace headers of the request being handled."""
 
 INTERCEPTED: Final = "raftoral-intercepted"
-"""Header that a worker process sets after running the interceptors, so that the node does not run them again."""
+"""Header that a web process sets after running the interceptors, so that the node does not run them again."""
 
 
 class Sending(NamedTuple):

@@ -21,8 +21,8 @@ from raftoral.replay.transactional import ENDED_BEFORE_COMMIT
 from raftoral.runtime.base.background import SESSIONS, Background
 from raftoral.runtime.execution.activities.results import NodeResults
 from raftoral.transactions import locks
+from raftoral.transactions.background_calls import BackgroundCaller, Source
 from raftoral.transactions.database import log
-from raftoral.transactions.worker import Source, Worker
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator
@@ -102,7 +102,7 @@ def holds(key: str) -> bool:
 
 def _watch(name: Hashable, database: Database) -> None:
     """Check the open transactions of one database, until a check finds none."""
-    worker: Worker | None = None
+    caller: BackgroundCaller | None = None
     # The loop is created by the first `run`, which most watchers never need.
     with closing(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)) as runner:
         while entries := _next_check(name):
@@ -110,10 +110,10 @@ def _watch(name: Hashable, database: Database) -> None:
             for entry in due:
                 entry.database.release_turn()
             for entry in due:
-                worker = worker or Worker(Source(database.clone))
-                runner.run(_end(worker, entry))
-        if worker is not None:
-            runner.run(worker.close())
+                caller = caller or BackgroundCaller(Source(database.clone))
+                runner.run(_end(caller, entry))
+        if caller is not None:
+            runner.run(caller.close())
 
 
 def _next_check(name: Hashable) -> list[_Open]:
@@ -134,19 +134,19 @@ def _is_due(entry: _Open) -> bool:
     )
 
 
-async def _end(worker: Worker, entry: _Open) -> None:
+async def _end(caller: BackgroundCaller, entry: _Open) -> None:
     """End a transaction's session. If that fails, the next check tries again."""
     where, results = (entry.context.run_id, entry.context.path), entry.results
-    # A worker process or a test world has no node to report to.
+    # An activity process or a test world has no node to report to.
     background = results.background if isinstance(results, NodeResults) else Background()
     record = background.shared(SESSIONS, entry.database.label)
     try:
-        if await record.watch(worker.run(partial(_end_session, entry))):
+        if await record.watch(caller.run(partial(_end_session, entry))):
             log.warning("run %s, step %s: ended the transaction of an abandoned attempt", *where)
     except Exception as error:
         log.warning("run %s, step %s: cannot end an abandoned transaction: %s", *where, error)
     else:
-        worker.reset_deadline()
+        caller.reset_deadline()
         _open.discard(entry)
 
 

@@ -31,7 +31,7 @@ from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import Definition, declared_errors, describe_changes
 from raftoral.runtime.execution.activities import django_support
-from raftoral.runtime.execution.activities.workers import LENGTH, MAIN
+from raftoral.runtime.execution.activities.processes import LENGTH, MAIN
 from raftoral.runtime.views import WorkflowView
 from raftoral_repl.python import PythonCode
 from raftoral_repl.rwf import RwfCode

@@ -13,7 +13,7 @@ from sqlalchemy.util import await_only
 from raftoral import BlockingNode, Flow, Registry, workflow
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.sqlalchemy import Transactions
-from raftoral.transactions import abandoned, locks, outbox, relay, worker
+from raftoral.transactions import abandoned, background_calls, locks, outbox, relay
 from tests.frameworks.test_fences import Bank, plain
 from tests.frameworks.urls import new_url
 from tests.waiting import until
@@ -94,7 +94,7 @@ def silent_pool(engine, *, is_async=False):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_delivery_and_purge_leave_a_silent_pool(shop, monkeypatch, caplog, is_async):
     """Each loses one connection to it."""
-    monkeypatch.setattr(worker, "RESPONSE_S", 0.1)
+    monkeypatch.setattr(background_calls, "RESPONSE_S", 0.1)
     monkeypatch.setattr(relay, "PURGE_RESPONSE_S", 0.1)
     engine = source = sa.create_engine(shop.url)
     if is_async:
@@ -117,9 +117,9 @@ def test_an_abandoned_call_executes_no_further_statement():
     )
 
     async def main():
-        calls = worker.Worker(worker.Source(lambda: database), 0.01)
+        calls = background_calls.BackgroundCaller(background_calls.Source(lambda: database), 0.01)
         for limit in ("0.01", "0.02"):
-            with pytest.raises(worker.DatabaseTimeout, match=f"for {limit} s"):
+            with pytest.raises(background_calls.DatabaseTimeout, match=f"for {limit} s"):
                 await calls.run(lambda each: released.wait(60) and each.execute("stale"))
         await calls.close()
 
@@ -170,7 +170,7 @@ def test_one_database_does_not_hold_up_the_watcher_of_another(request, monkeypat
     """The watcher of the first hangs."""
     monkeypatch.setattr(abandoned, "GRACE_S", 0.0)
     monkeypatch.setattr(abandoned, "CHECK_EVERY_S", 0.01)
-    monkeypatch.setattr(worker, "RESPONSE_S", 600.0)
+    monkeypatch.setattr(background_calls, "RESPONSE_S", 600.0)
     stuck, other = (Bank(new_url(request, "postgres"), poolclass=sa.NullPool) for _ in range(2))
     end_session, hangs = abandoned._end_session, threading.Event()
 

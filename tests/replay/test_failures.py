@@ -69,7 +69,9 @@ def test_the_last_line_of_the_users_own_code_is_kept(
 def test_what_only_the_librarys_own_code_raised_names_no_line() -> None:
     """A node that runs a worker as its main module has no line of the user's either."""
     failure = failure_of_call(
-        function("__main__.run", "/x/w.py", spec="raftoral.runtime.execution.activities.worker")
+        function(
+            "__main__.run", "/x/w.py", spec="raftoral.runtime.execution.activities.process_main"
+        )
     )
     assert as_error(failure).where == as_error(failure).traceback == ""
 

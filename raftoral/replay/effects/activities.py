@@ -301,7 +301,7 @@ def _check_importable(name: str, function: Callable[..., Any]) -> None:
     """Reject a function that is async, or that another process could not import by name."""
     if inspect.iscoroutinefunction(function):
         raise UsageError(
-            f"activity {name}: an async function cannot run in a worker process; remove "
+            f"activity {name}: an async function cannot run in an activity process; remove "
             "process=True, or make it a synchronous function"
         )
     qualname = getattr(function, "__qualname__", "<unnamed>")

@@ -18,7 +18,7 @@ from raftoral.codec import record_reader, unpack_record
 from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable, UsageError
 from raftoral.ids import GroupId, RunId
 from raftoral.runtime.execution.activities import django_support
-from raftoral.runtime.execution.activities.workers import LENGTH, encode_frame
+from raftoral.runtime.execution.activities.processes import LENGTH, encode_frame
 from raftoral.runtime.execution.replays.guard import CONVERSION_S, SCHEMA, Guard, TooSlow
 from raftoral.runtime.views import ReplayView, WorkflowView
 from raftoral.system import import_paths

@@ -18,7 +18,7 @@ from raftoral.registry.app import Registry
 from raftoral.replay.context import ActivityContext, Pulse
 from raftoral.replay.effects import Activity, Compute
 from raftoral.runtime.execution.activities import attempts as attempts_module
-from raftoral.runtime.execution.activities import workers
+from raftoral.runtime.execution.activities import processes
 from raftoral.runtime.execution.activities.attempts import CANCELLED, Attempts
 from tests.runtime.execution import spawning
 from tests.waiting import is_alive, until, until_async
@@ -121,7 +121,7 @@ def test_programs_outlive_a_normal_return_until_the_worker_retires(tmp_path, mon
         async with pool() as attempts:
             worker = await Call(attempts, spawning.convert, str(first), "return").outcome
             assert len(alive(first)) == 2
-            monkeypatch.setattr(workers, "IDLE_S", 0)
+            monkeypatch.setattr(processes, "IDLE_S", 0)
             assert await Call(attempts, spawning.convert, str(second), "return").outcome == worker
             await until_async(lambda: not alive(first) and not alive(second))
 
@@ -210,7 +210,7 @@ def test_an_import_that_hangs_is_refused_and_one_that_dies_is_named(tmp_path, ga
             assert message.endswith(f"by signal 9 while it imported {gated.__module__}")
 
             await Call(attempts, spawning.pid).outcome
-            monkeypatch.setattr(workers, "IMPORT_TIMEOUT_S", 0.05)
+            monkeypatch.setattr(processes, "IMPORT_TIMEOUT_S", 0.05)
             call = Call(attempts, gated)
             assert await call.outcome is None
             assert f"importing {gated.__module__} took longer than" in call.attempt.refusal.reason
@@ -363,7 +363,7 @@ def test_an_activity_in_the_nodes_script_can_spawn_processes(tmp_path, monkeypat
     script = tmp_path / "app.py"
     script.write_text(SPAWNING_SCRIPT)
     location = "__main__", str(script), "squares"
-    for module in workers, attempts_module:
+    for module in processes, attempts_module:
         monkeypatch.setattr(module, "location_of", lambda _function: location)
 
     async def main():

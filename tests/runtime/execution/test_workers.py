@@ -16,7 +16,7 @@ import pytest
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay.effects import Activity, Compute, Flow, Race, ReceiveSignal, activity, workflow
 from raftoral.replay.history import ActivityEnded, RunEnded
-from raftoral.runtime.execution.activities.worker import encode_frame
+from raftoral.runtime.execution.activities.process_main import encode_frame
 from tests.runtime.execution.computing import (
     Hidden,
     Order,
@@ -220,7 +220,7 @@ def test_a_process_ends_with_a_node_that_was_killed_before_it_read_all() -> None
     command = [
         sys.executable,
         "-m",
-        "raftoral.runtime.execution.activities.worker",
+        "raftoral.runtime.execution.activities.process_main",
         str(theirs.fileno()),
     ]
     with theirs:

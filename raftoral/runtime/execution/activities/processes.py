@@ -1,15 +1,15 @@
-"""A pool of worker processes for CPU-bound activities, started on demand.
+"""A pool of activity processes for CPU-bound activities, started on demand.
 
-A worker is the same interpreter running `raftoral.runtime.execution.activities.worker`. It runs one job at a time,
+Each is the same interpreter running `raftoral.runtime.execution.activities.process_main`. It runs one job at a time,
 and is reused for later jobs.
 
 Invariants:
 
 - Only plain bytes cross the process boundary.
-- A job starts only once its worker has imported its function, so imports count towards no limit of an attempt.
-- Cancelling a job that has started kills its worker, since nothing else can stop a computation.
-- A worker is killed if a job fails or stops early while programs of its group still run.
-- A worker never outlives its node, and the programs that it starts never outlive the worker.
+- A job starts only once its process has imported its function, so imports count towards no limit of an attempt.
+- Cancelling a job that has started kills its process, since nothing else can stop a computation.
+- A process is killed if a job fails or stops early while programs of its group still run.
+- A process never outlives its node, and the programs that it starts never outlive the process.
 
 `concurrent.futures.ProcessPoolExecutor` is unsuitable: it pickles arguments and results, imports the main module
 again in each process, and cannot kill a single job.
@@ -58,10 +58,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.activities")
 
 IDLE_S: Final = 60.0
-"""How long an idle worker is kept."""
+"""How long an idle process is kept."""
 
 IMPORT_TIMEOUT_S: Final = 600.0
-"""How long a worker may take to start, and to import the module of an activity."""
+"""How long a process may take to start, and to import the module of an activity."""
 
 MAIN: Final = "__raftoral_main__"
 """Is in `sys.modules` of a process that imports the node's ``__main__`` module, and must start no node."""
@@ -70,20 +70,20 @@ MESSAGE_BYTES_MAX: Final = 2 * EVENT_BYTES_MAX
 LENGTH: Final = Struct(">I")
 
 Location: TypeAlias = tuple[str, str, str]
-"""Where a worker finds a function: its module, the file if that is ``__main__``, and its qualified name."""
+"""Where a process finds a function: its module, the file if that is ``__main__``, and its qualified name."""
 
 
 def encode_frame(*record: object) -> bytes:
-    """Encode a length-prefixed message between a node and a worker."""
+    """Encode a length-prefixed message between a node and a process."""
     data = pack_record(record)
     return LENGTH.pack(len(data)) + data
 
 
 class Job:
-    """One attempt for a worker to run. ``done`` is called once, unless the job is cancelled.
+    """One attempt for a process to run. ``done`` is called once, unless the job is cancelled.
 
-    If the worker cannot call the function, ``refused`` is called instead, with the reason. ``trace`` is the
-    formatted traceback if the activity raised, and ``is_terminated`` is set if its worker ended by ``SIGTERM``.
+    If the process cannot call the function, ``refused`` is called instead, with the reason. ``trace`` is the
+    formatted traceback if the activity raised, and ``is_terminated`` is set if its process ended by ``SIGTERM``.
 
     ``request`` is the message from `request_of`. ``context`` receives its heartbeats and items. ``on_start`` is
     called when the function is about to be called. ``done`` receives a success flag, and the result or failure.
@@ -91,8 +91,17 @@ class Job:
     """
 
     __slots__ = (
-        "context", "done", "has_started", "is_terminated", "location", "on_exit", "on_start", "refused", "request",
-        "trace", "worker",
+        "context",
+        "done",
+        "has_started",
+        "is_terminated",
+        "location",
+        "on_exit",
+        "on_start",
+        "process",
+        "refused",
+        "request",
+        "trace",
     )  # fmt: skip
 
     def __init__(
@@ -116,11 +125,11 @@ class Job:
         self.trace = ""
         self.has_started = False
         self.is_terminated = False
-        self.worker: _Worker | None = None
+        self.process: _Process | None = None
 
 
 def location_of(function: Callable[..., Any]) -> Location:
-    """Return where a worker finds a function."""
+    """Return where a process finds a function."""
     module = function.__module__
     file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
     return module, file or "", function.__qualname__
@@ -174,8 +183,8 @@ def _pack_arguments(args: list[Any], kwargs: dict[str, Any], values: Values) -> 
     return pack(stored, floats=True, names=("args", "kwargs"))
 
 
-class Workers:
-    """A node's pool of at most ``size`` workers. All methods must be called on the node's loop."""
+class ProcessPool:
+    """A node's pool of at most ``size`` processes. All methods must be called on the node's loop."""
 
     def __init__(self, size: int, working_folder: str, max_calls: int | None = None) -> None:
         self.max_calls = max_calls
@@ -185,67 +194,67 @@ class Workers:
         self._size = size
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[Job] = deque()
-        self._workers: set[_Worker] = set()
-        self._idle: list[_Worker] = []
+        self._processes: set[_Process] = set()
+        self._idle: list[_Process] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
     def run(self, job: Job) -> None:
-        """Run ``job`` as soon as a worker is free."""
+        """Run ``job`` as soon as a process is free."""
         self._waiting.append(job)
         self._assign()
 
     def request_stop(self, job: Job, *, cut: bool) -> None:
         """Notify the job's activity that it is cancelled. With ``cut``, its transactions no longer commit."""
-        if job.worker is not None:
-            job.worker.send(encode_frame("cancel", cut))
+        if job.process is not None:
+            job.process.send(encode_frame("cancel", cut))
 
     def cancel(self, job: Job) -> None:
-        """Abandon a job, and kill its worker if it has started. `done` is not called. Idempotent."""
-        if job.worker is not None:
-            job.worker.abandon()
+        """Abandon a job, and kill its process if it has started. `done` is not called. Idempotent."""
+        if job.process is not None:
+            job.process.abandon()
         elif job in self._waiting:
             self._waiting.remove(job)
             job.on_exit()
 
     def close(self) -> None:
-        """Kill all workers."""
+        """Kill all processes."""
         self._closed = True
         self._waiting.clear()
-        for worker in self._workers:
-            worker.abandon()
-            worker.kill()
-        for worker in self._workers:
-            worker.processes.wait()
+        for process in self._processes:
+            process.abandon()
+            process.kill()
+        for process in self._processes:
+            process.group.wait()
 
-    # -------------------------------------------------------------- called by workers
+    # -------------------------------------------------------------- called by processes
     def _assign(self) -> None:
-        """Give waiting jobs to idle workers, and start more workers if the pool is not full."""
+        """Give waiting jobs to idle processes, and start more processes if the pool is not full."""
         test_settings = django_tests.changed_settings() if self._waiting else None
-        for worker in [*self._idle]:
-            if test_settings not in (None, worker.test_settings):
-                worker.kill()  # It has the settings of another Django test.
+        for process in [*self._idle]:
+            if test_settings not in (None, process.test_settings):
+                process.kill()  # It has the settings of another Django test.
         while self._waiting and self._idle:
             job = self._waiting.popleft()
-            # Prefer a worker that has the function's imports, then the one that was used last.
-            worker = max(reversed(self._idle), key=lambda each: job.location in each.imported)
-            self._idle.remove(worker)
-            worker.take(job)
-        while len(self._workers) < self._size and len(self._waiting) > self._count_starting():
+            # Prefer a process that has the function's imports, then the one that was used last.
+            process = max(reversed(self._idle), key=lambda each: job.location in each.imported)
+            self._idle.remove(process)
+            process.take(job)
+        while len(self._processes) < self._size and len(self._waiting) > self._count_starting():
             try:
-                worker = _Worker(self, self._loop)
+                process = _Process(self, self._loop)
             except (OSError, RuntimeError) as error:
-                if self._workers:
-                    return  # The jobs wait for the existing workers.
+                if self._processes:
+                    return  # The jobs wait for the existing processes.
                 job = self._waiting.popleft()
                 job.done(False, failure_of(error))
                 job.on_exit()
             else:
-                self._workers.add(worker)
-                self.spawn(worker.connect())  # The worker calls `free` when it is ready.
+                self._processes.add(process)
+                self.spawn(process.connect())  # The process calls `free` when it is ready.
 
     def _count_starting(self) -> int:
-        return sum(not worker.is_ready for worker in self._workers)
+        return sum(not process.is_ready for process in self._processes)
 
     def spawn(self, work: Any) -> None:
         """Run a coroutine as a task, and keep a reference until it finishes."""
@@ -253,27 +262,27 @@ class Workers:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def free(self, worker: _Worker) -> None:
-        """Mark a worker as ready for its next job."""
-        self._idle.append(worker)
+    def free(self, process: _Process) -> None:
+        """Mark a process as ready for its next job."""
+        self._idle.append(process)
         self._assign()
 
-    def remove_idle(self, worker: _Worker) -> None:
-        """Stop assigning jobs to a worker."""
-        if worker in self._idle:
-            self._idle.remove(worker)
+    def remove_idle(self, process: _Process) -> None:
+        """Stop assigning jobs to a process."""
+        if process in self._idle:
+            self._idle.remove(process)
 
-    def on_exit(self, worker: _Worker, job: Job | None, code: int) -> None:
-        """Replace a worker whose processes have ended, and fail its job with ``ProcessDied``."""
+    def on_exit(self, process: _Process, job: Job | None, code: int) -> None:
+        """Replace a process whose group has ended, and fail its job with ``ProcessDied``."""
         if self._closed:
             return
-        self._workers.discard(worker)
-        if not worker.is_ready and self._waiting:
+        self._processes.discard(process)
+        if not process.is_ready and self._waiting:
             # Otherwise we would respawn forever a process that cannot start.
             job = self._waiting.popleft()
         if job is not None:
             cause = f"by signal {-code}" if code < 0 else f"with code {code}"
-            if worker.is_ready and not job.has_started:
+            if process.is_ready and not job.has_started:
                 cause += f" while it imported {job.location[0]}"
             job.is_terminated = code == -signal.SIGTERM
             job.done(False, ["ProcessDied", f"the process of the activity ended {cause}", {}])
@@ -281,20 +290,20 @@ class Workers:
         self._assign()
 
 
-class _Worker(asyncio.Protocol):
-    """One worker process and the connection to it."""
+class _Process(asyncio.Protocol):
+    """One activity process and the connection to it."""
 
-    def __init__(self, workers: Workers, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, pool: ProcessPool, loop: asyncio.AbstractEventLoop) -> None:
         self.is_ready = False
         self.test_settings = django_tests.changed_settings()
         self.imported: set[Location] = set()
-        self._workers = workers
+        self._pool = pool
         self._loop = loop
         self._job: Job | None = None
         self._jobs_started = 0
         """The number of the latest job. The process counts them too."""
         self._abandoned: Job | None = None
-        """A cancelled job whose code runs until this worker's processes have ended."""
+        """A cancelled job whose code runs until this process's group has ended."""
         self._is_killed = False
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
@@ -307,17 +316,17 @@ class _Worker(asyncio.Protocol):
                 sys.executable,
                 "-u",  # It ends by SIGKILL, which would lose what C libraries have buffered.
                 "-m",
-                "raftoral.runtime.execution.activities.worker",
+                "raftoral.runtime.execution.activities.process_main",
                 str(descriptor),
             ]
             try:
                 environment = django_support.environment(self.test_settings)
-                self.processes = ProcessGroup(command, descriptor, environment, self._report_exit)
+                self.group = ProcessGroup(command, descriptor, environment, self._report_exit)
             except BaseException:
                 self._socket.close()
                 raise
         self._timer = loop.call_later(IMPORT_TIMEOUT_S, self.kill)
-        """Kills the worker if it takes too long to start or to import, or is idle for too long."""
+        """Kills the process if it takes too long to start or to import, or is idle for too long."""
 
     async def connect(self) -> None:
         """Open the connection to the process."""
@@ -331,7 +340,7 @@ class _Worker(asyncio.Protocol):
     def take(self, job: Job) -> None:
         """Start ``job``, after importing its function if necessary."""
         self._timer.cancel()
-        self._job, job.worker = job, self
+        self._job, job.process = job, self
         if job.location in self.imported:
             job.has_started = True
             self._jobs_started += 1
@@ -353,14 +362,14 @@ class _Worker(asyncio.Protocol):
     def _detach_job(self) -> Job | None:
         job, self._job = self._job, None
         if job is not None:
-            job.worker = None
+            job.process = None
         return job
 
     def _on_import_timeout(self) -> None:
         self.kill()
         if (job := self._detach_job()) is not None:
             job.refused(
-                f"cannot be imported in a worker process: importing {job.location[0]} took longer than "
+                f"cannot be imported in an activity process: importing {job.location[0]} took longer than "
                 f"{IMPORT_TIMEOUT_S:g} s"
             )
             job.on_exit()
@@ -370,8 +379,8 @@ class _Worker(asyncio.Protocol):
         """Kill the process and the programs that it has started. `_on_exit` follows."""
         self._is_killed = True
         self._timer.cancel()
-        self._workers.remove_idle(self)
-        self.processes.kill()
+        self._pool.remove_idle(self)
+        self.group.kill()
         if self._transport is not None:
             self._transport.abort()
 
@@ -381,14 +390,14 @@ class _Worker(asyncio.Protocol):
 
     def _on_exit(self, code: int) -> None:
         """Handle the end of the processes. The connection may still be open, if a fork has left their group."""
-        self._workers.remove_idle(self)
+        self._pool.remove_idle(self)
         with suppress(OSError):  # Read the last heartbeats, or the result.
             while not self._is_killed and (data := self._socket.recv(MESSAGE_BYTES_MAX)):
                 self.data_received(data, has_exited=True)
         self.kill()
         if self._abandoned is not None:
             self._abandoned.on_exit()
-        self._workers.on_exit(self, self._detach_job(), code)
+        self._pool.on_exit(self, self._detach_job(), code)
 
     # -------------------------------------------------------------- the connection
     def send(self, message: bytes) -> None:
@@ -403,7 +412,7 @@ class _Worker(asyncio.Protocol):
         if self._is_killed:
             transport.abort()
         else:
-            self.send(encode_frame("path", import_paths(self._workers.working_folder)))
+            self.send(encode_frame("path", import_paths(self._pool.working_folder)))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Kill the process, which is of no use without its connection."""
@@ -432,17 +441,17 @@ class _Worker(asyncio.Protocol):
             if idle_s is not None and not has_exited:
                 self._timer.cancel()
                 self._timer = self._loop.call_later(idle_s, self.kill)
-                self._workers.free(self)
+                self._pool.free(self)
 
     def _on_invalid_message(self) -> None:
         log.error(
-            "killing a worker process that sent an invalid message; "
+            "killing an activity process that sent an invalid message; "
             "one of its forks may have been killed during `emit` or `heartbeat`"
         )
         self.kill()
 
     def _handle(self, kind: str, *fields: Any) -> float | None:
-        """Handle a message from the process. If that frees the worker, return how long it may stay idle."""
+        """Handle a message from the process. If that frees the process, return how long it may stay idle."""
         job = self._job
         match kind:
             case "job" if job is not None and job.has_started and fields[0] == self._jobs_started:
@@ -453,7 +462,7 @@ class _Worker(asyncio.Protocol):
                 if (sink := job.context.pulse.sink) is not None:
                     sink(job.context, fields[0])
             case "result" if job is not None:
-                self._workers.spawn(self._respond(job, *fields))
+                self._pool.spawn(self._respond(job, *fields))
             case "trace" if job is not None:
                 job.trace = fields[0].decode("utf-8", "replace")
             case "ready":
@@ -475,7 +484,7 @@ class _Worker(asyncio.Protocol):
                     job.done(ok, value)
                     return None
                 self._detach_job()
-                limit = self._workers.max_calls
+                limit = self._pool.max_calls
                 if limit is not None and self._jobs_started >= limit:
                     self.kill()
                 job.done(ok, value)
@@ -487,7 +496,7 @@ class _Worker(asyncio.Protocol):
                     job.refused(fields[0])
                     job.on_exit()
                 return (
-                    0.1  # It keeps its imported code, whereas a new worker reads the files again.
+                    0.1  # It keeps its imported code, whereas a new process reads the files again.
                 )
             case _:
                 pass  # It is about a job that was abandoned, or from a fork that has outlived its job.
@@ -496,7 +505,7 @@ class _Worker(asyncio.Protocol):
     async def _respond(self, job: Job, data: bytes, function: str | None) -> None:
         """Convert a result to or from its stored form for the process, and send it back if the job still runs."""
         results = job.context.pulse.results
-        assert results is not None, "a job without it has none in its worker either"
+        assert results is not None, "a job without it has none in its process either"
         response = await respond(results, data, function)
         if self._job is job:
             self.send(encode_frame("result", *response))

@@ -122,7 +122,7 @@ class _Channel:
             self.progressed_at = time.monotonic()
 
 
-class Worker:
+class BackgroundCaller:
     """Runs functions on a database, one at a time, without blocking the loop."""
 
     def __init__(self, source: Source, response_s: float | None = None) -> None:

@@ -1,6 +1,6 @@
-"""A worker process that runs activities for a node: ``python -m raftoral.runtime.execution.activities.worker FD``.
+"""An activity process: ``python -m raftoral.runtime.execution.activities.process_main FD``.
 
-This is the counterpart of `raftoral.runtime.execution.activities.workers`. One thread reads from the connection, and
+This is the counterpart of `raftoral.runtime.execution.activities.processes`. One thread reads from the connection, and
 ends the process group when it closes. The main thread imports a function or runs a job, one at a time, and reports
 any exception as the job's failure.
 """
@@ -45,8 +45,8 @@ from raftoral.runtime.execution.activities.process_group import (
     exit_with_group,
     has_other_members,
 )
+from raftoral.runtime.execution.activities.processes import LENGTH, MAIN, encode_frame
 from raftoral.runtime.execution.activities.results import RemoteResults
-from raftoral.runtime.execution.activities.workers import LENGTH, MAIN, encode_frame
 from raftoral.system import after_fork
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ TRACE_BYTES_MAX = 16 * 1024
 """The maximum size of a traceback that is sent to the node's log. Its end is kept."""
 
 SCRIPT: Final = "__mp_main__"
-"""The name under which a worker imports the node's ``__main__`` module, as `multiprocessing` does."""
+"""The name under which an activity process imports the node's ``__main__`` module, as `multiprocessing` does."""
 
 
 class _Refused(Exception):
@@ -72,7 +72,7 @@ class RemotePulse(Pulse):
     def __init__(self, job: int, send: Callable[..., bool]) -> None:
         super().__init__(monotonic)
         self.job = job
-        """The number of the job in this worker, from 1."""
+        """The number of the job in this process, from 1."""
         self._send = send
         self.is_notified = False
         """Whether the step is cancelled. Unless ``cancelled`` is set too, it may still commit its transactions."""
@@ -89,7 +89,7 @@ class RemotePulse(Pulse):
         return super().heed()
 
 
-class Worker:
+class JobServer:
     """Runs the jobs that arrive on one connection."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -273,7 +273,7 @@ def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
     except BaseException as error:
         reason = f"{type(error).__name__}: {error}"
         raise _Refused(
-            f"cannot be imported as {module}.{qualname} in a worker process: {reason}"
+            f"cannot be imported as {module}.{qualname} in an activity process: {reason}"
         ) from error
     function: Callable[..., Any] = target.function if isinstance(target, Activity) else target
     return function
@@ -342,7 +342,7 @@ def main() -> None:
     for number in (signal.SIGCHLD, signal.SIGTERM):
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    # The node decides when a worker stops. Unlike `SIG_IGN`, a handler is not inherited by other programs.
+    # The node decides when an activity process stops. Unlike `SIG_IGN`, a handler is not inherited by other programs.
     earlier = signal.signal(signal.SIGINT, lambda *_: None)
     after_fork(lambda: signal.signal(signal.SIGINT, earlier))
     for stream in (sys.stdout, sys.stderr):
@@ -353,7 +353,7 @@ def main() -> None:
     connection = socket.socket(fileno=int(sys.argv[1]))
     connection.set_inheritable(False)
     connection.setblocking(True)  # Whatever `socket.setdefaulttimeout` says, in either process.
-    Worker(connection).serve()
+    JobServer(connection).serve()
 
 
 if __name__ == "__main__":
