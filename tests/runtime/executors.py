@@ -173,14 +173,14 @@ class Member:
         self.alive = True
 
     def _count_threads(self, loop: VirtualLoop) -> None:
-        submit = self.attempts._threads.submit
+        submit = self.attempts.threads.pools.submit
 
         def counted(*work: Any) -> Future[Any]:
             thread = submit(*work)
             loop.works(thread)
             return thread
 
-        self.attempts._threads.submit = counted  # type: ignore[method-assign, assignment]
+        self.attempts.threads.pools.submit = counted  # type: ignore[method-assign, assignment]
 
     def restart(self, cluster: Cluster) -> None:
         """Begin again from what is stored, under another incarnation that is not published."""

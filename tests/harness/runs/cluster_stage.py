@@ -116,7 +116,7 @@ class Member:
         async def main():
             engine = self.engine = Engine(config, registry, loop, environment)
             attempts, settle = engine._attempts, engine._attempts.settle_part
-            attempts._threads = threads
+            attempts.threads.pools = threads
             attempts.settle_part = lambda *part: threads.blocking(settle(*part))
             cluster.network.join(transport)
             try:

@@ -219,7 +219,7 @@ class VirtualStage:
             self, self._random.randrange, self._unique, Unwatched(1e6), wire, store
         )
         engine = Engine(node.config, registry, self._loop, machine)
-        threads = self._threads = engine._attempts._threads = LockstepThreads(self._loop)
+        threads = self._threads = engine._attempts.threads.pools = LockstepThreads(self._loop)
         settle = engine._attempts.settle_part
         engine._attempts.settle_part = lambda *part: threads.blocking(settle(*part))
         try:

@@ -18,13 +18,14 @@ from raftoral.registry.app import Registry
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.effects import Activity, Compute, activity
 from raftoral.replay.remembered import Memory
-from raftoral.runtime.execution.activities.attempts import Attempts, Outcome
+from raftoral.runtime.execution.activities.attempt import Outcome
+from raftoral.runtime.execution.activities.attempts import Attempts
 from tests.runtime.execution import computing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftoral.runtime.execution.activities.attempts import Attempt
+    from raftoral.runtime.execution.activities.attempt import Attempt
 
 
 @activity("echo")
@@ -345,7 +346,7 @@ def test_an_attempt_that_is_late_at_once_ends_in_a_later_turn() -> None:
     async def story() -> None:
         attempts = Attempts(Registry(), asyncio.get_running_loop(), 1)
         ended = Ended()
-        submit = attempts._threads.submit
+        submit = attempts.threads.pools.submit
 
         def submitted(*args: Any) -> Any:
             thread = submit(*args)
@@ -353,7 +354,7 @@ def test_an_attempt_that_is_late_at_once_ends_in_a_later_turn() -> None:
             time.sleep(0.01)  # This thread had to wait for the processor.
             return thread
 
-        with patch.object(attempts._threads, "submit", submitted):
+        with patch.object(attempts.threads.pools, "submit", submitted):
             step = Compute("x", hold).timeout("1ms")
             attempts.start(step, context(0), ended.told, 0)
         assert not ended.by_token

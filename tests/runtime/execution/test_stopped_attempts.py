@@ -203,7 +203,7 @@ def test_show_says_what_a_step_waits_for():
 
 def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, monkeypatch):
     """It may die before the node starts to stop."""
-    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)
+    monkeypatch.setattr("raftoral.runtime.execution.activities.runners.TERMINATED_S", 3_600)
 
     async def story():
         async with waiting_step(tmp_path, "worker process") as made:

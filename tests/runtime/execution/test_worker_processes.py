@@ -17,9 +17,9 @@ from raftoral.errors import UsageError
 from raftoral.registry.app import Registry
 from raftoral.replay.context import ActivityContext, Pulse
 from raftoral.replay.effects import Activity, Compute
-from raftoral.runtime.execution.activities import attempts as attempts_module
-from raftoral.runtime.execution.activities import processes
-from raftoral.runtime.execution.activities.attempts import CANCELLED, Attempts
+from raftoral.runtime.execution.activities import processes, runners
+from raftoral.runtime.execution.activities.attempt import CANCELLED
+from raftoral.runtime.execution.activities.attempts import Attempts
 from tests.runtime.execution import spawning
 from tests.waiting import is_alive, until, until_async
 
@@ -330,7 +330,7 @@ def test_a_worker_survives_sigint_but_its_programs_do_not():
 
 def test_sigterm_to_a_worker_alone_fails_its_attempt(tmp_path, monkeypatch):
     """Its node does not stop within the grace."""
-    monkeypatch.setattr(attempts_module, "GRACE_S", 0)
+    monkeypatch.setattr(runners, "TERMINATED_S", 0)
     file = tmp_path / "worker"
 
     async def main():
@@ -363,8 +363,7 @@ def test_an_activity_in_the_nodes_script_can_spawn_processes(tmp_path, monkeypat
     script = tmp_path / "app.py"
     script.write_text(SPAWNING_SCRIPT)
     location = "__main__", str(script), "squares"
-    for module in processes, attempts_module:
-        monkeypatch.setattr(module, "location_of", lambda _function: location)
+    monkeypatch.setattr(runners, "location_of", lambda _function: location)
 
     async def main():
         async with pool() as attempts:

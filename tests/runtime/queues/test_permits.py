@@ -26,7 +26,7 @@ def test_calls_that_wait_between_permit_and_code_keep_to_the_rate():
 
     async def main():
         async with virtual_node(Registry(workflows=[calls], activities=[call])) as node:
-            application, blocked = node.engine._attempts._app_queue, []
+            application, blocked = node.engine._attempts.tasks.queue, []
             receive, application._receive = application._receive, blocked.extend
             run = await node.start_run(calls, [])
             await asyncio.sleep(10)

@@ -22,24 +22,20 @@ from time import monotonic
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral import wire
-from raftoral.codec import pack, unpack, unpack_record, unpack_trusted
-from raftoral.convert import fast, holds_objects, result_as
-from raftoral.convert.arguments import Arguments, converted_parameters, map_arguments, read_argument
+from raftoral.codec import pack, record_reader, unpack_record
 from raftoral.errors import Cancelled
-from raftoral.ids import Epoch, RunId
 from raftoral.registry.calls import why_arguments_mismatch
-from raftoral.registry.interceptors import Attempting, attempting
+from raftoral.registry.interceptors import attempting
 from raftoral.replay.context import ActivityContext, Pulse, attempt_context
 from raftoral.replay.effects import Activity
 from raftoral.replay.failures import attempt_failure
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
-from raftoral.replay.rules import Rules, for_language, rules_of
+from raftoral.replay.remembered import Memory
 from raftoral.replay.text import visible
-from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.base.logs import json_handler
 from raftoral.runtime.execution.activities import django_support
+from raftoral.runtime.execution.activities.jobs import JobRequest, read_arguments, split_arguments
 from raftoral.runtime.execution.activities.process_group import (
     GroupLock,
     exit_with_group,
@@ -58,6 +54,8 @@ TRACE_BYTES_MAX = 16 * 1024
 
 SCRIPT: Final = "__mp_main__"
 """The name under which an activity process imports the node's ``__main__`` module, as `multiprocessing` does."""
+
+_read_request: Final = record_reader(JobRequest)
 
 
 class _Refused(Exception):
@@ -128,14 +126,15 @@ class JobServer:
             if self._results is not None:
                 self._results.receive(*fields)
         else:
-            info, *job = fields
+            location, data, plain = fields
+            job: JobRequest = _read_request(data)
             self._jobs_started += 1
             self._pulse = RemotePulse(self._jobs_started, self._send_for_job)
             self._pulse.sink = self._send_item
-            if info is not None:
+            if job.info is not None:
                 request = partial(self._request, self._pulse)
-                self._pulse.results = self._results = RemoteResults(StepInfo(*info), request)
-            self._work.put(partial(self._run_job, self._pulse, *job))
+                self._pulse.results = self._results = RemoteResults(job.info, request)
+            self._work.put(partial(self._run_job, self._pulse, location, job, plain=plain))
 
     def _request(self, pulse: RemotePulse, data: bytes, function: str | None) -> None:
         """Ask the node to convert a result to or from its stored form, for `RemoteResults`."""
@@ -191,55 +190,36 @@ class JobServer:
         self._send(encode_frame("trace", trace[-TRACE_BYTES_MAX:]))
 
     def _run_job(
-        self,
-        pulse: Pulse,
-        location: Sequence[str],
-        result: Sequence[Any],
-        arguments: bytes,
-        attempt: Sequence[Any],
-        extras: bytes,
+        self, pulse: Pulse, location: Sequence[str], job: JobRequest, *, plain: bool
     ) -> None:
         """Call one activity, and send its result, failure or refusal to the node.
 
-        ``pulse`` carries heartbeats and the cancellation flag. ``location`` is the function's module, file and
-        qualified name. ``result`` is the activity's name, its declared errors, whether to check the return
-        type, and whether it takes plain data. ``attempt`` identifies the run, step and attempt. ``extras`` packs
-        the last heartbeat, the idempotency key and the run's serialization rules.
+        ``location`` is the function's module, file and qualified name. With ``plain``, it takes plain data.
         """
-        run_id, generation, path, number, epoch, labels = attempt
-        heartbeat, key, rules_number, is_exact = cast("list[Any]", unpack(extras))
-        rules = rules_of(rules_number) if is_exact else for_language(rules_of(rules_number))
-        context = ActivityContext(
-            RunId(run_id),
-            generation,
-            path,
-            number,
-            Epoch(epoch),
-            result_as(heartbeat),
-            key,
-            pulse,
-            rules=rules,
-        )
-        name, errors, typed, plain = result
-        token, labelled = attempt_context.set(context), attempting.set(Attempting(*labels))
+        context = job.context(pulse, Memory())
+        rules = context.rules
+        token, labelled = attempt_context.set(context), attempting.set(job.labels())
         try:
             function = _find(*location)
-            args, kwargs = _split_arguments(arguments)
+            args, kwargs = split_arguments(job.arguments)
             _check_binds(function, args, kwargs)
-            args, kwargs = _convert_arguments(
-                function, rules, args, kwargs, by_name=not typed, plain=plain
+            args, kwargs = read_arguments(
+                function, rules, args, kwargs, by_name=job.by_name, plain=plain
             )
             call = partial(function, *args, **kwargs)
             value = (
                 django_support.with_request_cleanup(call)() if django_support.in_use() else call()
             )
-            ok, data = True, result_bytes(name, function if typed else None, value, rules)
+            ok, data = (
+                True,
+                result_bytes(job.activity, None if job.by_name else function, value, rules),
+            )
         except _Refused as error:
             self._send_refusal(error)
             return
         except BaseException as error:
             self._send_traceback(error)
-            failure: Any = attempt_failure(error, dict(errors), rules)
+            failure: Any = attempt_failure(error, dict(job.errors or ()), rules)
             ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:
             _flush_output()
@@ -306,34 +286,6 @@ def _import_main(file: str) -> ModuleType:
             del sys.modules[MAIN]
             raise
     return sys.modules[MAIN]
-
-
-def _split_arguments(data: bytes) -> tuple[Any, Any]:
-    """Return the positional and the named arguments of a call, each still packed."""
-    args, kwargs = cast("list[bytes]", wire.split(data))
-    return wire.split(args), wire.split(kwargs)
-
-
-def _convert_arguments(
-    function: Callable[..., Any],
-    rules: Rules,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    *,
-    by_name: bool,
-    plain: bool,
-) -> Arguments:
-    """Convert packed arguments to the types that the function declares. Those of a call ``by_name`` are raw data."""
-    hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
-
-    def convert(data: bytes, name: str) -> Any:
-        if (plain or name in raw) and not holds_objects(value := unpack_trusted(data)):
-            if plain:
-                return fast.read_unchecked(data, Any, rules.values, name)
-            return read_argument(function, value, name)
-        return fast.read_unchecked(data, hints.get(name, Any), rules.values, name)
-
-    return map_arguments(function, args, kwargs, convert)
 
 
 def main() -> None:

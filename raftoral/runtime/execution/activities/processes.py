@@ -33,12 +33,10 @@ from raftoral.codec import (
     SMALL_BYTES_MAX,
     VALUE_DEPTH_MAX,
     Encoded,
-    pack,
     pack_record,
     unpack,
     unpack_record,
 )
-from raftoral.convert import EXACT_VALUES, Values, fast
 from raftoral.errors import CorruptionError
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import EVENT_BYTES_MAX
@@ -50,9 +48,7 @@ from raftoral.system import import_paths
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.registry.interceptors import Attempting
     from raftoral.replay.context import ActivityContext
-    from raftoral.replay.effects import Invocation
     from raftoral.values import Value
 
 log = logging.getLogger("raftoral.activities")
@@ -85,7 +81,7 @@ class Job:
     If the process cannot call the function, ``refused`` is called instead, with the reason. ``trace`` is the
     formatted traceback if the activity raised, and ``is_terminated`` is set if its process ended by ``SIGTERM``.
 
-    ``request`` is the message from `request_of`. ``context`` receives its heartbeats and items. ``on_start`` is
+    ``request`` is the message that starts it. ``context`` receives its heartbeats and items. ``on_start`` is
     called when the function is about to be called. ``done`` receives a success flag, and the result or failure.
     ``on_exit`` is called last, also for a cancelled job, once its code has stopped running or will never run.
     """
@@ -133,54 +129,6 @@ def location_of(function: Callable[..., Any]) -> Location:
     module = function.__module__
     file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
     return module, file or "", function.__qualname__
-
-
-def request_of(
-    function: Callable[..., Any],
-    call: Invocation,
-    context: ActivityContext,
-    attempt: Attempting,
-    *,
-    typed: bool,
-    plain: bool,
-) -> bytes:
-    """Encode the message that requests an attempt. Raises an error for arguments that cannot be serialized.
-
-    If ``typed`` is set, the result is checked against the function's return type. With ``plain``, the arguments are
-    not converted. ``attempt`` labels log records.
-    """
-    values = context.rules.values
-    heartbeat = EXACT_VALUES.encode(context.last_heartbeat)
-    rules = [context.rules.number, values.is_exact]
-    results = context.pulse.results
-    return encode_frame(
-        "run",
-        None if results is None else [*results.info],
-        [*location_of(function)],
-        [
-            call.activity,
-            [[name, [*each]] for name, each in (call.errors or {}).items()],
-            typed,
-            plain,
-        ],
-        _pack_arguments([*call.args], dict(call.kwargs), values),
-        [
-            context.run_id,
-            context.generation,
-            context.path,
-            context.attempt,
-            context.epoch,
-            [*attempt],
-        ],
-        pack([heartbeat, context.idempotency_key, *rules], floats=True),
-    )
-
-
-def _pack_arguments(args: list[Any], kwargs: dict[str, Any], values: Values) -> bytes:
-    if data := fast.pack_encoded([args, kwargs], values):
-        return data
-    stored = [values.encode(args, "args"), values.encode(kwargs, "kwargs")]
-    return pack(stored, floats=True, names=("args", "kwargs"))
 
 
 class ProcessPool:

@@ -1,0 +1,199 @@
+"""One attempt of an activity, and its outcome; see `raftoral.runtime.execution.activities.attempts`."""
+
+from __future__ import annotations
+
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from raftoral.owner import decisions
+from raftoral.registry.deprecated import add_advice
+from raftoral.replay.failures import attempt_failure
+from raftoral.replay.packing import stored_result
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable, Collection, Sequence
+    from concurrent.futures import Future
+
+    from raftoral.errors import RaftoralError
+    from raftoral.owner.protocol import StepRefused
+    from raftoral.replay.context import ActivityContext
+    from raftoral.replay.effects import Compute
+    from raftoral.replay.history import AttemptOutcome
+    from raftoral.runtime.execution.activities.attempts import Attempts
+    from raftoral.runtime.execution.activities.runners import Runner
+    from raftoral.values import Value
+
+
+class Outcome(NamedTuple):
+    """The outcome of an attempt: a result or a failure, in stored form.
+
+    ``error`` is the exception that the activity raised, for logging.
+    """
+
+    ok: bool
+    value: Value
+    error: BaseException | None = None
+
+
+CANCELLED: Final = Outcome(False, decisions.STOPPED)
+
+OnDone: TypeAlias = "Callable[[Sequence[tuple[Attempt, Outcome | None]]], None]"
+"""Called on the node's loop with finished attempts. An outcome of None is neither success nor failure.
+
+It means that the application is stopping, or that the attempt was withdrawn or has a ``refusal``.
+"""
+
+
+OnParts: TypeAlias = "Callable[[Sequence[tuple[Attempt, str, Value]]], None]"
+"""Called on the node's loop with the results of parts to settle. The receiver calls `Attempt.on_part_settled`."""
+
+
+class Attempt:
+    """One execution of an activity. Its ``runner`` keeps a ``task``, a ``thread`` or a ``job`` in it.
+
+    ``token`` is an opaque value by which the caller identifies the attempt. See `Attempts.start` for the callbacks
+    ``done``, ``on_start`` and ``on_exit``.
+    """
+
+    __slots__ = (
+        "_attempts",
+        "begun_at",
+        "by_name",
+        "call",
+        "context",
+        "done",
+        "effect",
+        "is_probe",
+        "is_task_cancelled",
+        "is_withdrawn",
+        "job",
+        "observed",
+        "on_exit",
+        "on_parts",
+        "on_start",
+        "over",
+        "packed",
+        "pending_parts",
+        "preparation",
+        "proposed_heartbeat",
+        "refusal",
+        "runner",
+        "stopping",
+        "task",
+        "thread",
+        "timer",
+        "token",
+        "variables",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        attempts: Attempts,
+        effect: Compute[Any],
+        context: ActivityContext,
+        done: OnDone,
+        token: Any,
+        on_parts: OnParts,
+        on_exit: Callable[[], None] | None = None,
+        on_start: Callable[[], None] | None = None,
+    ) -> None:
+        self.on_parts = on_parts
+        self.on_exit = on_exit
+        self.on_start = on_start
+        self.effect = effect
+        self.context = context
+        self.done = done
+        self.token = token
+        self.proposed_heartbeat = context.pulse.details
+        """The last heartbeat that was proposed to the group."""
+        self.over = False
+        """Whether the attempt has ended or was abandoned. Its code may still be running."""
+        self.packed = b""
+        """The serialized result, once the activity has returned in this process."""
+        self.pending_parts: dict[str, Future[None]] = {}
+        """The parts that are waiting for their results to be settled."""
+        self.is_probe = False
+        """Whether this call only consults the table of a transactional step, and is no attempt of the step."""
+        self.is_withdrawn = False
+        """Whether it was ended while it still waited for an activity process or a thread."""
+        self.observed: AttemptOutcome | None = None
+        """What its result or failure does not show; see `raftoral.owner.protocol.AttemptEnded`."""
+        self.is_task_cancelled = False
+        """Whether this node has cancelled its task before that ended."""
+        self.by_name: Callable[..., Any] | None = None
+        """The activity's function, if it is called by name in this process."""
+        self.stopping = False
+        self.begun_at: float | None = None
+        self.call: Callable[[], Any] | None = None
+        self.preparation: asyncio.Task[None] | None = None
+        """The task that prepares its arguments, if that took too long for the node's loop."""
+        self.task: asyncio.Task[None] | None = None
+        self.thread: Future[None] | None = None
+        self.job: Any = None
+        self.runner: Runner = attempts.preparing
+        self.timer: asyncio.Handle | None = None
+        self.variables = Context()
+        """The attempt's context variables. Initially empty, so that it inherits none from another run."""
+        self.refusal: StepRefused | None = None
+        """Set if the attempt has no outcome because this process cannot run the step."""
+        self._attempts = attempts
+
+    @property
+    def waits_for(self) -> str:
+        """``worker process`` or ``thread`` if the attempt cannot start before it gets one, else an empty string."""
+        return self.runner.waits_for(self)
+
+    def on_part_settled(self, part: str, refusal: RaftoralError | None = None) -> None:
+        """Resume the attempt after a part was settled, or raise ``refusal`` in it if the part was rejected."""
+        self.context.pulse.beat(b"")
+        future = self.pending_parts.pop(part, None)
+        if future is None or not future.set_running_or_notify_cancel():
+            return
+        if refusal is None:
+            future.set_result(None)
+        else:
+            future.set_exception(refusal)
+
+    def end_if_blocked(self, blocked_parts: Collection[str]) -> None:
+        """End the attempt without an outcome if it is blocked only on these parts. Another node resumes it."""
+        self.runner.end_if_blocked(self, blocked_parts)
+
+    def cancel_parts(self) -> None:
+        """Cancel the futures of all parts that are waiting to be settled."""
+        while self.pending_parts:
+            self.pending_parts.popitem()[1].cancel()
+
+    def stop(self, *, cut: bool) -> None:
+        """Notify the attempt that its branch was cancelled. `done` is still called with its outcome.
+
+        With ``cut``, the attempt is interrupted, and is abandoned after `GRACE_S`. Otherwise it may run to
+        completion if it has started.
+        """
+        self.context.pulse.cancelled = True
+        if cut:
+            self._attempts.stop(self)
+        else:
+            self._attempts.notify(self)
+
+    def cancel(self) -> None:
+        """Abandon the attempt without calling `done`. An activity in a thread still runs to completion."""
+        if not self.over:
+            self._attempts.abandon(self)
+
+
+def success_outcome(attempt: Attempt, result: object) -> Outcome:
+    """Return the outcome for a result. Raises ``BadResult`` if it cannot be stored."""
+    attempt.call = None  # Free the copied arguments now, so that the collector need not visit them.
+    call = attempt.effect.call
+    stored, attempt.packed = stored_result(
+        call.activity, call.function, result, attempt.context.rules
+    )
+    return tuple.__new__(Outcome, (True, stored, None))
+
+
+def failure_outcome(attempt: Attempt, error: BaseException) -> Outcome:
+    """Return the outcome for an exception."""
+    add_advice(error, attempt.by_name)
+    failure: Any = attempt_failure(error, attempt.effect.call.errors, attempt.context.rules)
+    return Outcome(False, failure, error)

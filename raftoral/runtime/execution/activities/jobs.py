@@ -1,0 +1,133 @@
+"""An attempt in the form in which it crosses a process boundary, to an activity process or to a taker."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from raftoral import wire
+from raftoral.codec import pack, unpack, unpack_trusted
+from raftoral.convert import EXACT_VALUES, fast, holds_objects, result_as
+from raftoral.convert.arguments import converted_parameters, map_arguments, read_argument
+from raftoral.ids import Epoch, RunId
+from raftoral.registry.interceptors import Attempting
+from raftoral.replay.context import ActivityContext
+from raftoral.replay.rules import for_language, rules_of
+from raftoral.replay.transactional import StepInfo  # noqa: TC001 - the decoder reads the annotation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from raftoral.convert import Values
+    from raftoral.convert.arguments import Arguments
+    from raftoral.replay.context import Pulse
+    from raftoral.replay.effects import Invocation
+    from raftoral.replay.remembered import Memory
+    from raftoral.replay.rules import Rules
+
+
+class JobRequest(NamedTuple):
+    """The call and the context of one attempt."""
+
+    activity: str
+    arguments: bytes
+    errors: list[tuple[str, list[str]]] | None
+    by_name: bool
+    """Whether the arguments are raw data, and the function's return type does not apply."""
+    run_id: str
+    workflow: str
+    generation: int
+    key_generation: int
+    path: str
+    attempt: int
+    epoch: int
+    heartbeat: bytes
+    key: str | None
+    rules: int
+    is_exact: bool
+    info: StepInfo | None
+
+    @classmethod
+    def of(
+        cls, call: Invocation, arguments: bytes, context: ActivityContext, labels: Attempting
+    ) -> JobRequest:
+        """Return the request for an attempt whose ``arguments`` are from `pack_arguments`."""
+        results = context.pulse.results
+        return cls(
+            call.activity,
+            arguments,
+            None
+            if call.errors is None
+            else [(name, [*each]) for name, each in call.errors.items()],
+            call.function is None,
+            context.run_id,
+            labels.workflow,
+            labels.generation,
+            context.generation,
+            context.path,
+            context.attempt,
+            context.epoch,
+            pack(EXACT_VALUES.encode(context.last_heartbeat), floats=True),
+            context.key,
+            context.rules.number,
+            context.rules.values.is_exact,
+            None if results is None else results.info,
+        )
+
+    def labels(self) -> Attempting:
+        """Return what identifies the attempt in log records and for interceptors."""
+        return Attempting(
+            self.run_id, self.workflow, self.generation, self.path, self.activity, self.attempt
+        )
+
+    def context(self, pulse: Pulse, memory: Memory) -> ActivityContext:
+        """Return the attempt's context in the receiving process."""
+        rules = rules_of(self.rules)
+        return ActivityContext(
+            RunId(self.run_id),
+            self.key_generation,
+            self.path,
+            self.attempt,
+            Epoch(self.epoch),
+            result_as(unpack(self.heartbeat)),
+            self.key,
+            pulse,
+            memory=memory,
+            rules=rules if self.is_exact else for_language(rules),
+        )
+
+
+def pack_arguments(call: Invocation, values: Values) -> bytes:
+    """Return the stored form of a call's arguments. Raises an error for those that cannot be serialized."""
+    args, kwargs = [*call.args], dict(call.kwargs)
+    if data := fast.pack_encoded([args, kwargs], values):
+        return data
+    stored = [values.encode(args, "args"), values.encode(kwargs, "kwargs")]
+    return pack(stored, floats=True, names=("args", "kwargs"))
+
+
+def split_arguments(data: bytes) -> tuple[Any, Any]:
+    """Return the positional and the named arguments of a call, each still packed."""
+    args, kwargs = cast("list[bytes]", wire.split(data))
+    return wire.split(args), wire.split(kwargs)
+
+
+def read_arguments(
+    function: Callable[..., Any],
+    rules: Rules,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    by_name: bool,
+    plain: bool,
+) -> Arguments:
+    """Convert packed arguments to the types that the function declares. Those of a call ``by_name`` are raw data."""
+    hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
+
+    def convert(data: bytes, name: str) -> Any:
+        if (plain or name in raw) and not holds_objects(value := unpack_trusted(data)):
+            if plain:
+                return fast.read_unchecked(data, Any, rules.values, name)
+            return read_argument(function, value, name)
+        return fast.read_unchecked(data, hints.get(name, Any), rules.values, name)
+
+    return map_arguments(function, args, kwargs, convert)

@@ -1,0 +1,319 @@
+"""The ways to run an attempt's code, behind one interface: as a task, in a thread, or in an activity process."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftoral.codec import pack_record
+from raftoral.owner.protocol import StepRefused
+from raftoral.registry.calls import refusal
+from raftoral.registry.interceptors import attempting
+from raftoral.replay.failures import as_error
+from raftoral.replay.history import AttemptOutcome
+from raftoral.runtime.execution.activities.attempt import (
+    CANCELLED,
+    Attempt,
+    OnDone,
+    Outcome,
+    failure_outcome,
+    success_outcome,
+)
+from raftoral.runtime.execution.activities.jobs import JobRequest
+from raftoral.runtime.execution.activities.processes import (
+    Job,
+    ProcessPool,
+    encode_frame,
+    location_of,
+)
+from raftoral.runtime.execution.thread_bridge import LoopQueue
+from raftoral.runtime.execution.threads import Threads
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+
+    from raftoral.registry.app import Registry
+    from raftoral.replay.history import Failure
+    from raftoral.values import Value
+
+log = logging.getLogger("raftoral.activities")
+
+TERMINATED_S: Final = 5.0
+"""How long the failure of a process that got ``SIGTERM`` is held back."""
+
+
+class Sink:
+    """Carries what runners report to the node's loop. Any thread may use it."""
+
+    def __init__(self, on_ended: OnDone) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.outcomes = LoopQueue(self.loop, on_ended)
+        self.callbacks = LoopQueue(self.loop, _call_all)
+
+    def report_exit(self, attempt: Attempt) -> None:
+        """Report, once, that the attempt's code has stopped or will never run."""
+        on_exit, attempt.on_exit = attempt.on_exit, None
+        if on_exit is not None:
+            self.callbacks.send(on_exit)
+
+    def end_pending(self, attempt: Attempt) -> None:
+        """End a stopped attempt that will never start."""
+        if attempt.begun_at is None:  # Otherwise a synchronous wrapper of its coroutine has run.
+            attempt.observed = AttemptOutcome.NOT_STARTED
+        self.outcomes.send((attempt, CANCELLED))
+
+
+def _call_all(callbacks: Sequence[Callable[[], None]]) -> None:
+    for callback in callbacks:
+        callback()
+
+
+class Runner:
+    """Runs the code of attempts. Call all methods on the node's loop.
+
+    This base class has an attempt while its arguments are being prepared.
+    """
+
+    def __init__(self, sink: Sink) -> None:
+        self._sink = sink
+
+    def run(self, attempt: Attempt, prepared: Any) -> None:
+        """Start an attempt as soon as possible. ``prepared`` is a function to call, or the packed arguments."""
+        raise NotImplementedError
+
+    def waits_for(self, attempt: Attempt) -> str:
+        """Return what an attempt needs before it can start, or an empty string."""
+        return "thread" if attempt.preparation and not attempt.preparation.done() else ""
+
+    def withdraw(self, attempt: Attempt) -> bool:
+        """Drop an attempt if its code has not started, and return whether so. It then reports no outcome."""
+        pending = attempt.thread or attempt.preparation
+        if pending is None or not pending.cancel():
+            return False
+        self._sink.report_exit(attempt)
+        return True
+
+    def request_stop(self, attempt: Attempt, *, cut: bool) -> None:
+        """Pass a cancellation on to running code. With ``cut``, interrupt it if it can still clean up."""
+
+    def cancel(self, attempt: Attempt) -> bool:
+        """Stop an attempt's code as far as possible. Return True if it will report no outcome."""
+        return self.withdraw(attempt)
+
+    def is_terminated(self, attempt: Attempt) -> bool:
+        """Return whether an attempt has died by a signal that may have been meant for its node."""
+        return False
+
+    def end_if_blocked(self, attempt: Attempt, parts: Collection[str]) -> None:
+        """See `Attempt.end_if_blocked`."""
+        memory = attempt.context.memory
+        if not memory.is_ending and memory.is_waiting_for(parts):
+            memory.is_ending = attempt.context.pulse.cancelled = True
+            # The task first: `gather` would take the cancellation of its children alone for their results.
+            self.request_stop(attempt, cut=True)
+            attempt.cancel_parts()
+
+
+class TaskRunner(Runner):
+    """Runs async activities on the application's loop."""
+
+    def __init__(self, sink: Sink, application: asyncio.AbstractEventLoop) -> None:
+        super().__init__(sink)
+        self.queue = LoopQueue(application, self._start_or_cancel_all)
+
+    def run(self, attempt: Attempt, prepared: Callable[[], Any]) -> None:
+        """Create a task in the next iteration of the application's loop."""
+        attempt.call = prepared
+        if not self.queue.send_deferred(attempt, self._sink.loop):
+            self._sink.outcomes.send((attempt, None))
+
+    def take_over(self, attempt: Attempt) -> None:
+        """Continue an attempt whose thread has returned an awaitable. Call it from that thread."""
+        if not self.queue.send(attempt):
+            self._sink.outcomes.send((attempt, None))
+
+    def request_stop(self, attempt: Attempt, *, cut: bool) -> None:
+        """With ``cut``, cancel the task."""
+        if cut:
+            self.queue.send(attempt)
+
+    def cancel(self, attempt: Attempt) -> bool:
+        """Cancel the task, which may suppress that."""
+        self.queue.send(attempt)
+        return False
+
+    def _start_or_cancel_all(self, attempts: Sequence[Attempt]) -> None:
+        """Start these attempts, or cancel those that were stopped. Runs on the application's loop."""
+        loop = self.queue.loop
+        for attempt in attempts:
+            if attempt.task is not None:
+                attempt.is_task_cancelled |= attempt.task.cancel()
+            elif attempt.over or attempt.stopping:
+                self._sink.end_pending(attempt)
+                self._sink.report_exit(attempt)
+            else:
+                attempt.runner = self
+                work = self._run_on_application_loop(attempt)
+                attempt.task = loop.create_task(work, context=attempt.variables)
+                if attempt.on_exit is not None:
+                    attempt.task.add_done_callback(partial(self._task_exited, attempt))
+
+    async def _run_on_application_loop(self, attempt: Attempt) -> None:
+        """Await an async activity. A `sys.exit` in it must not stop the application's loop."""
+        assert attempt.call is not None
+        attempt.begun_at = attempt.begun_at or self._sink.loop.time()
+        if attempt.on_start is not None:
+            self._sink.callbacks.send(attempt.on_start)
+        outcome: Outcome | None = None
+        try:
+            result = await attempt.call()
+            outcome = success_outcome(attempt, result)
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                outcome = CANCELLED if attempt.stopping else None
+                raise
+            outcome = Outcome(
+                False, ["CancelledError", "something that it waited for was cancelled", {}]
+            )
+        except (KeyboardInterrupt, GeneratorExit):
+            raise  # The application is exiting, and its loop with it.
+        except BaseException as error:
+            outcome = failure_outcome(attempt, error)
+        finally:
+            self._sink.outcomes.send((attempt, outcome))
+            del outcome  # Break a cycle: the error's traceback references this frame.
+
+    def _task_exited(self, attempt: Attempt, _task: asyncio.Task[None]) -> None:
+        self._sink.report_exit(attempt)
+
+
+class ThreadRunner(Runner):
+    """Runs synchronous activities, each in a pool of up to ``size`` threads. A thread cannot be interrupted."""
+
+    def __init__(self, sink: Sink, size: int, tasks: TaskRunner) -> None:
+        super().__init__(sink)
+        self.pools = Threads(size)
+        self._tasks = tasks
+
+    def run(self, attempt: Attempt, prepared: Callable[[], Any]) -> None:
+        """Submit an attempt to its activity's pool."""
+        attempt.call, activity = prepared, attempt.effect.call.activity
+        # Probes have their own threads, since all others may be waiting for the transaction that they end.
+        pool = f"{activity}/probe" if attempt.is_probe else activity
+        attempt.thread = self.pools.submit(
+            pool, attempt.variables.run, self._run_in_thread, attempt
+        )
+
+    def waits_for(self, attempt: Attempt) -> str:
+        """Return ``thread`` while all threads of the activity are busy."""
+        is_waiting = attempt.begun_at is None and self.pools.is_full(attempt.effect.call.activity)
+        return "thread" if is_waiting else ""
+
+    def _run_in_thread(self, attempt: Attempt) -> None:
+        """Run a synchronous activity. Any exception, even one that a future cannot carry, becomes a failure."""
+        assert attempt.call is not None
+        attempt.begun_at = self._sink.loop.time()
+        if attempt.on_start is not None:
+            self._sink.callbacks.send(attempt.on_start)
+        try:
+            result = attempt.call()
+            if inspect.isawaitable(result):
+                # A synchronous wrapper around a coroutine function, as many decorators produce.
+                attempt.call = lambda: result
+                # This thread is still inside the original context, so a task cannot enter it.
+                attempt.variables = attempt.variables.copy()
+                self._tasks.take_over(attempt)
+                return
+            outcome = success_outcome(attempt, result)
+        except BaseException as error:
+            outcome = failure_outcome(attempt, error)
+        self._sink.outcomes.send((attempt, outcome))
+        del outcome  # Break a cycle: the error's traceback references this frame.
+        self._sink.report_exit(attempt)
+
+
+class ProcessRunner(Runner):
+    """Runs the activities with ``process=True``."""
+
+    def __init__(self, sink: Sink, registry: Registry, pool: ProcessPool) -> None:
+        super().__init__(sink)
+        self._registry = registry
+        self.pool = pool
+
+    def run(self, attempt: Attempt, prepared: bytes) -> None:
+        """Queue an attempt for the next free process."""
+        call, context = attempt.effect.call, attempt.context
+        function, _ = self._registry.implementation(call)
+        assert function is not None, "its arguments were prepared for a function"
+        location = location_of(function)
+        request = JobRequest.of(call, prepared, context, attempt.variables[attempting])
+        is_plain = request.by_name and self._registry.activities[call.activity].arguments == "plain"
+
+        def on_start() -> None:
+            attempt.begun_at = self._sink.loop.time()
+            if attempt.on_start is not None:
+                self._sink.callbacks.send(attempt.on_start)
+
+        def done(ok: bool, value: Value) -> None:
+            error = as_error(cast("Failure", value)[:3]) if job.trace else None
+            if error is not None:
+                error.add_note(job.trace)
+            ended = attempt, Outcome(ok, value, error)
+            if job.is_terminated and not attempt.stopping:
+                # A service manager may have signalled this node too, which then starts to stop; see `is_terminated`.
+                if attempt.timer is not None:
+                    attempt.timer.cancel()
+                attempt.timer = self._sink.loop.call_later(
+                    TERMINATED_S, self._sink.outcomes.send, ended
+                )
+            else:
+                self._sink.outcomes.send(ended)
+
+        def refused(reason: str) -> None:
+            if attempt.is_probe:
+                done(False, ["NotStarted", reason, {"outcome": "unknown"}])
+                return
+            attempt.refusal = StepRefused(
+                context.path, refusal(call.activity, context.path, reason)
+            )
+            fields = attempt.variables[attempting]._asdict()
+            log.warning(
+                "run %s: %s\n%s", context.run_id, attempt.refusal.reason, job.trace, extra=fields
+            )
+            self._sink.outcomes.send((attempt, None))
+
+        job = attempt.job = Job(
+            location,
+            encode_frame("run", location, pack_record(request), is_plain),
+            context,
+            on_start=on_start,
+            done=done,
+            refused=refused,
+            on_exit=partial(self._sink.report_exit, attempt),
+        )
+        self.pool.run(job)
+
+    def waits_for(self, attempt: Attempt) -> str:
+        """Return the public name for an activity process, until the attempt has one."""
+        return "" if attempt.job.has_started else "worker process"
+
+    def withdraw(self, attempt: Attempt) -> bool:
+        """See `Runner.withdraw`."""
+        return not attempt.job.has_started and self.cancel(attempt)
+
+    def request_stop(self, attempt: Attempt, *, cut: bool) -> None:
+        """Notify the activity. With ``cut``, its transactions no longer commit."""
+        self.pool.request_stop(attempt.job, cut=cut)
+
+    def cancel(self, attempt: Attempt) -> bool:
+        """Kill the process."""
+        self.pool.cancel(attempt.job)
+        return True
+
+    def is_terminated(self, attempt: Attempt) -> bool:
+        """Return whether the process has ended by ``SIGTERM``."""
+        return bool(attempt.job.is_terminated)
