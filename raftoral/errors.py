@@ -130,6 +130,18 @@ class Unanswered(UsageError):
     code = "unanswered"
 
 
+class SelfWait(UsageError):
+    """A run would wait for its own result, or for its own response to an update."""
+
+    code = "self_wait"
+
+
+class NotOwnChild(UsageError):
+    """A fork would signal, update or cancel a child of the run that it was forked from."""
+
+    code = "not_own_child"
+
+
 class RunParked(UsageError):
     """The run has stopped until its code is corrected or it is cancelled; the message says why.
 

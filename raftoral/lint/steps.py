@@ -22,6 +22,7 @@ _NO_EFFECT: Final = {
     "flow": "a generator of effects",
     "generator": "a generator",
     "cell": "a checkpoint",
+    "runref": "a reference to a run",
     "accepted": "an accepted update",
 }
 

@@ -83,7 +83,18 @@ class Say:
     about: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class Ask(Say):
+    """A message of a step on another run, whose command the leader completes (`raftoral.runtime.control.asks`).
+
+    It is an `AskRun` with the step's encoded ``event``, or a `ReplyToAsk` whose value must be decrypted.
+    """
+
+    event: bytes = b""
+
+
 Message: TypeAlias = Begin | Say
+_KINDS: Final[dict[str, type[Message]]] = {"begin": Begin, "say": Say, "ask": Ask}
 
 
 def receiver_of(message: Message) -> str:
@@ -101,13 +112,15 @@ def encode(message: Message) -> bytes:
                 return pack_record([*fields, restored, *place])
             # Release 0.3 lacks the last.
             return pack_record([*fields, restored] if restored else fields)
+        case Ask(to, command, about, event):
+            return pack_record(["ask", to, command, about, event])
         case Say(to, command, about):
             return pack_record(["say", to, command, about])
 
 
 def _decode(data: bytes) -> Message:
     kind, *values = unpack_record(data)
-    return Begin(*values) if kind == "begin" else Say(*values)
+    return _KINDS[kind](*values)
 
 
 # ------------------------------------------------------------------ the sender's side
@@ -243,6 +256,17 @@ def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
     if number < keyspace.number_of(context.txn.get(keyspace.watermark_key(group))):
         return False
     _raise_watermark(context, group, low)
+    return True
+
+
+def record_receipt(txn: Transaction, group: int, number: int) -> bool:
+    """Record that a message from ``group`` is handled, until the watermark passes it. Return False if it was before."""
+    key = keyspace.started_by_key(group, number, "")
+    if txn.get(key) is not None or number < keyspace.number_of(
+        txn.get(keyspace.watermark_key(group))
+    ):
+        return False
+    txn.put(key, b"")
     return True
 
 

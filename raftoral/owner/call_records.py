@@ -10,7 +10,7 @@ from raftoral.errors import LimitExceeded
 from raftoral.replay.history import ActivityEnded, decode_for_replay, encode, is_kind
 from raftoral.replay.packing import call_bytes
 from raftoral.replay.recorded_calls import Attempt
-from raftoral.replay.waits import ComputeWait
+from raftoral.replay.waits import WorkWait
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,7 +37,7 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
     Without ``since``, only the end of a marked step changes.
     """
     wait = replay.waits.get(path)
-    if not isinstance(wait, ComputeWait):
+    if not isinstance(wait, WorkWait):
         return data
     options = wait.effect.options
     if not options.any_arguments and options.undo is None and is_kind(data, ActivityEnded):
@@ -56,7 +56,7 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
 
 
 def _with_compensation(
-    replay: Replay, wait: ComputeWait, event: ActivityEnded, data: bytes
+    replay: Replay, wait: WorkWait, event: ActivityEnded, data: bytes
 ) -> ActivityEnded:
     copy = decode_for_replay(data)  # The code may change the result in place.
     assert isinstance(copy, ActivityEnded)

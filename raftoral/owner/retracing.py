@@ -24,6 +24,7 @@ from raftoral.replay.effects import SleepUntil
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import CallbackOpened, TimerFired, TimerStarted, decode
 from raftoral.replay.waits import (
+    AskWait,
     CallbackWait,
     ChildWait,
     ComputeWait,
@@ -32,6 +33,7 @@ from raftoral.replay.waits import (
     TokenWait,
     UpdateWait,
     ValueWait,
+    WorkWait,
     timer_due,
 )
 
@@ -63,7 +65,7 @@ class Retracing:
     def __init__(self) -> None:
         self.held: dict[str, None] = {}
         self.unstarted: dict[str, None] = {}
-        """The paths of the children whose requests are not committed yet, or whose starts are being requested."""
+        """The paths of the children and asks that wait for a commit, such as that of a child's request."""
         self._turns: dict[str, _Turn] = {}
         self._first = ""
         self._leaders: dict[str, dict[int, tuple[int, ...]]] = {}
@@ -105,8 +107,8 @@ class Retracing:
         if outcome is None or not order:
             self._turns.pop(path, None)
             return False
-        is_attempted = isinstance(wait, ComputeWait) and core.reused_answer(path, wait.call) is None
-        if is_attempted and isinstance(wait, ComputeWait) and wait.cancelling:
+        is_attempted = isinstance(wait, WorkWait) and core.reused_answer(path, wait.call) is None
+        if is_attempted and isinstance(wait, WorkWait) and wait.cancelling:
             # It will not start, so it stands in for its compensation, which had kept its group open.
             order, is_attempted = _last_turn(core, reader, path, order), False
         contests = replay.contests(path)
@@ -117,7 +119,7 @@ class Retracing:
         if not self._turns or wait.path == self._first:
             return False
         turn = self._turns.get(wait.path)
-        if isinstance(wait, ComputeWait):
+        if isinstance(wait, WorkWait):
             is_ending = wait.cancelling or wait.cleanup or wait.path.startswith(UNDO)
             if core.has_started(wait) or (is_ending and (turn is None or core.run.cancel_asked)):
                 return False
@@ -138,7 +140,10 @@ class Retracing:
                 return decisions.MarkCallback(abandoned=False)  # The request may await the holder.
             return decisions.Later()
         self.held.pop(path, None)
-        outcome = None if isinstance(wait, ComputeWait) else _outcome_of(core, reader, wait)
+        if isinstance(wait, AskWait) and core.replay is not None and core.replay.yielded:
+            self.unstarted[path] = None  # Those events may replace its target, if that is a child.
+            return decisions.Later()
+        outcome = None if isinstance(wait, WorkWait) else _outcome_of(core, reader, wait)
         if outcome is None:
             return None
         match wait:
@@ -195,7 +200,7 @@ def _outcome_of(core: RunOwner, reader: Reader, wait: Wait) -> Outcome | None:
     if outcome is None:
         return None
     match wait:
-        case ComputeWait():
+        case ComputeWait() | AskWait():
             is_stopped = outcome.kind == outcomes.STOPPED and wait.cancelling
             applies = is_stopped or outcome.kind == outcomes.ACTIVITY
         case ValueWait():

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
+from raftoral.machines.asks import asks
 from raftoral.machines.records import runs
 from raftoral.machines.runs import callbacks
 from raftoral.replay.waits import (
+    AskWait,
     CallbackWait,
     ChildWait,
     ComputeWait,
@@ -91,6 +93,9 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
             return record is None or bool(record.overdue(now))
         case ValueWait() | TokenWait():
             return True
+        case AskWait():
+            ask = asks.find(reader, run_id, wait.path)
+            return wait.is_sent if ask is None else bool(ask.value)
         case ChildWait():
             return False
         case _:

@@ -46,7 +46,12 @@ NAMES_MAX: Final = 3
 TEXT_COLUMNS: Final = 36
 """Display limits: differing values listed, missing steps listed, and the width of a step in the table."""
 
-_KINDS: Final = {"set": "checkpoint", "branches": "group of branches", "child": "call"}
+_KINDS: Final = {
+    "set": "checkpoint",
+    "branches": "group of branches",
+    "child": "call",
+    "ask": "step on another run",
+}
 _VERBS: Final = {"set": "set", "receive": "wait for", "update": "wait for"}
 """Display names: `_KINDS` has the noun for a kind of step, and `_VERBS` its verb."""
 _TIMERS: Final = frozenset({"sleep", "receive", "compute"})
@@ -246,7 +251,7 @@ def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
     if was.kind == "child":
         changes = "; it ".join(_child_changes(was.arguments, now.arguments))
         return "arguments", f"{_label(was)} {changes}", differences
-    if was.kind == "compute":
+    if was.kind in ("compute", "ask"):
         before, after = unpack(was.arguments), unpack(now.arguments)
         if isinstance(before, list) and isinstance(after, list) and before[0] != after[0]:
             message = f"{_label(was)} called {before[0]!s}, and calls {after[0]!s} now"
@@ -309,7 +314,7 @@ def _label(step: Step) -> str:
 def _differences(was: Step, now: Step) -> list[str]:
     """Return one line for each value that differs between the arguments of two steps."""
     match was.kind:
-        case "compute":
+        case "compute" | "ask":
             return _call_differences(unpack(was.arguments), unpack(now.arguments))
         case "child":
             return _truncate(_diff("", was.arguments.input, now.arguments.input))

@@ -16,7 +16,7 @@ from raftoral.replay.attempt_outcomes import is_in_doubt
 from raftoral.replay.describe import describe_call
 from raftoral.replay.effects.compute import compensation_for, needs_result
 from raftoral.replay.effects.versions import current_version
-from raftoral.replay.history import ActivityEnded, AttemptClaimed, AttemptFailed, is_kind
+from raftoral.replay.history import ActivityEnded, AttemptClaimed, AttemptFailed, RunAsked, is_kind
 from raftoral.replay.muting import LogFields, current_log_fields
 from raftoral.replay.packing import call_bytes, is_same_call
 
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from raftoral.ids import Position, RunId
-    from raftoral.replay.effects import Compute
+    from raftoral.replay.effects import Work
     from raftoral.replay.history import Event
     from raftoral.replay.rules import Rules
-    from raftoral.replay.waits import ComputeWait
+    from raftoral.replay.waits import ComputeWait, WorkWait
 
 Attempt: TypeAlias = AttemptFailed | AttemptClaimed
 E = TypeVar("E", bound="Event")
@@ -44,7 +44,7 @@ class ChangedCall(NonDeterminismError):
 
 
 # ------------------------------------------------------------------ steps
-def matches_end(wait: ComputeWait, event: ActivityEnded) -> bool:
+def matches_end(wait: WorkWait, event: ActivityEnded) -> bool:
     """Return whether a recorded end belongs to the step that the code yields at its path."""
     if is_same_call(wait.effect, wait.call, event.call, wait.rules):
         return True
@@ -84,7 +84,7 @@ def _paths(history: Sequence[bytes], kind: type[Event]) -> set[str]:
     return {unpack_first(data, 2)[1] for data in history if is_kind(data, kind)}
 
 
-def has_activity(effect: Compute[Any], recorded: bytes) -> bool:
+def has_activity(effect: Work[Any], recorded: bytes) -> bool:
     """Return whether a recorded call is one of the activity of ``effect``."""
     match unpack_trusted(recorded):
         case [str(activity), *_]:
@@ -97,13 +97,15 @@ def as_called(event: E, call: bytes) -> E:
     """Return an event that fits a step which makes ``call``, and has none of its recorded calls."""
     if isinstance(event, ActivityEnded):
         return cast("E", without_compensation(event)._replace(call=call))
+    if isinstance(event, RunAsked):
+        return cast("E", event._replace(call=call))
     return cast("E", event._replace(attempted=b"")) if isinstance(event, Attempt) else event
 
 
 # ------------------------------------------------------------------ compensations
 def build_compensation(
-    wait: ComputeWait, result: object, version: int, log_fields: LogFields | None = None
-) -> Compute[Any]:
+    wait: WorkWait, result: object, version: int, log_fields: LogFields | None = None
+) -> Work[Any]:
     """Return the compensation of a step. A function that builds it can call `run_version`.
 
     Without ``log_fields``, its `logging` is muted.
@@ -115,7 +117,7 @@ def build_compensation(
     return context.run(compensation_for, wait.effect.options.undo, result)
 
 
-def compensation_in_doubt(wait: ComputeWait, version: int) -> Compute[Any] | None:
+def compensation_in_doubt(wait: ComputeWait, version: int) -> Work[Any] | None:
     """Return the compensation of a step in doubt, with None for its result; None if only that could build it."""
     undo = wait.effect.options.undo
     if undo is None or (callable(undo) and needs_result(undo)):
@@ -127,7 +129,7 @@ def compensation_in_doubt(wait: ComputeWait, version: int) -> Compute[Any] | Non
 
 
 def changed_compensation(
-    event: ActivityEnded, now: Compute[Any] | None, rules: Rules, code_hash: str
+    event: ActivityEnded, now: Work[Any] | None, rules: Rules, code_hash: str
 ) -> str:
     """Return why ``now`` must not replace the compensation that ``event`` has recorded, or ""."""
     if event.undo_code and code_hash.startswith(event.undo_code):

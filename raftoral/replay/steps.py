@@ -21,6 +21,7 @@ from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
     ActivityEnded,
+    AskEnded,
     AttemptClaimed,
     AttemptFailed,
     BranchesClosed,
@@ -33,6 +34,7 @@ from raftoral.replay.history import (
     Event,
     Interruption,
     Remembered,
+    RunAsked,
     RunEnded,
     RunStarted,
     SignalReceived,
@@ -51,6 +53,7 @@ from raftoral.replay.interpreter import Replay
 from raftoral.replay.recorded_calls import as_called, matches_end, without_compensation
 from raftoral.replay.text import short
 from raftoral.replay.waits import (
+    AskWait,
     CallbackWait,
     ChildWait,
     ComputeWait,
@@ -60,6 +63,7 @@ from raftoral.replay.waits import (
     UpdateWait,
     ValueWait,
     Wait,
+    WorkWait,
 )
 
 if TYPE_CHECKING:
@@ -161,6 +165,8 @@ def _step_of(event: Event) -> Step | None:
     match event:
         case CellSet(path, value):
             return Step("set", path, value, f"checkpoint {path} = {short(value)}")
+        case RunAsked(path, call) | AskEnded(path, call):
+            return Step("ask", path, call, f"{path} = {describe_call(call)}")
         case ActivityEnded(path, call):
             return Step("compute", path, call, f"compute {path} = {describe_call(call)}")
         case AttemptFailed(path) | Remembered(path) | AttemptClaimed(path):
@@ -302,7 +308,7 @@ class _Lookahead:
     def _as_recorded(self, wait: Wait) -> Wait:
         """Return a wait with its recorded call, if a replay accepts that in place of its own."""
         for _, event in self._answers.get(wait.path, ()):
-            if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
+            if isinstance(event, ActivityEnded) and isinstance(wait, WorkWait):
                 return replace(wait, call=event.call) if matches_end(wait, event) else wait
         return wait
 
@@ -341,7 +347,7 @@ class _Lookahead:
         self._answered.add(path)
         _, event = self._answers[path].popleft()
         wait = self._replay.waits[path]
-        if isinstance(wait, ComputeWait):
+        if isinstance(wait, WorkWait):
             event = as_called(event, wait.call)
         self._replay.feed(encode(event, floats=True))
         return True
@@ -353,7 +359,7 @@ class _Lookahead:
                 last = answers[-1][1] if answers else None
                 if (
                     recorded_path not in self._waited
-                    and isinstance(wait, ComputeWait)
+                    and isinstance(wait, WorkWait)
                     and isinstance(last, ActivityEnded)
                     and last.call == wait.call
                 ):
@@ -377,6 +383,8 @@ def _step_of_wait(wait: Wait) -> Step | None:
     match wait:
         case ComputeWait(path, _, call):
             return Step("compute", path, call, f"compute {path} = {describe_call(call)}")
+        case AskWait(path, _, call):
+            return Step("ask", path, call, f"{path} = {describe_call(call)}")
         case TimerWait(path):
             return Step("sleep", path, None, f"sleep {path}")
         case SignalWait(path):

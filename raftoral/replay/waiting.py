@@ -11,7 +11,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import waits as w
-from raftoral.replay.describe import describe_call, last_key
+from raftoral.replay.describe import describe_ask, describe_call, last_key
 from raftoral.replay.effects import Sleep, as_span
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.text import text_of
@@ -60,6 +60,9 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
             return Awaited(path, "sleep", last_key(path), line, span, wait.due or 0)
         case w.UpdateWait():
             return Awaited(path, "update", wait.effect.name, line)
+        case w.AskWait(effect=ask):
+            kind, _, name = describe_ask(ask.verb, ask.name, ask.target).partition(" ")
+            return Awaited(path, kind, name, line)
         case w.ChildWait():
             return Awaited(path, "call", wait.effect.name, line)
         case w.ValueWait():

@@ -16,6 +16,7 @@ from raftoral.testing.crashing import crash_at_every_event, crash_trial
 from raftoral.testing.faults import fault_trial
 from raftoral.testing.hash_seeds import run_twice
 from raftoral.testing.histories import replay
+from raftoral.testing.mock_runs import MockRun
 from raftoral.testing.mocks import InTurn, Takes
 from raftoral.testing.running import Request, Signal, Tested, run, rwf
 from raftoral.testing.world import World
@@ -25,6 +26,7 @@ __all__ = [
     "Coverage",
     "Covered",
     "InTurn",
+    "MockRun",
     "Request",
     "Signal",
     "Takes",

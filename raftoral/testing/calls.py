@@ -8,7 +8,7 @@ from raftoral.convert import result_as, to_plain
 
 if TYPE_CHECKING:
     from raftoral.replay.effects import Invocation
-    from raftoral.replay.history import ChildRequested
+    from raftoral.replay.history import ChildRequested, RunAsked
 
 
 class Call:
@@ -37,6 +37,13 @@ class Call:
         if isinstance(given, dict):
             return cls(event.name, **given)
         return cls(event.name, *cast("list[Any]", given))
+
+    @classmethod
+    def of_ask(cls, event: RunAsked) -> Call:
+        """Return a step on another run: ``Call("update", "pool", "acquire", payload)``, or ``Call("cancel", "r")``."""
+        message = (event.name, result_as(event.value)) if event.name else ()
+        start = {"start": event.start, "input": result_as(event.input)} if event.start else {}
+        return cls(event.verb, event.target, *message, **start)
 
     def __eq__(self, other: object) -> bool:
         """Return whether both have the same name and arguments."""

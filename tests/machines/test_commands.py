@@ -67,6 +67,8 @@ EVERY: list[Command] = [
     commands.SurveyedCounters(["r-1", "r-2"], [0, 3], ["r-2"]),
     commands.UpdateWithStart(RunId("r-1"), "add", "u-1", b"\x01", b"\x90", True, b"d"),
     commands.SignalWithStart(RunId("r-1"), "event", "s-1", b"\x01", b"\x90", True),
+    commands.AskRun(RunId("r-1"), "update", "a", RunId("r-2"), "p", True, b"c", b"f", 3, True),
+    commands.ReplyToAsk(RunId("r-1"), "p", "a", 3, True, b"\x01", ""),
     commands.MarkIdle(["r-1"], [3], [1_000]),
     commands.AddPendingBar("r-1", 1, "pay", 0),
     commands.RemovePendingBar("r-1", 1, "pay"),

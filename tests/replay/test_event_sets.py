@@ -55,6 +55,13 @@ def _event_classes() -> set[str]:
 
 
 def _members(rule: str) -> set[str]:
+    """Return the classes that a rule names, and their subclasses unless it is a table by exact class."""
+    named = _named(rule)
+    is_table = isinstance(resolve_name(f"raftoral.{rule}"), dict)
+    return named | {"AskEnded"} if "ActivityEnded" in named and not is_table else named
+
+
+def _named(rule: str) -> set[str]:
     """Return the event classes that a set or a table contains, or that the body of a function names."""
     target = resolve_name(f"raftoral.{rule}")
     if not inspect.isfunction(target):

@@ -267,7 +267,7 @@ def record_dropped(
     effects = {path: each.value for path, each in outcomes.items() if each.may_have_effect}
     in_doubt = _steps_in_doubt(dropped) if was_interrupted else ()
     for path in undone:
-        _put(context, run, f"{UNDO}{path}", new_key)
+        put(context, run, f"{UNDO}{path}", new_key)
     for event in dropped:
         match event:
             case ActivityEnded(path) if path.startswith(UNDO) and path not in handled:
@@ -289,7 +289,7 @@ def record_dropped(
                 record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
                 continue
-        _put(context, run, path, record)
+        put(context, run, path, record)
 
 
 def _steps_in_doubt(events: Iterable[Event]) -> set[str]:
@@ -317,16 +317,21 @@ def record_cleanup(
     for event in dropped:
         match event:
             case ActivityEnded(path) if path in cleanup:
-                _put(context, run, path, new_key)
+                put(context, run, path, new_key)
             case ChildRequested(path) if path in cleanup:
-                _put(context, run, path, ReusableStep(_RESTART, 0, run.generation + 1))
+                put(context, run, path, ReusableStep(_RESTART, 0, run.generation + 1))
             case _:
                 pass
 
 
+def must_restart(reader: Reader, run: Run, path: str) -> bool:
+    """Return whether the child of a step must start again."""
+    return run.keys != run.generation and call_of(reader, run, path) == _RESTART
+
+
 def take_restart(context: CommandContext, run: Run, path: str) -> bool:
     """Return whether the child of a step must start again, and delete that mark so that it applies only once."""
-    if call_of(context.txn, run, path) != _RESTART:
+    if not must_restart(context.txn, run, path):
         return False
     context.txn.delete(keyspace.dropped_step_key(run.id, path))
     return True
@@ -353,14 +358,14 @@ def renew_keys(
             )
             renewal = _renewal(context.txn, run, event.path)
             record = ReusableStep(event.call, keys, run.generation + 1, renewal=renewal)
-            _put(context, run, event.path, record)
+            put(context, run, event.path, record)
     if interrupted is None:
-        _put(context, run, DEFAULT_PATH, new_key._replace(renewal=0))
+        put(context, run, DEFAULT_PATH, new_key._replace(renewal=0))
         return
     for path in _steps_between_attempts(interrupted, runs.end_time(context.txn, run)):
-        _put(context, run, path, new_key)
+        put(context, run, path, new_key)
     if not has_new_keys(context.txn, run):
-        _put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.keys))
+        put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.keys))
 
 
 def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
@@ -377,7 +382,8 @@ def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
     return [path for path, at in next_at.items() if at > now and path not in in_doubt]
 
 
-def _put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:
+def put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:
+    """Store the record of a step."""
     fields = record[
         : max(4, len(trim_defaults(record)))
     ]  # Earlier releases always store ``answer``.

@@ -12,6 +12,7 @@ from raftoral.machines.retry.lanes import Lane, LaterEvents, lanes_of
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     ActivityEnded,
+    AskEnded,
     BranchesOpened,
     BranchProgress,
     ChildAbandoned,
@@ -39,6 +40,8 @@ def failure_name(event: Event) -> Value:
 
 def is_cancellation(event: Event) -> bool:
     """Return whether an event ends a step because its branch was cancelled."""
+    if isinstance(event, AskEnded):
+        return event.is_stopped
     return isinstance(event, ChildAbandoned) or (
         isinstance(event, ActivityEnded) and failure_name(event) == "Cancelled"
     )

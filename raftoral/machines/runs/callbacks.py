@@ -19,6 +19,7 @@ from raftoral.codec import normalize_packed, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, Position, RunId
 from raftoral.machines import keyspace
+from raftoral.machines.asks import asks
 from raftoral.machines.children import children
 from raftoral.machines.context import Refused, check_sealed, unpack_canonical
 from raftoral.machines.events import CallbackMarked
@@ -263,6 +264,8 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
         and outcomes.release_callback(context.txn, run, command.path)
     ):
         context.events.append(CallbackMarked(run.id, command.path))
+    if command.abandoned:
+        asks.withdraw(context, run, command.path)
     record = find(context.txn, run.id, command.path)
     old, new = (b"", ABANDONED) if command.abandoned else (ABANDONED, b"")
     if record is None or record.outcome != old:

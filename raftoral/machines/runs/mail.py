@@ -24,12 +24,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.codec import normalize_packed, pack, pack_record, trim_defaults, unpack, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace
+from raftoral.machines.asks import waiters
 from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.machines.records import idle_runs, runs
 from raftoral.replay import history
 from raftoral.replay.effects import check_key
-from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived, TimerFired
+from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, SignalReceived, TimerFired
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -341,6 +342,36 @@ def conclude_update(
     if seen.accepted:
         context.txn.delete(keyspace.open_update_key(run.id, update_id))
     context.events.append(Answered(run.id, update_id))
+    reply_to_waiter(context, run.id, update_id)
+
+
+def reply_to_waiter(context: CommandContext, run_id: RunId, update_id: str) -> None:
+    """Post the outcome of an update, if it has one and another run waits for it."""
+    waiter = waiters.find(context.txn, run_id, update_id)
+    if waiter is None or (seen := UPDATE.find(context.txn, run_id, update_id)) is None:
+        return
+    if seen.response is not None:
+        waiters.reply(context, waiter, bool(seen.ok), seen.response)
+    elif seen.unanswered:
+        message = unanswered_message(run_id, update_id, seen)
+        waiters.fail(context, waiter, "Unanswered", message, AttemptOutcome.PARTIAL)
+
+
+def withdraw_update(context: CommandContext, run_id: RunId, update_id: str) -> bool:
+    """Remove an update and free its id, unless the run has ever received it. Return whether it was removed."""
+    seen = UPDATE.find(context.txn, run_id, update_id)
+    if seen is None or seen.ok is not None or seen.accepted:
+        return False
+    context.txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
+    context.txn.delete(UPDATE.seen_key(run_id, update_id))
+    context.events.append(Signalled(run_id, seen.name))
+    return True
+
+
+def acknowledge_signal(txn: Transaction, run_id: RunId, signal_id: str) -> None:
+    """Record that a signal's sender was told of its delivery, so that it never counts as late (`is_late`)."""
+    if (seen := SIGNAL.find(txn, run_id, signal_id)) is not None:
+        SIGNAL.put(txn, run_id, signal_id, seen._replace(after_timer=()))
 
 
 def set_aside(context: CommandContext, command: commands.SetAside) -> Result:

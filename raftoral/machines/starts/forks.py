@@ -25,6 +25,7 @@ from raftoral.machines.starts.starting import (
 )
 from raftoral.machines.starts.transitions import Transition
 from raftoral.replay import history
+from raftoral.replay.asks import open_messages
 from raftoral.replay.history import (
     CancelRequested,
     ChildRequested,
@@ -184,6 +185,11 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
         )
     if events[0].name != command.name:
         raise UsageError(f"these events belong to workflow {events[0].name}, not {command.name}")
+    for path, ask in open_messages(events).items():
+        raise UsageError(
+            f"the {ask.verb} of step `{path}` is in flight there, and it belongs to run {command.source_id}; "
+            "fork before it was sent or after it ended"
+        )
     for path, opening in truncation.open_steps(events).items():
         what = "child" if isinstance(opening, ChildRequested) else "callback"
         raise UsageError(

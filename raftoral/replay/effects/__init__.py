@@ -10,6 +10,7 @@ from raftoral.replay.effects.activities import (
     activity,
     invocation_of,
 )
+from raftoral.replay.effects.asks import Ask, RunRef
 from raftoral.replay.effects.base import Branch, Effect, Flow, Span, as_span, check_key
 from raftoral.replay.effects.branches import (
     ForEach,
@@ -23,7 +24,7 @@ from raftoral.replay.effects.branches import (
 )
 from raftoral.replay.effects.cells import Cell, Checkpoint, SetCell
 from raftoral.replay.effects.children import CallWorkflow, ContinueAsNew, StartWorkflow
-from raftoral.replay.effects.compute import RESULT, Compute, Options, compensation_for
+from raftoral.replay.effects.compute import RESULT, Compute, Options, Work, compensation_for
 from raftoral.replay.effects.definitions import Query, Workflow, workflow
 from raftoral.replay.effects.queues import Queue
 from raftoral.replay.effects.sagas import Saga, Undo, undo_now
@@ -41,8 +42,10 @@ from raftoral.replay.effects.waits import (
     Random,
     ReceiveSignal,
     Respond,
+    RunInfo,
     Sleep,
     SleepUntil,
+    ThisRun,
     Update,
     Uuid,
     renamed,
@@ -53,6 +56,7 @@ __all__ = [
     "TIMED_OUT",
     "AcceptedUpdate",
     "Activity",
+    "Ask",
     "AwaitCallback",
     "Branch",
     "CallWorkflow",
@@ -82,6 +86,8 @@ __all__ = [
     "ReceiveSignal",
     "Respond",
     "RetryPolicy",
+    "RunInfo",
+    "RunRef",
     "Saga",
     "Scopes",
     "SetCell",
@@ -89,10 +95,12 @@ __all__ = [
     "SleepUntil",
     "Span",
     "StartWorkflow",
+    "ThisRun",
     "Undo",
     "Update",
     "Uuid",
     "Won",
+    "Work",
     "Workflow",
     "activity",
     "as_span",

@@ -292,10 +292,25 @@ class HistoryIsLong(Effect[bool]):
     key: str | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class RunInfo:
+    """The id of a run, and that of its parent; None unless it is a child."""
+
+    id: str
+    parent: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class ThisRun(Effect[RunInfo]):
+    """Return the ids of this run and of its parent. They are recorded, so a fork after this step has its source's."""
+
+    key: str | None = None
+
+
 def renamed(effect: Effect[T], key: str) -> Effect[T]:
     """Return a copy of ``effect`` with another key, for front ends that name steps after their variables."""
     check_key(key)
-    if isinstance(effect, (Sleep, SleepUntil, Log, Now, Random, Uuid, HistoryIsLong)):
+    if isinstance(effect, (Sleep, SleepUntil, Log, Now, Random, Uuid, HistoryIsLong, ThisRun)):
         return cast("Effect[T]", replace(effect, key=key))
     if isinstance(effect, (ReceiveSignal, Update)):
         copy: Any = type(effect).__new__(type(effect))

@@ -16,6 +16,7 @@ from raftoral.replay.history import (
     ChildRequested,
     Event,
     Remembered,
+    RunAsked,
     TimerFired,
 )
 from raftoral.runtime.views import RetryReason, RetryStepView
@@ -50,7 +51,11 @@ def _why_open(last: Event) -> RetryReason | None:
         if last.detached and last.cleanup:
             return None
         return None if last.detached and last.close == "abandon" else "interrupted"
-    return "interrupted" if isinstance(last, AttemptFailed | AttemptClaimed | Remembered) else None
+    return (
+        "interrupted"
+        if isinstance(last, AttemptFailed | AttemptClaimed | Remembered | RunAsked)
+        else None
+    )
 
 
 def _why_repeated(last: Event, at: int, cut: truncation.Cut) -> RetryReason | None:

@@ -107,6 +107,8 @@ def kind_of(wait: w.Wait) -> tuple[str, str]:
             return "signal", wait.effect.name
         case w.UpdateWait():
             return "update", wait.effect.name
+        case w.AskWait():
+            return "ask", wait.label
         case w.ChildWait():
             return "call", wait.effect.name
         case w.TimerWait():

@@ -14,12 +14,14 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from raftoral.codec import unpack_trusted
 from raftoral.errors import CodecFailed, Unavailable
+from raftoral.machines.asks import asks
 from raftoral.machines.records import runs
 from raftoral.machines.retry import outcomes, reuse
 from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
-from raftoral.replay.waits import SignalWait, UpdateWait
+from raftoral.replay.waits import AskWait, SignalWait, UpdateWait
 from raftoral.runtime.execution.replays.vault import Vault
 
 if TYPE_CHECKING:
@@ -83,6 +85,10 @@ class Decryptor:
                 oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
                 mail = oldest(reader, cached.id, wait.effect.name)
                 if mail and (payload := sealed_in(mail[1])):
+                    sealed.append(payload)
+            elif type(wait) is AskWait:
+                ask = asks.find(reader, cached.id, wait.path)
+                if ask and ask.value and (payload := sealed_in(unpack_trusted(ask.value))):
                     sealed.append(payload)
         return vault.ensure_decrypted(sealed)
 

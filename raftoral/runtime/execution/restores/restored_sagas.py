@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftoral.replay.context import Pulse
+from raftoral.replay.effects import Work
 from raftoral.replay.effects.compute import Compute
 from raftoral.replay.effects.sagas import KEPT, OPEN, UNDO
 from raftoral.replay.history import is_child
 from raftoral.replay.packing import call_bytes
 from raftoral.replay.transactional import FIND, FIND_BAR, HAS_BAR, HAS_RESULT
-from raftoral.replay.waits import ComputeWait
+from raftoral.replay.waits import ComputeWait, WorkWait
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,15 +98,17 @@ class RestoredSagas:
             rows.add(self._probe(cached, FIND_BAR, called, subject))
         return None if None in rows else HAS_BAR in rows and "" not in rows
 
-    def _calls(
-        self, step: ComputeWait, entry: Compensate | None
-    ) -> tuple[ComputeWait, ComputeWait]:
+    def _calls(self, step: WorkWait, entry: Compensate | None) -> tuple[ComputeWait, ComputeWait]:
         """Return the call that reaches the table with the row of a step's compensation, and that compensation.
 
         The step's own table is used if the compensation is a plain activity, or is not known yet.
         """
         effect = entry.compensation if entry else step.effect
-        assert isinstance(effect, Compute), "a step that succeeded is not in doubt"
+        assert isinstance(effect, Work), "a step that succeeded is not in doubt"
+        # An ask counts as a plain activity: it has no table.
+        effect = Compute.of(effect.key, effect.call, effect.options)
+        if not isinstance(step, ComputeWait):
+            step = ComputeWait(step.path, Compute.of(None, step.effect.call), step.call)
         call = call_bytes(effect, step.rules)
         compensation = ComputeWait(UNDO + step.path, effect, call, rules=step.rules)
         return compensation if self._fences.is_transactional(compensation) else step, compensation

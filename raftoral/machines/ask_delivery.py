@@ -1,0 +1,147 @@
+"""The target's side of an *ask* (`raftoral.machines.asks.asks`): deliver it or withdraw it, and reply.
+
+Each message is applied once, by its receipt. Its id is not enough: a refused or withdrawn message leaves no id at the
+target, and a late duplicate must not take effect after the sender was told that it had none. The id covers the same
+ask in another message, after a retry or a recovery.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from raftoral.codec import pack
+from raftoral.errors import UsageError
+from raftoral.machines import commands, outbox
+from raftoral.machines.asks import waiters
+from raftoral.machines.asks.waiters import Waiter
+from raftoral.machines.context import Refused, check_slot, unpack_value
+from raftoral.machines.records import purged_runs, runs
+from raftoral.machines.runs import mail
+from raftoral.replay import history
+from raftoral.replay.asks import DELIVERY_ERRORS
+from raftoral.replay.history import AttemptOutcome
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+
+Apply: TypeAlias = "Callable[[CommandContext, bytes], Result]"
+"""Applies a nested command atomically, and returns its result or its refusal."""
+
+_NONE: Final = pack(None)
+_TEMPORARY: Final = ("unavailable", "codec_failed")
+_ERROR_NAMES: Final = {kind.code: name for name, kind in DELIVERY_ERRORS.items()}
+_COMMANDS: Final = {
+    "signal": (commands.Signal, commands.SignalWithStart),
+    "update": (commands.Update, commands.UpdateWithStart),
+    "cancel": (commands.Cancel,),
+}
+
+
+def command_for(
+    request: history.RunAsked, payload: bytes, start: commands.StartRun | None
+) -> bytes:
+    """Return the command that delivers a signal or an update, given its validated payload and start."""
+    message = runs.check_known_id(request.target), request.name, request.id, payload
+    if request.verb == "signal":
+        if start is None:
+            return commands.Signal(*message, ordered=True).encode()
+        return commands.SignalWithStart(*message, start.encode(), bool(request.version)).encode()
+    sent = request.id.encode()  # A duplicate matches by this, whatever its payload.
+    if start is None:
+        return commands.Update(*message, sent).encode()
+    return commands.UpdateWithStart(*message, start.encode(), bool(request.version), sent).encode()
+
+
+def cancel_command(ask: commands.AskRun, reason: str) -> bytes:
+    """Return the command that delivers a cancellation."""
+    return commands.Cancel(ask.run_id, reason or f"run {ask.sender} cancelled it", ask.id).encode()
+
+
+def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Result:
+    """Apply an ask or its withdrawal. A refusal is temporary, since any other one is posted to the sender."""
+    if context.origin is None or ask.verb not in history.ASK_VERBS:
+        raise UsageError("an ask comes from an outbox, and has a verb")
+    check_slot(context.txn, ask.run_id)
+    group, number = context.origin
+    if not outbox.record_receipt(context.txn, group, number):
+        return ["ok", "seen"]
+    waiter = Waiter(
+        ask.run_id, ask.verb, ask.id, ask.sender, ask.path, ask.encrypted, ask.withdraws or number
+    )
+    if ask.withdraws:
+        _withdraw(context, waiter, group, apply, awaits=ask.awaits)
+    elif _follow_earlier(context, waiter, apply):
+        pass
+    elif ask.failure:
+        unpack_value(ask.failure)
+        waiters.reply(context, waiter, False, ask.failure, AttemptOutcome.NOT_STARTED)
+    elif ask.verb == "result":
+        _await_end(context, waiter)
+    elif isinstance(commands.decode(ask.command), _COMMANDS[ask.verb]):
+        _conclude(context, waiter, apply(context, ask.command))
+    else:
+        raise UsageError(f"this command delivers no {ask.verb}")
+    return ["ok", "asked"]
+
+
+def _follow_earlier(context: CommandContext, waiter: Waiter, apply: Apply) -> bool:
+    """Give an ask the outcome of the message that has its id, and return whether the target has one."""
+    if waiter.verb == "signal" and mail.SIGNAL.find(context.txn, waiter.target, waiter.id):
+        waiters.reply(context, waiter, True, _NONE)
+        return True
+    if waiter.verb == "update" and (
+        seen := mail.UPDATE.find(context.txn, waiter.target, waiter.id)
+    ):
+        duplicate = commands.Update(waiter.target, seen.name, waiter.id, _NONE, waiter.id.encode())
+        _conclude(context, waiter, apply(context, duplicate.encode()))
+        return True
+    return False
+
+
+def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
+    """Reply to an ask or store its waiter, given the result of the command that delivered it."""
+    if result[0] == "refused":
+        _, code, message = result
+        if code in _TEMPORARY or message.endswith(mail.MAILBOX_FULL):
+            raise Refused("unavailable", message)
+        waiters.fail(context, waiter, _ERROR_NAMES.get(code, "InvalidInput"), message)
+    elif waiter.verb != "update":
+        if result[-1] == mail.AFTER_TIMER:
+            mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
+        waiters.reply(context, waiter, True, _NONE)
+    else:
+        waiters.add(context.txn, waiter)
+        mail.reply_to_waiter(context, waiter.target, waiter.id)
+
+
+def _await_end(context: CommandContext, waiter: Waiter) -> None:
+    run = runs.find(context.txn, waiter.target)
+    if run is None:
+        code, message = purged_runs.missing_run_error(context.txn, waiter.target)
+        waiters.fail(context, waiter, _ERROR_NAMES[code], message)
+    elif run.live:
+        waiters.add(context.txn, waiter)
+    else:
+        end = history.decode(runs.last_event(context.txn, run))
+        assert isinstance(end, history.RunEnded), "the history of an ended run lacks RunEnded"
+        waiters.reply_with_end(context, waiter, end)
+
+
+def _withdraw(
+    context: CommandContext, waiter: Waiter, group: int, apply: Apply, *, awaits: bool
+) -> None:
+    """Remove an unread update, and its waiter unless the sender ``awaits`` the response to one that was read."""
+    stored = waiters.find(context.txn, waiter.target, waiter.id)
+    # A full mailbox may have delayed the ask itself. With a receipt it is never delivered.
+    has_overtaken = outbox.record_receipt(context.txn, group, waiter.number)
+    if stored is not None and stored.number > waiter.number:
+        return  # The sender was retried, and has asked again.
+    is_unknown = has_overtaken and not _follow_earlier(context, waiter, apply)
+    is_withdrawn = is_unknown or mail.withdraw_update(context, waiter.target, waiter.id)
+    if not awaits:
+        waiters.remove(context.txn, waiter)
+    elif is_withdrawn:
+        waiters.fail(context, waiter, "Cancelled", "the update was withdrawn before it was read")

@@ -1,0 +1,1 @@
+"""Steps on other runs: the records of the run that asks, and the waiters of its target."""

@@ -1,0 +1,145 @@
+"""The sender's side of an *ask*, a step that signals, updates, cancels or awaits another run.
+
+`RunAsked` posts the ask to the outbox. The target's group replies through its own, and the reply waits in the step's
+record until the owner settles it as `AskEnded`. A reply names the number of the message that it belongs to, so one
+from before a retry or a recovery is dropped.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import CorruptionError, UsageError
+from raftoral.ids import RunId
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines.context import Refused, unpack_value
+from raftoral.machines.events import Signalled
+from raftoral.machines.records import idle_runs, runs
+from raftoral.replay import history
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+REPLY: Final = "/"
+"""Precedes a step's path in the `Signalled` that announces its reply. No mailbox has such a name."""
+
+
+class OpenAsk(NamedTuple):
+    """The record of an ask that was posted as message ``number``. The last three fields are those of its reply."""
+
+    verb: str
+    target: str
+    id: str
+    number: int
+    is_withdrawn: bool = False
+    ok: bool = False
+    value: bytes = b""
+    outcome: str = ""
+
+
+def find(reader: Reader, run_id: RunId, path: str) -> OpenAsk | None:
+    """Return the record of a step; None unless this generation has posted it, and has not ended it."""
+    data = reader.get(keyspace.ask_key(run_id, path))
+    return None if data is None else OpenAsk(*unpack_record(data))
+
+
+def open_asks(reader: Reader, run_id: RunId) -> dict[str, OpenAsk]:
+    """Return the records of a run, by path."""
+    prefix = keyspace.ask_key(run_id, "")
+    return {
+        key[len(prefix) :].decode(): OpenAsk(*unpack_record(data))
+        for key, data in reader.scan(prefix)
+    }
+
+
+def _put(txn: Transaction, run: Run, path: str, ask: OpenAsk) -> None:
+    txn.put(keyspace.ask_key(run.id, path), pack_record(ask))
+
+
+def _command(run: Run, path: str, ask: OpenAsk) -> commands.AskRun:
+    return commands.AskRun(RunId(ask.target), ask.verb, ask.id, run.id, path, run.encrypted)
+
+
+def request(context: CommandContext, run: Run, event: history.RunAsked) -> Run:
+    """Post an ask."""
+    if find(context.txn, run.id, event.path) is not None:
+        raise Refused("stale", f"step `{event.path}` was sent already")
+    outbox.check_capacity(context.txn)
+    _post(context, run, event)
+    return run
+
+
+def _post(context: CommandContext, run: Run, event: history.RunAsked) -> None:
+    ask = OpenAsk(event.verb, event.target, event.id, 0)
+    command = _command(run, event.path, ask).encode()
+    message = outbox.Ask(event.target, command, event=history.encode(event, floats=True))
+    _put(context.txn, run, event.path, ask._replace(number=outbox.post(context, message)))
+
+
+def request_again(context: CommandContext, run_id: RunId) -> None:
+    """Post each ask without a reply again, after a recovery that may have lost the message or the reply."""
+    lost = {path: ask for path, ask in open_asks(context.txn, run_id).items() if not ask.value}
+    if not lost or (run := runs.find(context.txn, run_id)) is None:
+        return
+    events = map(history.decode, runs.history(context.txn, run_id))
+    requests = {each.path: each for each in events if isinstance(each, history.RunAsked)}
+    for path in sorted(lost, key=lambda path: lost[path].number):
+        outbox.drop(context.txn, lost[path].number)
+        _post(context, run, requests[path])
+
+
+def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
+    """Store the first reply to an open ask, for the run's owner."""
+    value = unpack_value(command.value)
+    try:
+        history.check(history.AskEnded("", b"", command.ok, value, 0, outcome=command.outcome))
+    except CorruptionError as error:
+        raise UsageError(str(error)) from None
+    run = runs.find(context.txn, command.run_id)
+    ask = find(context.txn, command.run_id, command.path)
+    if (
+        run is None
+        or ask is None
+        or ask.value
+        or (ask.id, ask.number) != (command.id, command.number)
+    ):
+        return ["ok", "dropped"]
+    replied = ask._replace(ok=command.ok, value=command.value, outcome=command.outcome)
+    _put(context.txn, run, command.path, replied)
+    idle_runs.wake(context.txn, run)
+    context.events.append(Signalled(run.id, REPLY + command.path))
+    return ["ok", "told"]
+
+
+def withdraw(context: CommandContext, run: Run, path: str) -> None:
+    """Have an update withdrawn if it is unread. The step stays open for the reply, which says whether it was."""
+    ask = find(context.txn, run.id, path)
+    if ask is not None and not ask.is_withdrawn:
+        _put(context.txn, run, path, ask._replace(is_withdrawn=True))
+        _post_withdrawal(context, run, path, ask, awaits=True)
+
+
+def close(context: CommandContext, run: Run, path: str) -> None:
+    """Remove the record of a step that has ended. If it has no reply, its target need not send one."""
+    if (ask := find(context.txn, run.id, path)) is not None:
+        context.txn.delete(keyspace.ask_key(run.id, path))
+        _post_withdrawal(context, run, path, ask, awaits=False)
+
+
+def close_all(context: CommandContext, run: Run) -> None:
+    """Close the asks of a run that ends."""
+    for path in open_asks(context.txn, run.id):
+        close(context, run, path)
+
+
+def _post_withdrawal(
+    context: CommandContext, run: Run, path: str, ask: OpenAsk, *, awaits: bool
+) -> None:
+    if ask.verb in ("update", "result") and not ask.value:
+        command = replace(_command(run, path, ask), withdraws=ask.number, awaits=awaits)
+        outbox.post(context, outbox.Say(ask.target, command.encode()))

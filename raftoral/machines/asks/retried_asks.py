@@ -1,0 +1,55 @@
+"""What a retry must record about asks, beyond what `raftoral.machines.retry.reuse` records about any step.
+
+The id of an ask's message contains the generation of its idempotency key. So an ask that is repeated with its key is
+a duplicate at the target, and one with a new key is a new message.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.machines import keyspace
+from raftoral.machines.retry import reuse
+from raftoral.machines.retry.reuse import ReusableStep
+from raftoral.replay.asks import open_messages
+from raftoral.replay.attempt_outcomes import recorded_outcome
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.history import AskEnded, AttemptOutcome, RunAsked
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.machines.retry.truncation import Cut
+    from raftoral.replay.history import Event
+
+
+def record(
+    context: CommandContext, run: Run, events: Sequence[Event], cut: Cut, new_key: ReusableStep
+) -> None:
+    """Correct the records of the asks in an ended history. Call it after `reuse.record_dropped`."""
+    dropped = {*cut.dropped}
+    for at, event in enumerate(events):
+        if isinstance(event, RunAsked) and "/" in event.target:
+            context.txn.put(keyspace.asked_child_key(run.id, event.target, event.path), b"")
+        elif isinstance(event, AskEnded) and not recorded_outcome(event).may_have_effect:
+            is_repeated = at in dropped or (
+                cut.retries_compensations and event.path.startswith(UNDO)
+            )
+            if is_repeated and event.path not in cut.handled:
+                reuse.put(context, run, event.path, new_key)  # Its id would get the same refusal.
+    for path, event in open_messages(events).items():
+        keys = reuse.key_generation(context.txn, run, path, event.call)
+        step = ReusableStep(
+            event.call, keys, run.generation + 1, outcome=AttemptOutcome.UNKNOWN.value
+        )
+        reuse.put(context, run, path, step)
+
+
+def on_child_replaced(context: CommandContext, run: Run, child: str) -> None:
+    """Have a retried run repeat its asks to a child that starts again from the beginning."""
+    prefix = keyspace.asked_child_key(run.id, child, "")
+    for key, _ in [*context.txn.scan(prefix)]:
+        context.txn.delete(key)
+        reuse.put(context, run, key[len(prefix) :].decode(), ReusableStep(b"", 0, run.generation))

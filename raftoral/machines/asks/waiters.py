@@ -1,0 +1,96 @@
+"""The steps of other runs that wait for a run's result, or for its response to an update, and the replies to them.
+
+A waiter is stored under the id of its ask, which is also that of its update.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.codec import VALUE_BYTES_MAX, pack, pack_record, unpack_record, unpack_trusted
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, sealed_in
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.context import CommandContext
+    from raftoral.replay.history import RunEnded
+
+
+class Waiter(NamedTuple):
+    """The first fields of an `AskRun`, and the number of its message."""
+
+    target: RunId
+    verb: str
+    id: str
+    sender: RunId
+    path: str
+    encrypted: bool
+    number: int
+
+
+def find(reader: Reader, run_id: RunId, ask_id: str) -> Waiter | None:
+    """Return the waiter of an ask, or None."""
+    data = reader.get(keyspace.waiter_key(run_id, ask_id))
+    return None if data is None else Waiter(*unpack_record(data))
+
+
+def add(txn: Transaction, waiter: Waiter) -> None:
+    """Store a waiter, in place of one from before its run was retried."""
+    txn.put(keyspace.waiter_key(waiter.target, waiter.id), pack_record(waiter))
+
+
+def remove(txn: Transaction, waiter: Waiter) -> None:
+    """Delete a waiter, if it is stored."""
+    txn.delete(keyspace.waiter_key(waiter.target, waiter.id))
+
+
+def reply(
+    context: CommandContext,
+    waiter: Waiter,
+    ok: bool,
+    value: bytes,
+    outcome: AttemptOutcome = AttemptOutcome.NO_EFFECT,
+) -> None:
+    """Post the packed result of an ask, or its failure with an ``outcome`` as in `AskEnded`."""
+    if len(value) > VALUE_BYTES_MAX:
+        text = (
+            f"the response takes {len(value):,} bytes; a step's result may take {VALUE_BYTES_MAX:,}"
+        )
+        fail(context, waiter, "LimitExceeded", text, AttemptOutcome.PARTIAL)
+        return
+    remove(context.txn, waiter)
+    command = commands.ReplyToAsk(
+        waiter.sender, waiter.path, waiter.id, waiter.number, ok, value, "" if ok else outcome.value
+    )
+    needs_decryption = not waiter.encrypted and sealed_in(unpack_trusted(value)) is not None
+    kind = outbox.Ask if needs_decryption else outbox.Say
+    outbox.post(context, kind(waiter.sender, command.encode(), waiter.target))
+
+
+def fail(
+    context: CommandContext,
+    waiter: Waiter,
+    name: str,
+    message: str,
+    outcome: AttemptOutcome = AttemptOutcome.NOT_STARTED,
+) -> None:
+    """Post a failure that comes from the cluster, and not from the target's code."""
+    reply(context, waiter, False, pack([name, message, {}]), outcome)
+
+
+def reply_with_end(context: CommandContext, waiter: Waiter, end: RunEnded) -> None:
+    """Post what the end of its target means for an ask."""
+    if waiter.verb == "result":
+        value = pack(end.value, floats=True, bytes_max=EVENT_BYTES_MAX)
+        reply(context, waiter, end.status == "completed", value)
+    else:
+        text = f"run {waiter.target} is {end.status}; it ended without receiving the update"
+        fail(context, waiter, "RunEnded", text)
+
+
+def report_end(context: CommandContext, run_id: RunId, end: RunEnded) -> None:
+    """Reply to all remaining waiters of a run that has ended."""
+    for _, data in [*context.txn.scan(keyspace.waiter_key(run_id, ""))]:
+        reply_with_end(context, Waiter(*unpack_record(data)), end)

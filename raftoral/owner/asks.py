@@ -1,0 +1,110 @@
+"""Decides the owner's next action for an *ask*, a step on another run (`raftoral.machines.asks.asks`)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import unpack_trusted
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.ids import Millis, RunId, digest_of
+from raftoral.machines.asks import asks
+from raftoral.machines.children import lineage
+from raftoral.machines.retry import reuse
+from raftoral.owner.decisions import STOPPED, Decision, Later, MarkCallback, Settle
+from raftoral.replay.asks import FEATURE
+from raftoral.replay.history import AskEnded, AttemptOutcome, RunAsked, decode, sealed_in
+from raftoral.replay.waits import AskWait, describe_waiting
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.kv import Reader
+    from raftoral.owner.core import RunOwner
+    from raftoral.replay.history import Failure
+    from raftoral.replay.waits import Wait
+    from raftoral.values import Value
+
+UPGRADE_POLL_MS: Final = 2_000
+"""How often a run checks whether the upgrade that its ask needs is finished."""
+
+
+def needed_upgrade(waits: Iterable[Wait]) -> str:
+    """Return why a run with these waits cannot continue in a cluster without `FEATURE`, or ""."""
+    for wait in waits:
+        if isinstance(wait, AskWait):
+            why = upgrade_required_message(first_format(FEATURE))
+            return f"it waits to {describe_waiting(wait)}: {why}"
+    return ""
+
+
+def is_open(reader: Reader, run_id: RunId, wait: AskWait) -> bool:
+    """Return whether this generation has sent an ask. A retry or a fork may have copied its `RunAsked`."""
+    return asks.find(reader, run_id, wait.path) is not None
+
+
+def decide(
+    core: RunOwner, reader: Reader, wait: AskWait, stored_call: bytes, *, is_supported: bool
+) -> Decision:
+    """Return the next action for an ask. ``stored_call`` is the form in which the group identifies its call."""
+    if not is_supported:
+        return Later(Millis(core.now() + UPGRADE_POLL_MS))
+    ask = asks.find(reader, core.run.id, wait.path)
+    if ask is None:
+        return _decide_unsent(core, reader, wait, stored_call)
+    if ask.value:
+        value = unpack_trusted(ask.value)
+        if core.decrypted is not None and (sealed := sealed_in(value)):
+            value = core.decrypted.payload(sealed)  # type: ignore[arg-type]
+        is_stopped = wait.cancelling and ask.outcome == AttemptOutcome.NOT_STARTED
+        return _end(wait, value, ask.outcome, ok=ask.ok, is_stopped=is_stopped)
+    if not wait.cancelling:
+        return Later()
+    if wait.effect.options.undo is None:
+        return _stop(wait, may_have_effect=ask.verb != "result")
+    return Later() if ask.is_withdrawn else MarkCallback(abandoned=True)
+
+
+def _decide_unsent(core: RunOwner, reader: Reader, wait: AskWait, stored_call: bytes) -> Decision:
+    run, path = core.run, wait.path
+    if (reused := core.reused_answer(path, wait.call)) is not None:
+        return Settle(reused)
+    if wait.cancelling:
+        was_sent = reuse.earlier_outcome(reader, run, path, stored_call).may_have_effect
+        # Only the target knows whether a message from before a retry must be compensated.
+        if not was_sent or wait.effect.options.undo is None:
+            return _stop(wait, may_have_effect=was_sent)
+    if failure := _refusal(core, wait):
+        return _end(wait, failure, AttemptOutcome.NOT_STARTED.value)
+    request = decode(wait.request)
+    assert isinstance(request, RunAsked)
+    keys = reuse.key_generation(reader, run, path, stored_call)
+    step = f"{run.id}\n{lineage.of_run(run)}\n{keys}\n{path}"
+    return Settle(request._replace(id=f"ask-{digest_of(step)}"))
+
+
+def _refusal(core: RunOwner, wait: AskWait) -> Failure | None:
+    """Return the failure of an ask that this run may not make."""
+    run, verb, target = core.run, wait.effect.verb, wait.effect.target
+    if target == run.id and verb in ("update", "result"):
+        return ["SelfWait", f"run {run.id} cannot wait for its own {verb}; name another run", {}]
+    if run.source and verb != "result" and not target.startswith(f"{run.id}/"):
+        source = run.source.rpartition("@")[0]
+        assert core.replay is not None
+        if target.startswith(f"{source}/") or core.replay.has_recorded_child(target):
+            text = (
+                f"run {target} is a child of the run that {run.id} was forked from; fork before the start of "
+                "that child, so that the fork has its own"
+            )
+            return ["NotOwnChild", text, {}]
+    return None
+
+
+def _stop(wait: AskWait, *, may_have_effect: bool) -> Settle:
+    outcome = AttemptOutcome.UNKNOWN if may_have_effect else AttemptOutcome.NOT_STARTED
+    return _end(wait, STOPPED, outcome.value, is_stopped=True)
+
+
+def _end(
+    wait: AskWait, value: Value, outcome: str, *, ok: bool = False, is_stopped: bool = False
+) -> Settle:
+    return Settle(AskEnded(wait.path, wait.call, ok, value, 0, wait.cleanup, is_stopped, outcome))

@@ -1,0 +1,78 @@
+"""The events and the errors of *asks*, the steps that `RunRef` builds."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral import errors
+from raftoral.errors import UpdateRefused, WorkflowFailed
+from raftoral.replay import origins
+from raftoral.replay.history import AskEnded, AttemptOutcome, RunAsked, StepSkipped, encode
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.replay.effects import Ask
+    from raftoral.replay.history import Event
+    from raftoral.replay.rules import Rules
+
+FEATURE: Final = "event:ask"
+
+DELIVERY_ERRORS: Final = {
+    kind.__name__: kind
+    for kind in (
+        errors.InvalidInput,
+        errors.LimitExceeded,
+        errors.NotOwnChild,
+        errors.ResultExpired,
+        errors.RunConflict,
+        errors.RunEnded,
+        errors.SelfWait,
+        errors.Unanswered,
+        errors.UnknownDefinition,
+        errors.UnknownRun,
+    )
+}
+"""The errors with which the cluster fails an ask, by name. Replays depend on this table."""
+
+
+def encode_request(path: str, effect: Ask[Any], call: bytes, rules: Rules) -> bytes:
+    """Return the `RunAsked` of a step without its id. It is encoded at once, since the code may change the payload."""
+    value = rules.values.encode(effect.payload, f"{effect.verb} {effect.name}")
+    request = RunAsked(path, call, effect.verb, f"{effect.target}", "", f"{effect.name}", value)
+    if effect.start is not None:
+        name, version, given = effect.start
+        stored = rules.values.encode(given, "input")
+        request = request._replace(start=name, version=version, input=stored)
+    return encode(request, floats=True)
+
+
+def typed_error(error: WorkflowFailed, verb: str, end: AskEnded) -> WorkflowFailed:
+    """Return the error of a failed ask as an instance of the class that a client would get."""
+    if end.outcome != AttemptOutcome.NO_EFFECT and error.name in DELIVERY_ERRORS:
+        kind = _as_failure(error.name)
+    elif verb == "update":
+        kind = UpdateRefused
+    else:
+        return error
+    typed = kind(error.name, error.message, error.details)
+    origins.copy_marks(error, typed)
+    return typed
+
+
+@cache
+def _as_failure(name: str) -> type[WorkflowFailed]:
+    """Return a subclass of a delivery error that fails a run, where the class itself would be a bug that parks it."""
+    return type(name, (WorkflowFailed, DELIVERY_ERRORS[name]), {"__module__": errors.__name__})
+
+
+def open_messages(events: Iterable[Event]) -> dict[str, RunAsked]:
+    """Return the signals, updates and cancellations that were sent and have no outcome, by path."""
+    found: dict[str, RunAsked] = {}
+    for event in events:
+        if isinstance(event, RunAsked) and event.verb != "result":
+            found[event.path] = event
+        elif isinstance(event, AskEnded | StepSkipped):
+            found.pop(event.path, None)
+    return found

@@ -1,0 +1,207 @@
+"""`RunRef`, and the *asks* that it builds: steps that signal, update, cancel or await another run, their *target*."""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, overload
+
+from raftoral.convert import to_plain
+from raftoral.errors import UsageError
+from raftoral.replay import child_ids
+from raftoral.replay.effects.activities import Invocation
+from raftoral.replay.effects.base import check_key, declared
+from raftoral.replay.effects.compute import RESULT, Options, Work, undo_of
+from raftoral.replay.effects.definitions import Workflow
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+CALL_PREFIX: Final = "RunRef."
+"""Precedes the verb in the recorded call of an ask."""
+
+
+class TargetStart(NamedTuple):
+    """The workflow that a message starts if its target is absent or completed. Version 0 means the newest."""
+
+    name: str
+    version: int
+    given: Any
+
+
+class Ask(Work[T]):
+    """A step on another run; see `RunRef`. ``kind`` is the type of its result."""
+
+    __slots__ = ("kind", "name", "payload", "start", "target", "verb")
+
+    def __init__(
+        self,
+        key: str | None,
+        verb: str,
+        target: str,
+        name: str = "",
+        payload: object = None,
+        kind: Any = Any,
+        start: TargetStart | None = None,
+    ) -> None:
+        self.key = None if key is None else check_key(key)
+        self.verb, self.target, self.name, self.payload = verb, target, name, payload
+        self.kind, self.start = declared(kind), start
+        args = (target, name, payload) if name else (target, payload) if payload else (target,)
+        # The version is not compared, since the target's function may get a new one at any time.
+        kwargs = () if start is None else (("input", start.given), ("start", start.name))
+        self.call = Invocation(CALL_PREFIX + verb, args, kwargs, None)
+        self.options = Options()
+
+    def compensate(
+        self, fn: Ask[Any] | Callable[..., Any] | str, /, *args: Any, **kwargs: Any
+    ) -> Ask[T]:
+        """Return a copy with a compensation: another ask, or an activity call as in `Compute.compensate`.
+
+        `RESULT` as the payload of that ask stands for this step's result.
+        """
+        return self._with_undo(undo_of(fn, args, kwargs))
+
+    def undone_by(self, make: Callable[[T], Work[Any]]) -> Ask[T]:
+        """Return a copy whose compensation, an ask or a `Compute`, is built from the result by the pure ``make``."""
+        return self._with_undo(make)
+
+    def _with_undo(self, undo: Invocation | Callable[[Any], Work[Any]]) -> Ask[T]:
+        if self.verb == "result":
+            raise UsageError(f"{self!r} only reads, so it has nothing to compensate")
+        effect = copy(self)
+        effect.options = replace(self.options, undo=undo)
+        return effect
+
+    def as_undo(self) -> Callable[[Any], Work[Any]]:
+        """Return the function that builds this ask as the compensation of a step."""
+        if self.payload is not RESULT:
+            return lambda _: self
+        return lambda result: Ask(
+            None, self.verb, self.target, self.name, result, self.kind, self.start
+        )
+
+    def __repr__(self) -> str:
+        return f"RunRef({self.target!r}).{self.verb}({repr(self.name) if self.name else ''})"
+
+
+@dataclass(frozen=True, slots=True)
+class RunRef:
+    """Another run, as the target of steps: ``yield from RunRef("cart-7").signal("add", item)``.
+
+    Each step takes effect once. If the target is unknown or has ended, or a payload has the wrong type, the step
+    raises `UnknownRun`, `RunEnded` or `InvalidInput`, which is then also a `WorkflowFailed`. ``key`` names the step
+    in the history.
+    """
+
+    id: str
+
+    def __post_init__(self) -> None:
+        given: object = self.id
+        is_text = isinstance(given, str) and given.isprintable()
+        if not (is_text and 0 < len(self.id) <= child_ids.LENGTH_MAX):
+            raise UsageError(f"RunRef takes the id of a run, not {self.id!r:.60}")
+
+    def signal(
+        self,
+        name: str,
+        payload: object = None,
+        *,
+        start: Workflow[..., Any] | str | None = None,
+        input: object = None,
+        version: int | None = None,
+        key: str | None = None,
+    ) -> Ask[None]:
+        """Send a signal, and wait until it is in the target's mailbox.
+
+        ``start``, ``input`` and ``version`` are as in `Node.signal`.
+        """
+        name, begin = _check_name(name), self._start(start, input, version)
+        return Ask(key, "signal", self.id, name, payload, start=begin)
+
+    @overload
+    def update(
+        self,
+        name: str,
+        payload: object = None,
+        *,
+        returns: type[R],
+        start: Workflow[..., Any] | str | None = None,
+        input: object = None,
+        version: int | None = None,
+        key: str | None = None,
+    ) -> Ask[R]: ...
+
+    @overload
+    def update(
+        self,
+        name: str,
+        payload: object = None,
+        *,
+        returns: Any = Any,
+        start: Workflow[..., Any] | str | None = None,
+        input: object = None,
+        version: int | None = None,
+        key: str | None = None,
+    ) -> Ask[Any]: ...
+
+    def update(
+        self,
+        name: str,
+        payload: object = None,
+        *,
+        returns: Any = Any,
+        start: Workflow[..., Any] | str | None = None,
+        input: object = None,
+        version: int | None = None,
+        key: str | None = None,
+    ) -> Ask[Any]:
+        """Send an update, and return its response as the type ``returns``. A refusal raises `UpdateRefused`."""
+        name, begin = _check_name(name), self._start(start, input, version)
+        return Ask(key, "update", self.id, name, payload, returns, begin)
+
+    def cancel(self, reason: str = "", *, key: str | None = None) -> Ask[None]:
+        """Request the target's cancellation, without waiting for its end."""
+        if not isinstance(reason, str):
+            raise UsageError(f"the reason of a cancellation is a text, not {reason!r:.60}")
+        return Ask(key, "cancel", self.id, payload=reason)
+
+    @overload
+    def result(self, returns: type[R], *, key: str | None = None) -> Ask[R]: ...
+
+    @overload
+    def result(self, returns: Any = Any, *, key: str | None = None) -> Ask[Any]: ...
+
+    def result(self, returns: Any = Any, *, key: str | None = None) -> Ask[Any]:
+        """Wait for the target's end, and return its result as the type ``returns`` or raise its error."""
+        return Ask(key, "result", self.id, kind=returns)
+
+    def _start(self, workflow: object, given: object, version: int | None) -> TargetStart | None:
+        if workflow is None:
+            if given is not None or version is not None:
+                raise UsageError(
+                    "input and version describe a start; name its workflow with `start`"
+                )
+            return None
+        if "/" in self.id:
+            raise UsageError(
+                f"run {self.id} is a child, which only its parent starts; omit `start`"
+            )
+        if version is not None and (type(version) is not int or version < 1):
+            raise UsageError(f"versions are counted from 1, not {version!r:.60}")
+        if isinstance(workflow, Workflow):
+            version, workflow = version or workflow.pinned, workflow.name
+        if not (isinstance(workflow, str) and workflow):
+            raise UsageError(f"`start` is a workflow or the name of one, not {workflow!r:.60}")
+        if not isinstance(to_plain(given), dict | list):
+            given = {} if given is None else [given]
+        return TargetStart(workflow, version or 0, given)
+
+
+def _check_name(name: object) -> str:
+    if not isinstance(name, str):
+        raise UsageError(f"the name of a message is a text, not {name!r:.60}")
+    return check_key(name, "a message")

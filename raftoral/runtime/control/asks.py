@@ -1,0 +1,91 @@
+"""Prepares the messages of *asks* (`raftoral.machines.asks.asks`): validates and encrypts them for the receiver."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack, pack_value, unpack
+from raftoral.errors import ResultExpired, UnknownRun, UsageError
+from raftoral.machines import ask_delivery, commands
+from raftoral.machines.children import lineage
+from raftoral.machines.records import runs
+from raftoral.replay.failures import failure_of
+from raftoral.replay.history import RunAsked, decode
+
+if TYPE_CHECKING:
+    from raftoral.ids import GroupId, RunId
+    from raftoral.machines.outbox import Ask
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.control.requests import Requests
+    from raftoral.runtime.control.signal_starts import SignalStarts
+    from raftoral.runtime.control.starts import Starts
+    from raftoral.runtime.visibility.lookup import Lookup
+
+
+@dataclass(frozen=True, slots=True)
+class Asks:
+    """Completes the `Ask` messages of the groups that one node leads."""
+
+    routing: Routing
+    starts: Starts
+    lookup: Lookup
+    requests: Requests
+    signal_starts: SignalStarts
+
+    async def prepare(self, group: GroupId, message: Ask) -> bytes:
+        """Return the command that delivers a message from ``group``. Any error only delays the message."""
+        encryption, command = self.routing.encryption, commands.decode(message.command)
+        if isinstance(command, commands.ReplyToAsk):
+            plain = pack_value(await encryption.open(unpack(command.value)))
+            return replace(command, value=plain).encode()
+        request = decode(message.event)
+        assert isinstance(command, commands.AskRun)
+        assert isinstance(request, RunAsked)
+        try:
+            return replace(command, command=await self._command(group, command, request)).encode()
+        except UsageError as error:
+            # The target's group reports it, unless an earlier leader has delivered the message.
+            failure = pack(failure_of(error))
+            if command.encrypted:
+                failure = await encryption.seal(failure, failure=True)
+            return replace(command, failure=failure).encode()
+
+    async def _command(self, group: GroupId, ask: commands.AskRun, request: RunAsked) -> bytes:
+        if ask.verb == "result":
+            return b""
+        encryption, target = self.routing.encryption, ask.run_id
+        value = await encryption.open(request.value)
+        if ask.verb == "cancel":
+            return ask_delivery.cancel_command(ask, value)
+        if not request.start:
+            data = await self.requests.validate_payload(target, ask.verb, request.name, value, None)
+            return ask_delivery.command_for(request, data, None)
+        self.routing.check_room(self.routing.group_of(target))
+        start = await self.starts.command(
+            target,
+            request.start,
+            request.version or None,
+            await encryption.open(request.input),
+            request=lineage.as_request(
+                ask.id
+            ),  # A restored cluster gives it the same transaction keys.
+        )
+        sender = runs.find(self.routing.state(group), ask.sender)
+        start = replace(start, restored=sender is not None and sender.restored)
+        data = await self.signal_starts.validate_payload(
+            ask.verb, request.name, value, start, None, pinned=bool(request.version)
+        )
+        if encryption.is_on and not await self._stays_plain(target):
+            data = await encryption.seal(data)
+            start = replace(start, input=await encryption.seal(start.input))
+        return ask_delivery.command_for(request, data, start)
+
+    async def _stays_plain(self, run_id: RunId) -> bool:
+        """Return whether a message with start joins plain values from before the cluster's encryption."""
+        with suppress(UnknownRun, ResultExpired):
+            if await self.lookup.plain_input(run_id):
+                run = await self.lookup.show(run_id)
+                return not run.ended or bool(run.unread)
+        return False

@@ -1,0 +1,112 @@
+"""`MockRun`: a stand-in for a run that a workflow signals, updates, cancels or awaits through a `RunRef`."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raftoral.codec import pack
+from raftoral.convert import EXACT_VALUES, result_as
+from raftoral.errors import Cancelled, Unanswered, UsageError
+from raftoral.machines import commands
+from raftoral.replay.asks import DELIVERY_ERRORS
+from raftoral.replay.failures import failure_of
+from raftoral.replay.history import AttemptOutcome
+from raftoral.runtime.execution.activities import django_support
+from raftoral.testing.mocks import Outcomes, Takes, as_takes, check_mocks, to_mock_function
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftoral.replay.effects import Span
+    from raftoral.replay.history import RunAsked
+
+Choose: TypeAlias = "Callable[[str, RunAsked], Callable[..., Any] | None]"
+"""Returns the mock function for a run's step on another run, or None to deliver it."""
+
+_UNSET: Final = object()
+
+
+@dataclass(frozen=True, slots=True)
+class MockRun:
+    """The mocks of another run: ``MockRun({"acquire": "seat-1"}, result=Takes("1h", "done"))``.
+
+    ``messages`` has the outcome of each update or signal by name, and a function gets the payload as plain data.
+    Signals and cancellations need no mock. An error such as `UnknownRun` or `RunEnded` fails the delivery; any other
+    is the run's refusal or failure.
+    """
+
+    messages: Mapping[str, Any] = field(default_factory=dict)
+    result: Any = _UNSET
+    cancel: Any = None
+
+    def __post_init__(self) -> None:
+        check_mocks([*self.messages.values(), self.result, self.cancel])
+
+
+class MockRuns:
+    """The mocked runs of one world."""
+
+    def __init__(self, by_id: Mapping[str, MockRun]) -> None:
+        for run_id, mock in by_id.items():
+            if not isinstance(mock, MockRun):
+                raise UsageError(f"the mock of run {run_id} must be a MockRun, not {mock!r:.60}")
+        self._by_id = dict(by_id)
+        self._turns = Outcomes()
+        self._outcomes: dict[str, Takes] = {}
+        """By the ids of asks, since a retry may repeat one."""
+
+    def reply(
+        self, number: int, ask: commands.AskRun, request: RunAsked, choose: Choose
+    ) -> tuple[Span, commands.ReplyToAsk] | None:
+        """Return the delay of the reply to an outbox message, and that reply; None if its target is not mocked."""
+        if ask.id not in self._outcomes:
+            if (function := choose(ask.sender, request)) is None:
+                return None
+            self._outcomes[ask.id] = _call(function, request)
+        takes = self._outcomes[ask.id]
+        if isinstance(takes.result, BaseException):
+            value: Any = failure_of(takes.result)
+            outcome = _outcome_of(takes.result).value
+        else:
+            has_value = ask.verb in ("update", "result")
+            value, outcome = EXACT_VALUES.encode(takes.result) if has_value else None, ""
+        data = pack(value, floats=True)
+        return takes.span, commands.ReplyToAsk(
+            ask.sender, ask.path, ask.id, number, not outcome, data, outcome
+        )
+
+    def choose(self, _sender: str, request: RunAsked) -> Callable[..., Any] | None:
+        """Implement `Choose`."""
+        if request.target not in self._by_id:
+            return None
+        run, verb, name = self._by_id[request.target], request.verb, request.name
+        mock = (
+            run.messages.get(name, _UNSET if verb == "update" else None)
+            if name
+            else getattr(run, verb)
+        )
+        if mock is _UNSET:
+            argument = f"{{{name!r}: ...}}" if name else "result=..."
+            raise UsageError(
+                f"step `{request.path}` needs a mock for this {verb} of run {request.target}: MockRun({argument})"
+            )
+        return to_mock_function(self._turns.take(mock, request.target, verb, name))
+
+
+def _call(function: Callable[..., Any], request: RunAsked) -> Takes:
+    try:
+        outcome = function(result_as(request.value)) if request.name else function()
+        if inspect.iscoroutine(outcome):
+            outcome = django_support.run_coroutine(outcome)
+    except (Exception, Cancelled) as error:
+        outcome = error
+    return as_takes(outcome)
+
+
+def _outcome_of(error: BaseException) -> AttemptOutcome:
+    if isinstance(error, Unanswered):
+        return AttemptOutcome.PARTIAL
+    is_undelivered = type(error) in DELIVERY_ERRORS.values()
+    return AttemptOutcome.NOT_STARTED if is_undelivered else AttemptOutcome.NO_EFFECT
