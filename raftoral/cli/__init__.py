@@ -135,7 +135,7 @@ def _exit_code(error: Exception) -> int:
             | errors.DefinitionRefused()
         ):
             return 4
-        case errors.UsageError() if not isinstance(error, errors.LimitExceeded):
+        case errors.UsageError() if not isinstance(error, errors.LimitExceeded | errors.Unanswered):
             return 2
         case _:
             return 1

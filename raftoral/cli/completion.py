@@ -253,4 +253,6 @@ _BY_PARAMETER: Final[dict[tuple[str, str], Callable[[Client, Line, str], Candida
     ("signal", "--start"): _complete_workflows,
     ("signal", "--queue"): _complete_queues,
     ("update", "name"): _complete_messages,
+    ("update", "--start"): _complete_workflows,
+    ("update", "--queue"): _complete_queues,
 }

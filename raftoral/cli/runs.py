@@ -366,7 +366,11 @@ def _detail_fields(view: RunView, notation: Notation) -> Iterator[tuple[str, str
             ", ".join(f"node {o.node} from event {o.position}" for o in view.owners if o.node),
         )
     yield from (("action", f"{a.what} by {a.by}, {render.timestamp(a.at)}") for a in view.actions)
-    for label, messages in (("set aside", view.set_aside), ("unread", view.unread)):
+    for label, messages in (
+        ("set aside", view.set_aside),
+        ("unread", view.unread),
+        ("open update", view.open_updates),
+    ):
         yield from ((label, each) for each in messages[:MESSAGES_SHOWN])
         if len(messages) > MESSAGES_SHOWN:
             yield label, f"and {len(messages) - MESSAGES_SHOWN:,} more; --json lists all"

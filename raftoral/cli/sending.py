@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -31,6 +31,12 @@ from raftoral.cli.start_options import (
 Payload = Annotated[
     str, typer.Option("--payload", "-p", metavar="JSON|@FILE|-", help="The value to send.")
 ]
+StartWorkflow = Annotated[
+    str | None,
+    typer.Option(
+        "--start", metavar="WORKFLOW", help="Start this first if the run is absent or completed."
+    ),
+]
 Token = Annotated[
     str, typer.Argument(metavar="TOKEN", help="The token of the callback; - reads it from stdin.")
 ]
@@ -44,14 +50,7 @@ def signal(
         str | None,
         typer.Option("--id", help="An idempotency key: a repeated signal with this id is ignored."),
     ] = None,
-    start: Annotated[
-        str | None,
-        typer.Option(
-            "--start",
-            metavar="WORKFLOW",
-            help="Start this first if the run is absent or completed.",
-        ),
-    ] = None,
+    start: StartWorkflow = None,
     input_: InputOption = "{}",
     version: StartVersion = None,
     queue: StartQueue = None,
@@ -65,26 +64,37 @@ def signal(
     With --start, the run also starts again if it completes without receiving the signal. The options after --start
     are those of `run`.
     """
+    message = _read_message(payload, start, input_, version, queue, key, priority)
+    with client(node) as http:
+        http.signal(run_id, name, id=signal_id, **message)
+    if as_json:
+        report_success("", as_json)
+
+
+def _read_message(
+    payload: str,
+    start: str | None,
+    input_: str,
+    version: int | None,
+    queue: str | None,
+    key: str,
+    priority: int,
+) -> dict[str, Any]:
+    """Return the arguments that `Client.signal` and `Client.update` share."""
     if [payload, input_].count("-") > 1:
         refuse("read either --payload or --input from standard input, not both")
     value, arguments = read_json(payload, "--payload"), read_input(input_)
     if start is None and (arguments or version or queue or key or priority != 5):
         refuse("--input, --version, --queue, --key and --priority need --start WORKFLOW")
-    with client(node) as http:
-        http.signal(
-            run_id,
-            name,
-            value,
-            id=signal_id,
-            start=start,
-            input=arguments,
-            version=version,
-            queue=queue,
-            key=key,
-            priority=priority,
-        )
-    if as_json:
-        report_success("", as_json)
+    return {
+        "payload": value,
+        "start": start,
+        "input": arguments,
+        "version": version,
+        "queue": queue,
+        "key": key,
+        "priority": priority,
+    }
 
 
 def update(
@@ -99,25 +109,42 @@ def update(
         float | None,
         typer.Option("--timeout", min=0, metavar="SECONDS", help="The maximum time to wait."),
     ] = None,
+    wait: Annotated[
+        str,
+        typer.Option(
+            "--wait",
+            metavar="response|accepted",
+            help="What to wait for. The same --id gives the response later.",
+        ),
+    ] = "response",
+    start: StartWorkflow = None,
+    input_: InputOption = "{}",
+    version: StartVersion = None,
+    queue: StartQueue = None,
+    key: QueueKey = "",
+    priority: Priority = 5,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Send an update to a run and print its result.
 
-    Exits with 1 if the run rejects it, or does not respond in time.
+    Exits with 1 if the run rejects it, leaves it unanswered or does not respond in time, and with 4 if the run ends
+    without receiving it. --start and the options after it are those of `signal`.
     """
     from raftoral.cli import render
     from raftoral.runtime.operations.runs import ResponseHidden
 
-    value = read_json(payload, "--payload")
+    message = _read_message(payload, start, input_, version, queue, key, priority)
+    message["wait"] = wait  # The client validates it.
     with client(node) as http:
         try:
-            result = http.update(run_id, name, value, id=update_id, timeout=timeout)
+            result = http.update(run_id, name, id=update_id, timeout=timeout, **message)
         except TimeoutError as error:
             fail(str(error))
         except ResponseHidden as error:
             print_error(str(error))
             return
-    render.json(result)
+    if wait == "response":
+        render.json(result)
 
 
 def query(

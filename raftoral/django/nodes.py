@@ -25,7 +25,7 @@ from raftoral.runtime.operations.definitions import (
     Describe,
     SetVersion,
 )
-from raftoral.runtime.operations.runs import Signal, Start
+from raftoral.runtime.operations.runs import Signal, Start, Update
 from raftoral.runtime.operations.schedules import PutSchedule
 from raftoral.runtime.runs import Run
 from raftoral.storage.folder import is_claimed_here
@@ -108,7 +108,7 @@ def _workflow_in(op: object) -> tuple[str | None, int | None]:
     match op:
         case Start() | PutSchedule():
             return op.workflow, op.version
-        case Signal():
+        case Signal() | Update():
             return op.start, op.version
         case Definition() | Describe() | SetVersion() | CompareVersions():
             return op.name, op.version

@@ -52,7 +52,7 @@ _KINDS: Final = {
     "child": "call",
     "ask": "step on another run",
 }
-_VERBS: Final = {"set": "set", "receive": "wait for", "update": "wait for"}
+_VERBS: Final = {"set": "set", "receive": "wait for", "update": "wait for", "accept": "wait for"}
 """Display names: `_KINDS` has the noun for a kind of step, and `_VERBS` its verb."""
 _TIMERS: Final = frozenset({"sleep", "receive", "compute"})
 """The kinds of step that can have a timer, and so match a recorded timer of unknown kind (`WAIT`)."""
@@ -301,6 +301,8 @@ def _end_change(was: Step, now: Step) -> str:
 
 def _noun(step: Step) -> str:
     """Return the kind of a step, with its article."""
+    if step.kind == "accept":
+        return "an update that responds later"
     return "an update" if step.kind == "update" else f"a {_KINDS.get(step.kind, step.kind)}"
 
 

@@ -81,8 +81,6 @@ CLOSED: Final = "closed"
 WAIT: Final = "wait"
 """The kind of a recorded timer whose effect cannot be determined from the history."""
 
-RESPONDS_LATER: Final = "responding later"
-"""The arguments of a step that only accepts an update."""
 
 _ONE_STEP_PER_EVENT: Final = frozenset({"set", "end", CLOSED})
 """The kinds for which every event is a separate step."""
@@ -183,12 +181,17 @@ def _step_of(event: Event) -> Step | None:
             return Step(
                 "response",
                 path,
-                (accepted, True, value),
+                {"update": accepted, "response": value},
                 f"respond to {accepted} with {short(value)}",
             )
         case UpdateResponded(path, _, accepted, _, value):
             name = as_error(value).name
-            return Step("response", path, (accepted, False, name), f"refuse {accepted} with {name}")
+            return Step(
+                "response",
+                path,
+                {"update": accepted, "refusal": name},
+                f"refuse {accepted} with {name}",
+            )
         case ValueRecorded(path, kind):
             return Step(kind, path, None, f"{kind} {path}")
         case CallbackOpened(path):
@@ -212,7 +215,7 @@ def _step_of(event: Event) -> Step | None:
 
 
 def _accepting_step(path: str) -> Step:
-    return Step("update", path, RESPONDS_LATER, f"update {path}, {RESPONDS_LATER}")
+    return Step("accept", path, None, f"accept {path}")
 
 
 def _comparable(status: str, value: Any) -> Any:

@@ -197,7 +197,7 @@ class ForkRun:
 
     # -------------------------------------------------------------- changes
     def send(self, message: Message) -> None:
-        """Add a signal or an update to the mailbox. A signal with start restarts a run that has completed."""
+        """Add a signal or an update to the mailbox. One with start restarts a run that has completed."""
         self.messages.append(message)
         if self.has_ended:
             self._restart_if_signalled()
@@ -334,8 +334,14 @@ class ForkRun:
         if isinstance(decision, Settle):
             if decision.takes and self._replayed_update is None:
                 del self.messages[self._arrival(wait)]
-            if isinstance(decision.event, h.SignalReceived):
-                self.messages = [each._replace(has_restarted=False) for each in self.messages]
+            if decision.takes:
+                is_signal = isinstance(decision.event, h.SignalReceived)
+                self.messages = [
+                    each._replace(has_restarted=False)
+                    if is_signal or each.kind == "update"
+                    else each
+                    for each in self.messages
+                ]
             self.add(decision.event)
             return True
         if isinstance(decision, Begin) and isinstance(wait, ComputeWait):
@@ -360,7 +366,7 @@ class ForkRun:
         self._shared.clock = max(self._shared.clock, entry.time)
         event = as_called(entry.event, wait.call) if isinstance(wait, ComputeWait) else entry.event
         match event, wait:
-            case h.UpdateAnswered(), UpdateWait():
+            case h.UpdateAnswered() | h.UpdateAccepted(), UpdateWait():
                 # Run the handler again: the code may respond differently now.
                 self._replayed_update = event.update_id, event.value
                 self.apply_decision(wait, self._decide(wait))
@@ -446,7 +452,7 @@ class ForkRun:
             self._start(NEXT, self._code, self._base.trace.run_id, next_start)
 
     def _restart_if_signalled(self) -> None:
-        """Start the next generation of a completed run, if an unread signal with start calls for it."""
+        """Start the next generation of a completed run, if an unread message with start calls for it."""
         unread = [each for each in self.messages if each.start is not None]
         if not all(each.has_restarted for each in unread):
             self.messages = [each._replace(has_restarted=True) for each in self.messages]

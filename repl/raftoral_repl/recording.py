@@ -104,7 +104,8 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
         )
     if any(each.has_completed and NEXT in each.children for _, each in history.tree()):
         raise UsageError(
-            "cannot record a run that a signal has started again; write the test with `Signal(..., start=True)`"
+            "cannot record a run that a message has started again; write the test with "
+            "`Signal(..., start=True)` or `Request(..., start=True)`"
         )
     assert isinstance(code, RwfCode | PythonCode)
     writer = (
@@ -709,7 +710,7 @@ class _PytestWriter:
                 options["signals"].append(
                     Signal(trace.name_of(event.path), event.value, after, child)
                 )
-            elif isinstance(event, h.UpdateAnswered):
+            elif isinstance(event, h.UpdateAnswered | h.UpdateAccepted):
                 options["updates"].append(
                     Request(trace.name_of(event.path), event.value, after, child)
                 )

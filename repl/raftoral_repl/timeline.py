@@ -135,6 +135,8 @@ class Timeline:
         path = path_of(event)
         if isinstance(event, h.CellSet):
             return "checkpoint", last_key(path), ""
+        if isinstance(event, h.UpdateResponded):
+            return "step", f"response to {last_key(event.accepted)}", ""
         return self._steps.get(path) or ("step", last_key(path), "")
 
     # -------------------------------------------------------------- lanes
@@ -343,6 +345,14 @@ def _title_and_detail(event: h.Event, name: str, notation: Notation) -> tuple[st
             return f"The {timer} {'started' if type(event) is h.TimerStarted else 'fired'}", ""
         case h.SignalReceived():
             return f"The signal {name} was received", text(event.value, "signal", event.path)
+        case h.UpdateAccepted():
+            return f"The update {name} was accepted", text(event.value, "update", event.path)
+        case h.UpdateResponded(ok=True):
+            return f"The {name} was sent", text(event.value, "response", event.accepted)
+        case h.UpdateResponded():
+            return f"The {name} was a refusal", error_line(as_error(event.value), notation)
+        case h.UpdateAbandoned():
+            return f"The update {name} was left unanswered", ""
         case h.RunEnded("completed"):
             return "The run completed", text(event.value, "result")
         case h.RunEnded(status):

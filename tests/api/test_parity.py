@@ -102,6 +102,7 @@ def plausible(node):
         "expires": ["1h", timedelta(days=1)], "digest": ["ab" * 32], "serial": ["0a"], "note": ["", "é"],
         "reason": ["", "é\n"], "by": ["", "ann"], "count.by": [(), ("status",), ("workflow,version",), ("step",)],
         "start.id": [Own()], "start_run.id": [Own()], "run.id": [Own()], "signal.id": [None, "m"],
+        "update.wait": ["response", "accepted"], "update.start": [None, "seat"], "update.input": [None, [], [1]],
         "update.id": [None, "m"], "update.run_id": [started("seat")], "update.payload": ["aisle", "a: b"],
         "retry.id": [started("text", "lost", ended=True)], "fork.id": [started("keep", 1, ended=True)],
         "follow.generation": [0], "migrate.version": [1, 2], "set_version.version": [1], "query.run_id": ended,

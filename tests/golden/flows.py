@@ -299,9 +299,22 @@ def types(trip: Trip, guests: set[UUID]) -> Flow[Trip]:
     return kept.value
 
 
+def _responding() -> Flow[None]:
+    while True:
+        add = yield from Update("add", int).later()
+        yield from Sleep("1h")
+        yield from add.respond(add.value) if add.value else add.refuse(WorkflowFailed("Zero"))
+
+
+@workflow("golden.responding", version=1)
+def responding() -> Flow[None]:
+    """Respond to one update, refuse one, and abandon one."""
+    yield from Race("open", _responding(), Sleep("150m"))
+
+
 registry = Registry(
     workflows=[
         values, failing, undoing, waiting, child, branches, restarting, leaving, long, remembering,
-        types,
+        types, responding,
     ],
 )  # fmt: skip

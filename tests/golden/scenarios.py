@@ -157,6 +157,11 @@ def _booked(price: str) -> Any:
     return lambda *_args: {"id": f"b-{price}", "price": price}
 
 
+def _updated(world: World) -> None:
+    for number in 1, 0, 2:
+        world.update("run", "add", number)
+
+
 SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "values": partial(recorded, "golden.values", [1, ITEM, AT]),
     "types": partial(recorded, "golden.types", [JOURNEY, [ID]]),
@@ -172,6 +177,7 @@ SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "long": _long,
     "leaving": partial(recorded, "golden.leaving", ["x"]),
     "remembering": partial(recorded, "golden.remembering", ["x"]),
+    "responding": partial(recorded, "golden.responding", [], plan=_updated),
     "rwf-order": partial(
         _file,
         "order",

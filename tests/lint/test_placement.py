@@ -146,8 +146,15 @@ def test_continuing_as_new_with_an_open_update(body, warns, tmp_path):
     assert codes(tmp_path, f'add = yield from Update("add").later()\n{body}') == ["RPY29"] * warns
 
 
-def test_a_response_that_is_not_yielded_is_an_error(tmp_path):
+@pytest.mark.parametrize(
+    "update",
+    [
+        'yield from Update("add").later()',
+        '(yield from Race(None, Update("add").later(), Sleep("1h"))).value',
+    ],
+)
+def test_a_response_that_is_not_yielded_is_an_error(update, tmp_path):
     """Its sender would wait in vain."""
-    body = '    add = yield from Update("add").later()\n    add.respond(1)'
+    body = f"    add = {update}\n    add.respond(1)"
     (tmp_path / "app.py").write_text(CODE.format("", body))
     assert [each.code for each in check_paths([tmp_path]).reports[0].errors] == ["RPY01"]

@@ -80,10 +80,8 @@ def test_a_run_that_takes_no_signal_does_not_spin():
 
 
 def test_what_is_refused():
-    """An update starts nothing, and a cancelled run stays so."""
+    """A cancelled run stays so."""
     session = started()
-    with pytest.raises(UsageError, match="usage: update"):
-        typed(session, "update item(1) with start")
     with pytest.raises(UsageError, match="has already ended"):
         typed(session, "cancel", "signal item(1) with start")
     session = started("signal item(1)", "signal item(2) with start")

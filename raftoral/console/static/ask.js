@@ -65,7 +65,8 @@ async function call(url, body) {
     if (!form.dataset.wait || earlier?.isDelivered || $(".anyway :checked", form)) return;
     const wait = JSON.parse(form.dataset.wait), run = JSON.parse(await call(`${base}/v1/runs/${encodeURIComponent(wait.run)}`));
     const unread = run.unread.filter(one => one.startsWith(wait.prefix));
-    if (run.ended_at || unread.includes(`${wait.prefix}${earlier?.id})`)) return; // No later wait can receive it.
+    const stored = [...unread, ...(run.open_updates ?? []).map(one => `update ${one}`)];
+    if (run.ended_at || stored.includes(`${wait.prefix}${earlier?.id})`)) return; // No later wait can receive it.
     const isSame = run.started_at === wait.started_at && run.generation === wait.generation && unread.length <= wait.unread
       && wait.paths.every(path => run.standing.some(step => step.path === path));
     if (isSame) return;

@@ -25,7 +25,7 @@ from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.fork_run import FAILURES_MAX
 from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.hints import PendingStep, pending_steps
-from raftoral_repl.history import CANCEL_REASON, NEXT, Message, strip_restarts
+from raftoral_repl.history import CANCEL_REASON, NEXT, History, Message, strip_restarts
 from raftoral_repl.rwf import RwfCode
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from raftoral.replay.waits import Wait
+    from raftoral.values import Value
     from raftoral_repl.code import Code
     from raftoral_repl.commands.table import Output
     from raftoral_repl.history import History, Outcome, Route
@@ -259,7 +260,7 @@ def _change_point(session: Session, *, is_message: bool = False) -> tuple[Route,
 
 
 def _start_point(session: Session) -> tuple[Route, int]:
-    """Return the route and position at which a signal with start applies: those of the top-level run."""
+    """Return the route and position at which a message with start applies: those of the top-level run."""
     run, cut = session.run, session.stop.position
     if strip_restarts(run.route):
         raise UsageError("only its parent starts a child; go `up`, or omit `with start`")
@@ -273,8 +274,8 @@ def _start_point(session: Session) -> tuple[Route, int]:
 def _send(session: Session, kind: Literal["signal", "update"], rest: str) -> Output:
     """Send a signal or update to the current run or, at the end of its history, to the run that waits for it."""
     match = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?(\s+with\s+start)?", rest, re.DOTALL)
-    if match is None or (match[3] and kind != "signal"):
-        raise UsageError(f"usage: {kind} NAME(ARGUMENTS){' [with start]' * (kind == 'signal')}")
+    if match is None:
+        raise UsageError(f"usage: {kind} NAME(ARGUMENTS) [with start]")
     name, (route, cut), top = match[1], _change_point(session, is_message=True), session.run.root
     if match[3]:
         route, cut = _start_point(session)
@@ -300,19 +301,41 @@ def _send(session: Session, kind: Literal["signal", "update"], rest: str) -> Out
     if any(each[:3] == message[:3] for each in target.newest.messages):
         yield Line(f"the code has not received the {kind}; see `mailbox`", "note")
     elif kind == "update":
-        notation = target.trace.code.notation
-        for event in target.trace.events[cut:]:
-            if isinstance(event, h.UpdateAnswered) and event.value == payload:
-                yield (
-                    f"the update returned {notation.value(event.answer, 'response', name, 200)}"
-                    if event.ok
-                    else Line(
-                        f"the update was rejected: {error_line(as_error(event.answer), notation)}",
-                        "error",
-                    )
-                )
-                break
+        yield from _describe_outcome(target, cut, message)
     yield from lines
+
+
+def _describe_outcome(history: History, cut: int, update: Message) -> Output:
+    """Describe the outcome of an update that was received after ``cut`` events, or in a later generation."""
+    notation, events = history.trace.code.notation, history.trace.events[cut:]
+
+    def response(ok: bool, value: Value) -> str | Line:
+        if ok:
+            return f"the update returned {notation.value(value, 'response', update.name, 200)}"
+        return Line(f"the update was rejected: {error_line(as_error(value), notation)}", "error")
+
+    accepted = ""
+    for event in events:
+        match event:
+            case h.UpdateAnswered() if not accepted and event.value == update.payload:
+                yield response(event.ok, event.answer)
+                return
+            case h.UpdateAccepted() if not accepted and event.value == update.payload:
+                accepted = event.path
+            case h.UpdateResponded() if event.accepted == accepted:
+                yield response(event.ok, event.value)
+                return
+            case h.UpdateAbandoned() | h.RunEnded() | h.ContinuedAsNew() if accepted and path_of(
+                event
+            ) in ("", accepted):
+                yield Line("the update was accepted, but is unanswered", "error")
+                return
+            case _:
+                pass
+    if accepted:
+        yield Line("the update was accepted; `history` will show its response", "note")
+    elif NEXT in history.children:
+        yield from _describe_outcome(history.children[NEXT], 0, update)
 
 
 @command("signal", "NAME(ARGUMENTS) [with start]")
@@ -324,9 +347,12 @@ def _signal(session: Session, rest: str) -> Output:
     return _send(session, "signal", rest)
 
 
-@command("update", "NAME(ARGUMENTS)")
+@command("update", "NAME(ARGUMENTS) [with start]")
 def _update(session: Session, rest: str) -> Output:
-    """Send an update now, and show its response."""
+    """Send an update now, and show its response.
+
+    `with start` is as for `signal`.
+    """
     return _send(session, "update", rest)
 
 

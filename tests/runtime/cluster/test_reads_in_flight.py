@@ -141,6 +141,7 @@ REQUESTS = {
     "pause": (live, lambda node: node.pause("x")),
     "resume": (paused, lambda node: node.resume("x")),
     "update": (talking, updated_once),
+    "update with start": (scheduled, lambda node: node.update("x", "add", {"n": 1}, start="talk")),
     "complete a callback": (called_back, lambda node: node.complete_callback(*TOKENS, "yes")),
     "fail a callback": (called_back, lambda node: node.fail_callback(*TOKENS, OSError("no"))),
     "beat a callback": (called_back, lambda node: node.beat_callback(*TOKENS)),

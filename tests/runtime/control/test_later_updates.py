@@ -17,15 +17,21 @@ from raftoral import (
     Saga,
     Sleep,
     Unanswered,
+    Unavailable,
     UnknownRun,
     Update,
     UpdateRefused,
+    Workflow,
     WorkflowFailed,
     activity,
     workflow,
 )
 from raftoral.replay import history as h
+from raftoral.runtime.cluster import registration
+from raftoral.security.keys import create_ring
 from tests import virtual
+from tests.harness.runs.cluster_stage import ClusterStage
+from tests.runtime.cluster.test_reads_in_flight import leave
 from tests.runtime.virtual_node import virtual_node
 
 PRICES = {}
@@ -102,6 +108,15 @@ def racing():
     yield from ReceiveSignal("order", str)
 
 
+@workflow("either", version=1)
+def either():
+    """Return the index of what comes first."""
+    won = yield from Race(None, Update("add", str).later(), ReceiveSignal("order"), Sleep("5s"))
+    if won.index == 0:
+        yield from won.value.respond("first")
+    return won.index
+
+
 def booking():
     """Respond with a price that a failure at the end compensates, and refuse unknown items."""
     base = yield from Compute(None, quote, "base").compensate(void)
@@ -130,7 +145,7 @@ def registry():
     QUOTED.clear()
     PRICES.clear()
     PRICES.update(tea=3, pot=20, cup=0, base=100)
-    return Registry(workflows=[cart, hold, racing, saga], activities=[quote, void])
+    return Registry(workflows=[cart, hold, racing, either, saga], activities=[quote, void])
 
 
 def on_node(test):
@@ -360,3 +375,89 @@ async def test_deletion_takes_the_outcomes(node):
         await node.update("r", "add", "tea", start=cart)
     await node.delete("r")
     assert await node.update("r", "add", "tea", id="1", start=cart) == 3
+
+
+def test_until_an_upgrade_is_finished_the_run_waits_and_says_why(monkeypatch):
+    """It does not count as stalled, and neither a newer message nor a timer overtakes the update."""
+    monkeypatch.setattr(registration, "NEWEST", 4)
+
+    async def main(node):
+        with pytest.raises(Unavailable, match="upgrade --finish"):
+            await node.update("r", "add", "tea", start=either)
+        for run_id in "r", "cancelled":
+            await node.start(either, id=run_id)
+            with pytest.raises(TimeoutError):
+                await node.update(run_id, "add", "tea", id="1", timeout=1.5)
+        await node.signal("r", "order")
+        await node.cancel("cancelled")
+        await asyncio.sleep(100)
+        assert (await node.show("cancelled")).status == "cancelled"
+        view = await node.show("r")
+        assert (view.status, len(view.unread)) == ("running", 2)
+        await node.finish_upgrade()
+        assert await node.update("r", "add", "tea", id="1") == "first"
+
+    on_node(main)()
+
+
+def test_an_open_update_migrates_with_its_run():
+    """The new code may change only responses that are not recorded yet."""
+
+    def version(number, responses):
+        def flow():
+            for response in responses:
+                add = yield from Update("add", str).later()
+                yield from Sleep("5s")
+                yield from add.respond(response)
+
+        return Workflow("moving", number, flow)
+
+    versions = [version(1, "ab"), version(2, "xb"), version(3, "ax")]
+
+    async def main():
+        async with virtual_node(Registry(workflows=versions)) as node:
+            assert await node.update("r", "add", "tea", start=versions[0]) == "a"
+            response = await accepted(node, "r", "pot", versions[0])
+            with pytest.raises(RunConflict, match="respond#0"):
+                await node.migrate("r", 2)
+            await node.migrate("r", 3)
+            assert await response == "x"
+
+    virtual.run(main())
+
+
+@pytest.mark.long
+def test_every_outcome_reaches_a_node_outside_the_group_of_an_encrypted_run(tmp_path):
+    """Payloads, responses and the fields of refusals are stored encrypted."""
+    stage = ClusterStage(1)
+    create_ring(tmp_path / "keys")
+
+    async def send(node):
+        assert await (await accepted(node, "r", "tea", cart)) == 3
+        with pytest.raises(UpdateRefused, match="none left"):
+            await node.update("r", "add", "cup", id="2", start=cart)
+        assert await node.update("r", "add", "cup", id="2", wait="accepted") is None
+        with pytest.raises(Unanswered):
+            await node.update("r", "add", "marmalade", start=cart)
+        with pytest.raises(RunEnded):
+            await node.update("r", "add", "pot", start=cart)
+
+    async def main():
+        await stage.start(registry(), encryption=tmp_path / "keys")
+        await asyncio.sleep(5)
+        await stage.node.start_run("cart", id="r")
+        await asyncio.sleep(1)
+        group = stage.members[0].engine.services.routing.group_of("r")
+        member = next(
+            each
+            for each in stage.members
+            if group not in each.engine.host.led_groups and not each.owns_runs()
+        )
+        leave(member.engine, group)
+        stage.node._with_engine = member.ask
+        await send(stage.node)
+        stored = [*map(h.decode, (await stage.node.history("r")).stored)]
+        values = [e.value for e in stored if isinstance(e, h.UpdateAccepted | h.UpdateResponded)]
+        assert [bool(h.sealed_in(each)) for each in values] == [True] * 5
+
+    assert stage.run(main()) == []
