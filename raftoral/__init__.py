@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from raftoral.api.embedded import BlockingNode, Node
     from raftoral.client.clients import AsyncClient, Client
+    from raftoral.client.worker import Worker
     from raftoral.convert import register_type
     from raftoral.errors import (
         CallbackOver,
@@ -192,6 +193,7 @@ __all__ = [
     "UsageError",
     "Uuid",
     "Won",
+    "Worker",
     "Workflow",
     "WorkflowFailed",
     "activity",
@@ -227,7 +229,7 @@ _MODULES: Final = (
     "raftoral.api.embedded",
 )
 # Looked up separately, so that nodes do not import the clients and clients do not import the engine.
-_CLIENTS: Final = ("AsyncClient", "Client")
+_CLIENTS: Final = {"AsyncClient": "clients", "Client": "clients", "Worker": "worker"}
 _DEFINED_AS: Final = {"current_attempt": "current"}
 
 
@@ -236,7 +238,7 @@ def __getattr__(name: str) -> Any:
     if name in _DEPRECATED:
         return __getattr__(import_module("raftoral.deprecated").resolve_renamed(name))
     if name in __all__:
-        for module_name in ("raftoral.client.clients",) if name in _CLIENTS else _MODULES:
+        for module_name in (f"raftoral.client.{_CLIENTS[name]}",) if name in _CLIENTS else _MODULES:
             module = import_module(module_name)
             if hasattr(module, _DEFINED_AS.get(name, name)):
                 found = globals()[name] = getattr(module, _DEFINED_AS.get(name, name))

@@ -164,6 +164,12 @@ class CallbackOver(UsageError):
     code = "callback_done"
 
 
+class SessionEnded(UsageError):
+    """A worker's session with a node has ended, so its reports no longer count. The worker opens a new one."""
+
+    code = "session_ended"
+
+
 class UnknownSchedule(UsageError):
     """No schedule has this id."""
 

@@ -32,6 +32,7 @@ audit = logging.getLogger("raftoral.audit")
 
 MAY_WAIT: Final = "raftoral_may_wait"
 """The key of a connection's `raftoral.api.serving.Incoming.may_wait` in the ASGI state."""
+WORKER_MAY_WAIT: Final = "raftoral_worker_may_wait"
 PEER: Final = "raftoral.peer"
 """The key in a request's ASGI state under which the node's own server stores the connection's `Peer`."""
 

@@ -118,9 +118,10 @@ async def _handle_operation(operation: type[base.Call], node: Served, request: R
         loggable_path(request),
         request.client.host if request.client else "this machine",
         wait_seconds(request),
-        is_worker=bool(access.peer_of(request).trusted),
+        is_trusted=bool(access.peer_of(request).trusted),
         warnings=[],
         may_wait=request.scope.get("state", {}).get(access.MAY_WAIT, lambda _is_shared: True),
+        worker_may_wait=request.scope.get("state", {}).get(access.WORKER_MAY_WAIT, lambda: True),
     )
     response, exact = (
         await serving.serve(node, operation, incoming),

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from raftoral.api.access import MAY_WAIT, PEER, Peer
+from raftoral.api.access import MAY_WAIT, PEER, WORKER_MAY_WAIT, Peer
 from raftoral.api.failures import rejection_response
 from raftoral.at_fork import close_in_forks
 from raftoral.convert import to_json
@@ -68,6 +68,7 @@ class ConnectionLimiter:
         self._admitted: set[Protocol] = set()
         self._reserved: set[Protocol] = set()
         self._waiting: set[Protocol] = set()
+        self._waiting_workers: set[Protocol] = set()
         self._idle_since: dict[Protocol, float] = {}
         """The admitted connections that have no request, longest idle first."""
         self._clock = clock
@@ -106,11 +107,20 @@ class ConnectionLimiter:
 
         Waits may use half of the connections. Those that wait for many runs may use another quarter.
         """
-        if 4 * len(self._waiting) >= (3 if is_shared else 2) * self._limit:
-            self.count_refusal(f"{len(self._waiting)} requests are waiting, which is the limit")
+        return self._add_wait(connection, self._waiting, 6 if is_shared else 4)
+
+    def worker_may_wait(self, connection: Protocol) -> bool:
+        """Like `may_wait`, with a share of three eighths for workers."""
+        return self._add_wait(connection, self._waiting_workers, 3)
+
+    def _add_wait(self, connection: Protocol, waiting: set[Protocol], eighths: int) -> bool:
+        """Count a wait within its share. All together leave an eighth of the connections to other requests."""
+        total = len(self._waiting) + len(self._waiting_workers)
+        if 8 * len(waiting) >= eighths * self._limit or 8 * total >= 7 * self._limit:
+            self.count_refusal(f"{total} requests are waiting, which is the limit")
             return False
         if connection in self._admitted:
-            self._waiting.add(connection)
+            waiting.add(connection)
         return True
 
     def on_request(self, connection: Protocol) -> None:
@@ -120,12 +130,13 @@ class ConnectionLimiter:
     def on_idle(self, connection: Protocol) -> None:
         """Record that a connection has no request any more."""
         self._waiting.discard(connection)
+        self._waiting_workers.discard(connection)
         if connection in self._admitted:
             self._idle_since[connection] = self._clock()
 
     def remove(self, connection: Protocol) -> None:
         """Stop counting a connection."""
-        for each in (self._admitted, self._reserved, self._waiting):
+        for each in (self._admitted, self._reserved, self._waiting, self._waiting_workers):
             each.discard(connection)
         self._idle_since.pop(connection, None)
 
@@ -201,6 +212,7 @@ class Protocol(H11Protocol):
         self.app_state = {
             PEER: self._limiter.peer(transport),
             MAY_WAIT: partial(self._limiter.may_wait, self),
+            WORKER_MAY_WAIT: partial(self._limiter.worker_may_wait, self),
         }
         self._update_timer()
 

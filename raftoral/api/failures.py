@@ -31,6 +31,7 @@ _STATUS: Final[tuple[tuple[type[errors.RaftoralError], int], ...]] = (
     (errors.UnknownSchedule, 404),
     (errors.UnknownNode, 404),
     (errors.ResultExpired, 410),
+    (errors.SessionEnded, 410),
     (errors.RunConflict, 409),
     (errors.RunEnded, 409),
     (errors.Unanswered, 409),

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.api import access
 from raftoral.api.streams import WAIT_SECONDS_MAX, Message
-from raftoral.errors import RaftoralError, Unavailable
+from raftoral.errors import RaftoralError, SessionEnded, Unavailable
 from raftoral.registry.interceptors import INTERCEPTED, incoming
 from raftoral.registry.screening import UNKNOWN_FIELDS, Screening
 from raftoral.runtime.operations import arguments
 from raftoral.runtime.operations.base import Operation, Stream
 from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, WAITS_FULL
 from raftoral.runtime.operations.runs import WaitForAny
+from raftoral.runtime.operations.work import Work
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -46,12 +47,13 @@ class Incoming(NamedTuple):
     path: str
     source: str
     wait_s: float = WAIT_SECONDS_MAX
-    is_worker: bool = False
+    is_trusted: bool = False
     """Whether the caller is trusted without a token, and so may claim to have run the interceptors already."""
     warnings: list[str] | None = None
     """Receives the warnings about the request's values. If it is None, the node logs them."""
     may_wait: Callable[[bool], bool] = lambda _is_shared: True
     """Returns whether the server has room for this request to wait, given whether it waits for many runs."""
+    worker_may_wait: Callable[[], bool] = lambda: True
 
 
 async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
@@ -61,7 +63,7 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
     """
     # Unauthenticated requests are not audited: they change nothing, and must not be able to flood the log.
     caller, spec = await request.caller(), kind.spec
-    outcome, subject = "unknown", ""
+    outcome, subject, is_routine = "unknown", "", False
     try:
         caller.require(spec.scopes)
         fields = await request.read()
@@ -69,6 +71,7 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
             # Authenticate again: an attacker could hold a request open and send the body after the token is revoked.
             await request.caller()
         op = _authorize_fields(kind.from_request(fields), caller, request.wait_s)
+        is_routine = op.is_routine()
         screening = Screening(
             rejects_unknown=request.headers.get(UNKNOWN_FIELDS) == "reject",
             checks_objects=bool(caller.person),
@@ -84,14 +87,18 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
             return stream
         op = cast("Operation[Any]", op)
         waits_s = getattr(op, "timeout", 0) or getattr(op, "result_ms", 0) / 1000
-        is_cut_short = waits_s > BRIEF_WAIT_S and not request.may_wait(isinstance(op, WaitForAny))
+        is_cut_short = waits_s > BRIEF_WAIT_S and not (
+            request.worker_may_wait()
+            if isinstance(op, Work)
+            else request.may_wait(isinstance(op, WaitForAny))
+        )
         if is_cut_short:
             op = (
                 op.replace(timeout=BRIEF_WAIT_S)
                 if getattr(op, "timeout", 0)
                 else op.replace(result_ms=0)
             )
-        intercept = not (request.is_worker and INTERCEPTED in request.headers)
+        intercept = not (request.is_trusted and INTERCEPTED in request.headers)
         response = await op.respond(partial(node._perform, intercept=intercept))  # noqa: SLF001
         outcome, subject = "ok", op.subject(response)
         if is_cut_short and spec.method == "GET" and not op.is_final(response):
@@ -101,9 +108,10 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
         return response if spec.response is str else caller.redacted(response)
     except RaftoralError as error:
         outcome = "ok" if outcome == "ok" else error.code
+        is_routine = is_routine and isinstance(error, Unavailable | SessionEnded)
         raise caller.redacted_error(error) from None
     finally:
-        if spec.method != "GET" and kind.audited:
+        if spec.method != "GET" and kind.audited and not is_routine:
             action = f"{spec.method} {request.path}{subject and f' ({subject})'}"
             access.write_audit_record(caller, action, request.source, outcome)
 
@@ -126,6 +134,8 @@ def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:
             changes[field.name] = " for ".join(filter(None, (caller.person, value)))
         elif field.kind is arguments.AUTHOR:
             changes[field.name] = caller.person or value
+        elif field.kind is arguments.CREDENTIAL:
+            changes[field.name] = caller.name if caller.person else value
         elif field.name == "timeout":
             changes[field.name] = min(value, wait_s)
         elif field.name == "result_ms" and value:

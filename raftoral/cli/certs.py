@@ -105,7 +105,9 @@ def client_(
     ],
     scope: Annotated[
         str,
-        typer.Option("--scope", help="Comma-separated: read, values, act, operate, admin; or all."),
+        typer.Option(
+            "--scope", help="Comma-separated: read, values, act, operate, admin, work; or all."
+        ),
     ],
     folder: Dir = Path("certs"),
     force: Force = False,

@@ -33,7 +33,9 @@ def tokens(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fa
 def create(
     scope: Annotated[
         str,
-        typer.Option("--scope", help="Comma-separated: read, values, act, operate, admin; or all."),
+        typer.Option(
+            "--scope", help="Comma-separated: read, values, act, operate, admin, work; or all."
+        ),
     ],
     expires: Annotated[
         str, typer.Option("--expires", metavar="DURATION", help="How long the token is valid.")

@@ -66,7 +66,7 @@ def convert_arguments(
     ``read(argument, its stored form, parameter)`` converts one. The parameters in ``unconverted`` are skipped.
     """
     names = converted_parameters(function) - unconverted
-    if not names or not _binds(function, args, kwargs):
+    if not names or not binds(function, args, kwargs):
         return tuple(args), dict(kwargs)
 
     def convert(value: Any, name: str) -> Any:
@@ -81,7 +81,7 @@ def convert_arguments(
     return map_arguments(function, args, kwargs, convert)
 
 
-def _binds(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+def binds(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     """Return whether the arguments match the annotated signature. They do not if a decorator supplies some."""
     try:
         signature_of(function).bind(*args, **kwargs)

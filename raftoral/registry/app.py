@@ -221,6 +221,7 @@ class Registry:
         process: bool = False,
         queue: Queue | str | None = None,
         arguments: ArgumentForm | None = None,
+        remote: bool = False,
     ) -> Callable[[Callable[..., Any]], Activity[..., Any]]: ...
     def activity(
         self,
@@ -229,13 +230,18 @@ class Registry:
         process: bool = False,
         queue: Queue | str | None = None,
         arguments: ArgumentForm | None = None,
+        remote: bool = False,
     ) -> Any:
         """Register the decorated function as an activity. See `raftoral.activity` for the options."""
         is_bare = not (name is None or isinstance(name, str))
 
         def add(function: Callable[..., Any]) -> Activity[..., Any]:
             decorated = activity(
-                None if is_bare else name, process=process, queue=queue, arguments=arguments
+                None if is_bare else name,
+                process=process,
+                queue=queue,
+                arguments=arguments,
+                remote=remote,
             )(function)
             self.add_activity(decorated)
             return decorated

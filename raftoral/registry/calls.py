@@ -11,6 +11,7 @@ from raftoral.convert import signature_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+    from inspect import Signature
 
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Invocation
@@ -42,11 +43,21 @@ def why_arguments_mismatch(function: Callable[..., Any], count: int, names: Iter
 
 def _binding_error(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
     """Do the check of `why_arguments_mismatch`, without a cache."""
+    signature = own_signature(function)
+    # Without a signature, only the call itself can fail.
+    return "" if signature is None else why_signature_rejects(signature, count, names)
+
+
+def own_signature(function: Callable[..., Any]) -> Signature | None:
+    """Return a function's signature, if it has one. That of a wrapped one is ignored: a decorator may add arguments."""
     try:
-        # Ignore the wrapped function's signature: a decorator may add arguments.
-        signature = signature_of(_without_signature(function), follow_wrapped=False)
+        return signature_of(_without_signature(function), follow_wrapped=False)
     except (TypeError, ValueError):
-        return ""  # No signature is available, so only the call itself can fail.
+        return None
+
+
+def why_signature_rejects(signature: Signature, count: int, names: tuple[str, ...]) -> str:
+    """Do the check of `why_arguments_mismatch` on a signature."""
     try:
         signature.bind(*[None] * count, **dict.fromkeys(names))
     except TypeError as error:

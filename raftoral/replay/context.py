@@ -90,6 +90,7 @@ class Pulse:
         "cancelled",
         "clock",
         "details",
+        "dropped",
         "emitted",
         "is_heeded",
         "results",
@@ -113,6 +114,8 @@ class Pulse:
 
         Empty bytes are no item: they restart the source.
         """
+        self.dropped = 0
+        """How many items a taker has dropped just before the next one."""
         self.emitted: dict[str, int] | None = None
         """How many items the attempt has emitted in each part, if any."""
         self.sources: set[str] | None = None

@@ -37,6 +37,11 @@ T = TypeVar("T")
 _NO_PARTS: Final[Mapping[str, bytes]] = {}
 
 
+def is_part_name(part: str) -> bool:
+    """Return whether a string can name a part."""
+    return part.isprintable() and len(part) <= NAME_LENGTH_MAX and "" not in part.split("/")
+
+
 class _OnFirstUse(Generic[T]):
     """An attribute that is created when it is first read. Unlike `cached_property`, all threads get one value."""
 
@@ -70,6 +75,10 @@ class Memory:
     """Whether the attempt must end after a part. It then starts no other, and has no outcome."""
     has_skipped_changes = False
     """Whether a recalled part had changed the activity's state, so that later parts may have other names now."""
+    newest = ""
+    """The part that was settled last before this attempt, if stray parts are marked."""
+    has_resumed = False
+    """Whether the attempt has used ``newest`` in another process."""
     agent_state: Any = None
     """What `raftoral.agents` shares between the agent runs of this attempt."""
     redo = _OnFirstUse(dict[str, None])
@@ -106,7 +115,7 @@ class Memory:
 
     def claim(self, part: str) -> None:
         """Reserve a part's name for this attempt; raise `UsageError` if it is invalid or already in use."""
-        if not part.isprintable() or len(part) > NAME_LENGTH_MAX or "" in part.split("/"):
+        if not is_part_name(part):
             raise UsageError(
                 f"{part!r:.60} cannot be the name of a part: use 1 to {NAME_LENGTH_MAX} printable characters"
             )
@@ -133,6 +142,15 @@ class Memory:
     def earlier_names(self) -> Collection[str]:
         """Return the names of the parts that earlier attempts settled."""
         return self._known.keys()
+
+    def earlier_events(self) -> Mapping[str, bytes]:
+        """Return ``known``."""
+        return self._known
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """The initial ``tries`` and ``reached``."""
+        return self._tries, self._reached
 
     def names(self) -> set[str]:
         """Return the names of the parts that this attempt or an earlier one settled."""

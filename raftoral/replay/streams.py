@@ -29,7 +29,7 @@ STREAM_BYTES_MAX: Final = 8 * 1024 * 1024
 BATCH_BYTES_MAX: Final = 128 * 1024
 BATCH_ITEMS_MAX: Final = 1_000
 
-_ITEM_OVERHEAD: Final = 128
+ITEM_OVERHEAD: Final = 128
 """About how much memory a buffered item takes besides its value and its step."""
 
 
@@ -83,7 +83,7 @@ class Item(NamedTuple):
     @property
     def size(self) -> int:
         """The bytes that it counts for in a buffer."""
-        return len(self.data) + len(self.step.encode()) + _ITEM_OVERHEAD
+        return len(self.data) + len(self.step.encode()) + ITEM_OVERHEAD
 
 
 class Buffer:
@@ -112,6 +112,11 @@ class Buffer:
         """Add a packed item of an attempt, and drop the oldest items beyond `STREAM_BYTES_MAX`."""
         step = f"{context.path}/{context.part}" if context.part else context.path
         pulse = context.pulse
+        if pulse.dropped:
+            self.drop_all()  # Dropped items must be older than all buffered ones.
+            self.added += pulse.dropped
+            self.dropped += pulse.dropped
+            pulse.dropped = 0
         if pulse.sources is None:
             pulse.sources = set()
         if not data:

@@ -12,7 +12,7 @@ from raftoral.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-SCOPES: Final = ("read", "values", "act", "operate", "admin")
+SCOPES: Final = ("read", "values", "act", "operate", "admin", "work")
 """The permissions that a token can grant. No scope includes another one."""
 
 

@@ -186,7 +186,7 @@ WITHOUT_FIELDS = """
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
     run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
-    check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence
+    check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
 """
 """The methods that return nothing, one value, or a list of any length."""
 

@@ -61,7 +61,7 @@ from raftoral.formats import NEWEST, OLDEST, supports
 from raftoral.ids import MANAGEMENT, NO_NODE, SLOTS, GroupId, Index, Millis, NodeId
 from raftoral.machines import commands, group_time
 from raftoral.machines.base import Unreadable
-from raftoral.machines.cluster import dev_clock, encryption_keys, tokens, zones
+from raftoral.machines.cluster import dev_clock, encryption_keys, offers, tokens, zones
 from raftoral.registry import accepted, catalog
 from raftoral.registry.canary import Outcomes
 from raftoral.registry.definition import Definition
@@ -109,7 +109,7 @@ class Deployed:
 
 @dataclass(frozen=True, slots=True)
 class TopologyChanged:
-    """A node joined, changed its address or is leaving, or a group's target members changed."""
+    """A node joined, changed its address or is leaving, or a group's target members or the offers changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -507,6 +507,16 @@ class Management:
                     return ["ok"], ()
                 case commands.AcceptCode() as accept:
                     return _accept_code(txn, accept)
+                case commands.SetOffers() as offered:
+                    if node(txn, offered.node) is not None:
+                        offers.set_for_node(txn, offered)
+                    return ["ok"], (TopologyChanged(),)
+                case commands.AddOffers() as added:
+                    offers.add_for_workers(txn, added)
+                    return ["ok"], (TopologyChanged(),)
+                case commands.ForgetOffers(name):
+                    offers.forget_for_workers(txn, name)
+                    return ["ok"], (TopologyChanged(),)
                 case commands.AddToken() as token:
                     tokens.add(txn, now - dev_clock.offset(txn), token)
                     return ["ok"], ()
@@ -894,6 +904,7 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
     for group in groups(txn):
         _forget_member(txn, group, node_id)
     accepted.forget_node(txn, node_id)
+    offers.forget_node(txn, node_id)
     return ["ok"], (TopologyChanged(), NodeForgotten(node_id))
 
 

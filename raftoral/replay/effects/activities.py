@@ -178,12 +178,14 @@ class Activity(Generic[P, R]):
         process: bool = False,
         queue: Queue | str | None = None,
         arguments: ArgumentForm | None = None,
+        remote: bool = False,
     ) -> None:
         if isinstance(function, staticmethod):
             function = function.__func__
         self.name = check_key(name)
         self.function = function
         self.process = process
+        self.remote = remote
         self.arguments = check_form(arguments)
         self.place = None if queue is None else place_in(queue)
         """The queue in which calls wait, with the default key and priority; None if there is no queue."""
@@ -262,6 +264,7 @@ def activity(
     process: bool = False,
     queue: Queue | str | None = None,
     arguments: ArgumentForm | None = None,
+    remote: bool = False,
 ) -> Callable[[Callable[P, R]], Activity[P, R]]: ...
 def activity(
     name: Any = None,
@@ -269,6 +272,7 @@ def activity(
     process: bool = False,
     queue: Queue | str | None = None,
     arguments: ArgumentForm | None = None,
+    remote: bool = False,
 ) -> Any:
     """Declare a function as the activity ``name``, for example ``@activity("payments.charge")``.
 
@@ -281,13 +285,18 @@ def activity(
     ``queue`` limits the calls across the whole cluster. It is a `Queue`, or the name of a queue that is declared
     elsewhere. `Compute.queue` overrides it for a single call.
 
+    With ``remote``, each attempt goes to any worker or node that registers the activity, and not to the run's owner.
+    Its arguments are serialized as with ``process``.
+
     ``arguments`` applies to calls by name, as from `.rwf`: ``"converted"`` validates plain data and converts it to
     the annotated types, and ``"plain"`` passes it unchanged. The default is that of the `Registry`.
     """
 
     def wrap(function: Callable[P, R]) -> Activity[P, R]:
         chosen = name if isinstance(name, str) else _default_name(function)
-        return Activity(chosen, function, process=process, queue=queue, arguments=arguments)
+        return Activity(
+            chosen, function, process=process, queue=queue, arguments=arguments, remote=remote
+        )
 
     return wrap if name is None or isinstance(name, str) else wrap(name)
 
@@ -330,6 +339,7 @@ class Invocation:
     place: Place | None = None
     unbound: bool = False
     errors: Mapping[str, Sequence[str]] | None = field(default=None, compare=False)
+    remote: bool = field(default=False, compare=False)
 
 
 def invocation_of(
@@ -345,7 +355,9 @@ def invocation_of(
         if fn.process:
             fn.check_process()
         unbound = fn.needs_object(args)
-        return Invocation(fn.name, args, named, fn.function, fn.process, fn.place, unbound)
+        return Invocation(
+            fn.name, args, named, fn.function, fn.process, fn.place, unbound, None, fn.remote
+        )
     fn = getattr(fn, ORIGINAL, fn)  # Workflow code sees guarded copies of functions.
     name = getattr(fn, "__qualname__", None)
     if name is None:

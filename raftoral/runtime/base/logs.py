@@ -70,7 +70,7 @@ def escape_record(record: logging.LogRecord) -> bool:
 class WithoutFrames(logging.Filter):
     """Turns the tracebacks of failed requests into text, because error trackers export the variables of frames."""
 
-    _LOGGERS: Final = ("raftoral.api", "raftoral.transport.rpc")
+    _LOGGERS: tuple[str, ...] = ("raftoral.api", "raftoral.transport.rpc")
 
     def install(self) -> None:
         """Filter until `remove`."""

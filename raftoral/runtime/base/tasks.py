@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, Unavailable
 from raftoral.groups.proposals import future_callback
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from raftoral.raft.messages import ConfChange
 
 log = logging.getLogger("raftoral.manager")
+
+POLL_INTERVAL_S: Final = 0.02
 
 
 class BackgroundTasks:
@@ -74,6 +76,16 @@ class BackgroundTasks:
         """Cancel all running tasks."""
         for task in list(self._running.values()):
             task.cancel()
+
+
+async def poll_until(condition: Callable[[], bool], seconds: float) -> None:
+    """Poll a condition until it holds, for at most ``seconds``."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + seconds
+    while not condition():
+        if loop.time() >= deadline:
+            break
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 async def _log_failure(name: str, work: Callable[[], Coroutine[object, object, object]]) -> None:

@@ -6,7 +6,15 @@ routes, OpenAPI, gRPC, scopes and the audit log are derived from them.
 
 from typing import Final
 
-from raftoral.runtime.operations import cluster, definitions, deletion, runs, schedules, streams
+from raftoral.runtime.operations import (
+    cluster,
+    definitions,
+    deletion,
+    runs,
+    schedules,
+    streams,
+    work,
+)
 from raftoral.runtime.operations.base import declared_in
 
-OPERATIONS: Final = declared_in(runs, streams, schedules, definitions, cluster, deletion)
+OPERATIONS: Final = declared_in(runs, streams, schedules, definitions, cluster, deletion, work)

@@ -201,6 +201,10 @@ class Call:
         """Return the scopes that these arguments need besides those of the operation."""
         return ""
 
+    def is_routine(self) -> bool:
+        """Return whether this call is too frequent for the audit log, unless it is refused as invalid."""
+        return False
+
     def with_ids(self, unique: Callable[[], str]) -> Self:
         """Return this call with any omitted ids generated, so that resending it has no further effect."""
         missing = {name: unique() for name in self.spec.ids if not vars(self)[name]}

@@ -20,7 +20,7 @@ from raftoral.runtime.views import (
     QueueView,
     TokenView,
 )
-from raftoral.security.tokens import checked_scopes, digest_of
+from raftoral.security.tokens import SCOPES, checked_scopes, digest_of
 
 _DURATION: Kind = get_args(Duration)[1]
 
@@ -33,6 +33,11 @@ def _check_scopes(value: object) -> list[str]:
     many = isinstance(value, Iterable) and not isinstance(value, str)
     check = arguments.list_of(arguments.TEXT).check if many else arguments.text
     return checked_scopes(check(value))
+
+
+def _write_scopes(scopes: list[str]) -> list[str]:
+    """Send all scopes as ``all``, since a node of an earlier release refuses those that it does not know."""
+    return ["all"] if scopes == [*SCOPES] else scopes
 
 
 def _check_replicas(value: object) -> int:
@@ -158,7 +163,7 @@ class AddToken(Operation[TokenView], route="POST /v1/tokens", scope="admin", bod
     """Add a token. The token is a long random string, and `digest` is its SHA-256 in hexadecimal."""
 
     digest: Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256, as 64 hexadecimal digits")]
-    scopes: Annotated[Any, Kind(_check_scopes, list[str])]
+    scopes: Annotated[Any, Kind(_check_scopes, list[str], _write_scopes)]
     name: Annotated[str, _matching(".{0,100}", "at most 100 printable characters")] = ""
     expires: Annotated[timedelta | str, _DURATION._replace(check=_check_lifetime)] = "90d"
 

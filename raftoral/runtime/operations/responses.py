@@ -271,3 +271,11 @@ class Revoked(SimpleNamespace):
     """The nodes that have not confirmed the revocation yet."""
 
     unconfirmed: Public[list[int]]
+
+
+@_response
+class Worked(SimpleNamespace):
+    """The response to a worker, and the node that has received its request."""
+
+    data: Public[bytes]
+    node: Public[int]

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from raftoral.replay.history import AttemptOutcome
     from raftoral.runtime.execution.activities.attempts import Attempts
     from raftoral.runtime.execution.activities.runners import Runner
+    from raftoral.runtime.execution.remote.turns import Turn
+    from raftoral.runtime.queues.permits import Permit
     from raftoral.values import Value
 
 
@@ -58,12 +60,14 @@ class Attempt:
 
     __slots__ = (
         "_attempts",
+        "arguments",
         "begun_at",
         "by_name",
         "call",
         "context",
         "done",
         "effect",
+        "interruption",
         "is_probe",
         "is_task_cancelled",
         "is_withdrawn",
@@ -75,6 +79,7 @@ class Attempt:
         "over",
         "packed",
         "pending_parts",
+        "permit",
         "preparation",
         "proposed_heartbeat",
         "refusal",
@@ -113,6 +118,11 @@ class Attempt:
         """The serialized result, once the activity has returned in this process."""
         self.pending_parts: dict[str, Future[None]] = {}
         """The parts that are waiting for their results to be settled."""
+        self.arguments = b""
+        """The packed arguments, if this process has taken the attempt from its owner."""
+        self.permit: Permit | Turn | None = None
+        self.interruption = ""
+        """Why a remote attempt has ended without an outcome; see `raftoral.owner.interruptions`."""
         self.is_probe = False
         """Whether this call only consults the table of a transactional step, and is no attempt of the step."""
         self.is_withdrawn = False
@@ -141,7 +151,7 @@ class Attempt:
 
     @property
     def waits_for(self) -> str:
-        """``worker process`` or ``thread`` if the attempt cannot start before it gets one, else an empty string."""
+        """``worker``, ``worker process`` or ``thread`` if the attempt needs one to start, else an empty string."""
         return self.runner.waits_for(self)
 
     def on_part_settled(self, part: str, refusal: RaftoralError | None = None) -> None:

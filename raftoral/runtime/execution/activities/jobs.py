@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from raftoral import wire
 from raftoral.codec import pack, unpack, unpack_trusted
 from raftoral.convert import EXACT_VALUES, fast, holds_objects, result_as
-from raftoral.convert.arguments import converted_parameters, map_arguments, read_argument
+from raftoral.convert.arguments import binds, converted_parameters, map_arguments, read_argument
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.interceptors import Attempting
 from raftoral.replay.context import ActivityContext
@@ -131,3 +131,18 @@ def read_arguments(
         return fast.read_unchecked(data, hints.get(name, Any), rules.values, name)
 
     return map_arguments(function, args, kwargs, convert)
+
+
+def restore_arguments(
+    function: Callable[..., Any], rules: Rules, packed: bytes, *, by_name: bool
+) -> Arguments:
+    """Reverse `pack_arguments` for a taker. The raw data of a call ``by_name`` stays raw, as on its owner."""
+    args, kwargs = split_arguments(packed)
+    if binds(function, args, kwargs):
+        return read_arguments(function, rules, args, kwargs, by_name=by_name, plain=by_name)
+
+    # A decorator supplies some arguments, so the annotations cannot be matched with the others.
+    def read(data: bytes) -> Any:
+        return fast.read_unchecked(data, Any, rules.values, "an argument")
+
+    return tuple(map(read, args)), {name: read(data) for name, data in kwargs.items()}

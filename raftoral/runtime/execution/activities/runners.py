@@ -103,6 +103,10 @@ class Runner:
         """Stop an attempt's code as far as possible. Return True if it will report no outcome."""
         return self.withdraw(attempt)
 
+    def measures_limits(self, attempt: Attempt) -> bool:
+        """Return whether this runner enforces an attempt's timeouts by itself."""
+        return False
+
     def is_terminated(self, attempt: Attempt) -> bool:
         """Return whether an attempt has died by a signal that may have been meant for its node."""
         return False

@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftoral.runtime.execution.driver.step_counts import attempt_states
+from raftoral.runtime.execution.remote.turns import Turn
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,6 +37,9 @@ def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
     cached = executor.cached.get(run_id)
     if cached is not None and cached.core.is_unrunnable(path):
         return "node that can run it"
+    turn = None if cached is None else cached.permits.get(path)
+    if isinstance(turn, Turn) and not (turn.held or turn in turn.backlog.queued):
+        return "worker"
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
 

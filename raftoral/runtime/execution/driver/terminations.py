@@ -88,7 +88,7 @@ class Terminations:
 
     def bar(self, run: Run, cached: CachedRun | None, fault: str) -> None:
         """Bar the steps of a run that has just been terminated. ``fault`` is why it was parked until then."""
-        if not transactional.DECLARED:
+        if not (transactional.DECLARED or self._fences.attempts.offers.has_transactional):
             return
         if cached is not None and (replay := cached.core.replay) is not None:
             is_current = not (replay.unfed or (cached.vault and cached.vault.backlog))

@@ -1,0 +1,111 @@
+"""A worker's requests over HTTP: those of its taker, and those for its application's databases."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftoral.client.clients import AsyncClient
+from raftoral.client.connection import Connection
+from raftoral.client.transport import HttpTransport
+from raftoral.codec import pack_message, unpack_message
+from raftoral.errors import RaftoralError, Unavailable
+from raftoral.runtime.base.background import Background
+from raftoral.runtime.control.receipts import Receipt
+from raftoral.runtime.execution.remote.enrolment import NEEDS_UPGRADE
+from raftoral.runtime.execution.remote.protocol import PROTOCOL, REQUEST_BYTES_MAX
+from raftoral.runtime.operations.work import Work
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Mapping, Sequence
+
+    from raftoral.client.wire import Address, Wire
+
+T = TypeVar("T")
+
+
+class WorkCalls:
+    """Implements `protocol.Call`. Each owner fails over by itself, so that a silent one does not move the others."""
+
+    def __init__(
+        self, nodes: Sequence[Address], wire: Wire, timeout: float, headers: Mapping[str, str]
+    ) -> None:
+        self._nodes, self._wire, self._timeout, self._headers = nodes, wire, timeout, headers
+        self._connections: dict[int, Connection] = {}
+        self._direct: dict[int, str] = {}
+        """The URL at which each node has just responded. Using it saves the forwarding."""
+
+    async def __call__(self, owner: int, kind: str, data: bytes, wait_s: float) -> bytes:
+        """Send one request."""
+        http = self._connections.get(owner) or self._connect(owner, owner % len(self._nodes))
+        try:
+            body = await HttpTransport(http).body_of(
+                Work(PROTOCOL, owner, kind, data, wait_s), wait_s
+            )
+        except RaftoralError as error:
+            if "this path does not exist" in str(error):
+                raise Unavailable(NEEDS_UPGRADE) from None
+            raise
+        if not (isinstance(body.get("data"), bytes) and isinstance(body.get("node"), int)):
+            raise Unavailable(f"the server at {http.url} is not a Raftoral node")
+        if body["node"] != owner:
+            self._direct[body["node"]] = http.url
+            if (url := self._direct.pop(owner, http.url)) != http.url:
+                self._connect(owner, [each.url for each in self._nodes].index(url))
+        return bytes(body["data"])
+
+    def _connect(self, owner: int, first: int) -> Connection:
+        nodes = [*self._nodes[first:], *self._nodes[:first]]
+        http = self._connections[owner] = Connection(
+            nodes, self._wire, self._timeout, 0, self._headers
+        )
+        return http
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._wire.close()
+
+
+class DatabaseClient(AsyncClient):
+    """What an `Attachment` needs of a node, for a worker. It also stands in for the node's `Receipts`."""
+
+    def __init__(self, url: str | Sequence[str], **options: Any) -> None:
+        super().__init__(url, **options)
+        self.background = Background(asyncio.get_running_loop().time)
+
+    async def with_receipts(self, work: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        """See `Local.with_receipts`."""
+        return await work(self)
+
+    async def report_redelivery(self) -> None:
+        """Do nothing: nodes wait only for their own databases."""
+
+    async def _outbox(self, *request: object) -> Any:
+        data, _ = await self._transport.call(
+            Work(PROTOCOL, 0, "outbox", pack_message([*request], REQUEST_BYTES_MAX))
+        )
+        return unpack_message(data)
+
+    async def cluster(self) -> Any:
+        """See `Receipts.cluster`."""
+        return await self._outbox("cluster")
+
+    async def receipt(self, run_id: str) -> Receipt:
+        """See `Receipts.receipt`."""
+        return Receipt(*await self._outbox("receipt", run_id))
+
+    async def restores(self) -> Any:
+        """See `Receipts.restores`."""
+        return dict(await self._outbox("restores"))
+
+    async def groups_of(self, run_ids: Sequence[str]) -> Any:
+        """See `Receipts.groups_of`."""
+        return await self._outbox("groups_of", *run_ids)
+
+    async def seal(self, payload: bytes) -> Any:
+        """See `Receipts.seal`."""
+        return await self._outbox("seal", bytes(payload))
+
+    async def open(self, payload: bytes) -> Any:
+        """See `Receipts.open`."""
+        return await self._outbox("open", bytes(payload))

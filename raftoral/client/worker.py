@@ -1,0 +1,273 @@
+"""`Worker`: a process that runs activities for a cluster, without joining it.
+
+Its sessions have their own thread and event loop, so that a busy application does not lose their leases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import secrets
+import socket
+import sys
+from contextlib import AsyncExitStack
+from contextvars import Context
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from raftoral.client.aio import AiohttpWire
+from raftoral.client.network import resolve
+from raftoral.client.wire import DEFAULT_URL, TransportWire
+from raftoral.client.work_calls import DatabaseClient, WorkCalls
+from raftoral.errors import Forbidden, RaftoralError, UsageError
+from raftoral.registry.app import Registry
+from raftoral.runtime.base.encryption import PrivateLogs
+from raftoral.runtime.execution.activities.attempts import Attempts
+from raftoral.runtime.execution.activities.processes import MAIN
+from raftoral.runtime.execution.remote.enrolment import RETRY_S, Enrolment
+from raftoral.runtime.execution.remote.protocol import SLOTS_MAX
+from raftoral.runtime.execution.remote.taker import Taker
+from raftoral.runtime.execution.remote.validation import NAME_LENGTH_MAX, is_name
+from raftoral.runtime.execution.threads import loop_in_thread, run_on_loop
+from raftoral.runtime.settings import STOP_GRACE_S
+from raftoral.system import cpu_count, require_unix
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Mapping, Sequence
+
+    import httpx
+
+log = logging.getLogger("raftoral.remote")
+
+SLOTS: Final = 64
+
+
+class Worker:
+    """Runs the activities of ``registry`` for a cluster: ``async with Worker(registry, urls) as worker: ...``.
+
+    It has no disk, port, vote or key, and its token needs the scope ``work``. Async activities run on the loop that
+    starts it. Workflows in the registry are ignored.
+
+    - ``url``: the HTTP API of any node or of a load balancer, or a list of them.
+    - ``slots``: how many steps it runs at once.
+    - ``name``: its name in `show` and in logs. Defaults to the host's name and the process id.
+    - ``stop_grace``: how many seconds its steps have to finish when it stops.
+    - ``activity_processes``, ``activity_process_max_calls``: as for `Node`.
+    - ``timeout``: the timeout for one response, in seconds. Keep it well below the nodes' ``takeover_after``.
+    - ``token``, ``tls``, ``headers``, ``proxy``, ``transport``: as for `AsyncClient`.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        url: str | Sequence[str] = DEFAULT_URL,
+        *,
+        slots: int = SLOTS,
+        name: str | None = None,
+        stop_grace: float = STOP_GRACE_S,
+        activity_processes: int | None = None,
+        activity_process_max_calls: int | None = None,
+        timeout: float = 3.0,
+        token: str | None = None,
+        tls: str | Path | None = None,
+        headers: Mapping[str, str] | None = None,
+        proxy: str | None = None,
+        transport: httpx.AsyncBaseTransport | None = None,
+    ) -> None:
+        if not (isinstance(registry, Registry) and registry.activities):
+            raise UsageError("a worker needs a Registry with at least one activity")
+        if type(slots) is not int or not 1 <= slots <= SLOTS_MAX:
+            raise UsageError(
+                f"slots must be a whole number from 1 to {SLOTS_MAX:,}, not {slots!r:.40}"
+            )
+        if name is not None and not is_name(name):
+            raise UsageError(
+                f"the name of a worker has 1 to {NAME_LENGTH_MAX} printable characters"
+            )
+        _check_count("activity_processes", activity_processes)
+        _check_count("activity_process_max_calls", activity_process_max_calls)
+        _check_seconds("stop_grace", stop_grace, 0)
+        _check_seconds("timeout", timeout, 0.1)
+        self.registry, self.slots, self.stop_grace = registry, slots, stop_grace
+        self._name = name
+        self._processes, self._max_calls = (
+            activity_processes or cpu_count(),
+            activity_process_max_calls,
+        )
+        options: dict[str, Any] = {"token": token, "tls": tls, "headers": headers, "proxy": proxy}
+        nodes, extra = resolve(url, **options, has_transport=transport is not None)
+        wire = AiohttpWire() if transport is None else TransportWire(transport)
+        self._calls = WorkCalls(nodes, wire, timeout, extra)
+        self._database_client = partial(DatabaseClient, url, **options, transport=transport)
+        self._linger_s = math.inf
+        """How long `stop` waits for code that ignores its interruption."""
+        self._resources: AsyncExitStack | None = None
+        self._enrolment: Enrolment | None = None
+
+    @property
+    def name(self) -> str:
+        """The worker's name."""
+        return self._name or f"{socket.gethostname()[:100]}:{os.getpid()}"
+
+    @property
+    def waiting(self) -> str:
+        """Why the worker has no contact with its cluster; empty if it has."""
+        return "it is not running" if self._enrolment is None else self._enrolment.waiting
+
+    async def start(self) -> Self:
+        """Start the worker, and return once the cluster has recorded its activities.
+
+        It waits indefinitely for the cluster, and logs why; use `asyncio.timeout` to set a limit. Raises
+        `Unauthenticated` or `Forbidden` if the token is refused.
+        """
+        require_unix()
+        if MAIN in sys.modules:
+            raise UsageError(
+                "this script starts a worker when an activity process imports it; start the worker under "
+                '`if __name__ == "__main__":`'
+            )
+        if self._resources is not None:
+            raise UsageError("this worker is already started")
+        self.registry.warn_of_unresolved_types()
+        self._loop, thread = loop_in_thread("raftoral-worker")
+        resources = self._resources = AsyncExitStack()
+        resources.callback(self._loop.close)
+        resources.callback(thread.join)
+        resources.callback(self._loop.call_soon_threadsafe, self._loop.stop)
+        resources.push_async_callback(lambda: self._call(self._close()))
+        self._private_logs = PrivateLogs()
+        resources.callback(self._private_logs.remove)
+        try:
+            await self._call(self._open(asyncio.get_running_loop()))
+        except BaseException:
+            await self._release()
+            raise
+        databases = asyncio.create_task(self._serve_databases(), context=Context())
+        resources.push_async_callback(asyncio.wait, [databases])
+        resources.callback(databases.cancel)
+        return self
+
+    async def failed(self) -> BaseException:
+        """Wait until the cluster refuses the worker, as when its token has expired, and return the error."""
+
+        async def wait() -> BaseException:
+            await asyncio.wait([self._running])
+            return self._running.exception() or AssertionError(
+                "an enrolment ends only with an error"
+            )
+
+        if self._enrolment is None:
+            raise UsageError("this worker is not running; use it inside `async with Worker(...)`")
+        error: BaseException = await self._call(wait())
+        return error
+
+    async def stop(self) -> None:
+        """Take no further steps, give those in flight ``stop_grace`` to finish, and interrupt the others.
+
+        A synchronous activity cannot be interrupted, so this waits for it. If you cancel `stop` or call it a second
+        time, the worker stops immediately.
+        """
+        try:
+            if self._enrolment is not None and not self._taker.is_draining:
+                await self._call(self._taker.drain(self.stop_grace, self._linger_s))
+        finally:
+            await self._release()
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    async def _release(self) -> None:
+        resources, self._resources = self._resources, None
+        if resources is not None:
+            await resources.aclose()
+
+    async def _serve_databases(self) -> None:
+        """Deliver the outboxes and purge the tables of the application's databases, if the token allows that."""
+        attachments = [
+            each for each in self.registry.attachments() if getattr(each, "has_work", True)
+        ]
+        if not attachments:
+            return
+        async with self._database_client() as client:
+            while True:
+                try:
+                    await client.cluster()
+                    break
+                except Forbidden as error:
+                    log.warning(
+                        "this worker leaves the outbox and the purge to other processes: %s", error
+                    )
+                    return
+                except RaftoralError:
+                    await asyncio.sleep(RETRY_S)
+            await asyncio.gather(*(each.serve(client) for each in attachments))
+
+    # -------------------------------------------------------------- on the worker's loop
+    async def _call(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return await asyncio.wrap_future(run_on_loop(work, self._loop))
+
+    async def _open(self, application: asyncio.AbstractEventLoop) -> None:
+        attempts = Attempts(
+            self.registry,
+            application,
+            self.slots,
+            self._processes,
+            str(Path.cwd()),
+            None,
+            self._max_calls,
+        )
+        self._taker = Taker(
+            self.registry,
+            attempts,
+            self._calls,
+            secrets.token_hex,
+            name=self.name,
+            slots=self.slots,
+            processes=self._processes,
+        )
+        self._taker.on_encrypted = self._private_logs.install
+        self._enrolment = Enrolment(self._taker, self.registry.queues.values())
+        self._running = asyncio.create_task(self._enrolment.run())
+        ready = asyncio.create_task(self._enrolment.is_ready.wait())
+        await asyncio.wait([self._running, ready], return_when=asyncio.FIRST_COMPLETED)
+        if self._running.done():
+            self._running.result()
+        self._running.add_done_callback(_log_refusal)
+
+    async def _close(self) -> None:
+        if self._enrolment is not None:
+            self._enrolment = None
+            self._taker.close()
+            self._taker.attempts.close()
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._calls.close()
+
+
+def _log_refusal(task: asyncio.Task[None]) -> None:
+    if not task.cancelled():
+        log.error("this worker gets no further steps: %s", task.exception())
+
+
+def _check_count(option: str, value: object) -> None:
+    if value is not None and (type(value) is not int or value < 1):
+        raise UsageError(f"{option} must be a whole number, 1 or more, not {value!r:.40}")
+
+
+def _check_seconds(option: str, value: object, least: float) -> None:
+    if (
+        isinstance(value, bool)
+        or not isinstance(value, int | float)
+        or not least <= value < math.inf
+    ):
+        raise UsageError(
+            f"{option} must be a number of seconds, {least:g} or more, not {value!r:.40}"
+        )

@@ -1,0 +1,74 @@
+"""The offers of nodes and workers, stored in group 0; see `raftoral.registry.offers`.
+
+Storage keys: ``offers/node/<id>`` all that a node registers, ``offers/worker/<activity>`` the workers' offers of an
+activity, one for each signature, newest first. To `apply`, an offer is opaque.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.errors import UsageError
+from raftoral.ids import NodeId
+from raftoral.registry.offers import NodeOffers, Offer, read_offer
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.commands import AddOffers, SetOffers
+
+_NODES: Final = b"offers/node/"
+WORKERS: Final = b"offers/worker/"
+
+SIGNATURES_MAX: Final = 16
+"""How many signatures of one activity are kept for workers."""
+
+
+def of_nodes(reader: Reader) -> dict[NodeId, NodeOffers]:
+    """Return what each node has recorded."""
+    found = {}
+    for key, data in reader.scan(_NODES):
+        offers, workflows = unpack_record(data)
+        found[NodeId(int.from_bytes(key[len(_NODES) :], "big"))] = NodeOffers(
+            {each.name: each for each in map(read_offer, offers)}, frozenset(workflows)
+        )
+    return found
+
+
+def of_workers(reader: Reader) -> list[Offer]:
+    """Return the workers' offers, by activity and then newest first."""
+    return [
+        read_offer(offer) for _, data in reader.scan(WORKERS) for _, offer in unpack_record(data)
+    ]
+
+
+def set_for_node(txn: Transaction, command: SetOffers) -> None:
+    """Replace a node's offers."""
+    txn.put(
+        _NODES + command.node.to_bytes(4, "big"), pack_record([command.offers, command.workflows])
+    )
+
+
+def forget_node(txn: Transaction, node: NodeId) -> None:
+    """Delete the offers of a node that has left."""
+    if txn.get(key := _NODES + node.to_bytes(4, "big")) is not None:
+        txn.delete(key)
+
+
+def add_for_workers(txn: Transaction, command: AddOffers) -> None:
+    """Make each offer the newest of its activity."""
+    if not len(command.names) == len(command.signatures) == len(command.offers):
+        raise UsageError("each offer has one name and one signature")
+    for name, signature, offer in zip(
+        command.names, command.signatures, command.offers, strict=True
+    ):
+        stored = txn.get(key := WORKERS + name.encode())
+        others = [
+            each for each in (unpack_record(stored) if stored else ()) if each[0] != signature
+        ]
+        txn.put(key, pack_record([[signature, offer], *others][:SIGNATURES_MAX]))
+
+
+def forget_for_workers(txn: Transaction, name: str) -> None:
+    """Delete the workers' offers of an activity."""
+    txn.delete(WORKERS + name.encode())

@@ -1,0 +1,318 @@
+"""The runner of remote attempts: it gives a node's steps to the takers that have sessions with it.
+
+Nothing here is stored, so an attempt ends with its owner.
+
+Invariants:
+
+- A job is given to one session, once.
+- A job's turn and permit are released only at its `Exit`, or `MARGIN_S` after its taker's lease has ended.
+- A refused request changes nothing, and renews no lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from contextlib import suppress
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import Forbidden, SessionEnded, Unavailable
+from raftoral.owner import interruptions
+from raftoral.runtime.execution.activities.runners import Runner
+from raftoral.runtime.execution.remote import protocol, validation
+from raftoral.runtime.execution.remote.sessions import RemoteJob, Session
+from raftoral.runtime.execution.remote.turns import Backlog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from raftoral.registry.offers import Shape
+    from raftoral.runtime.execution.activities.attempt import Attempt
+    from raftoral.runtime.execution.activities.attempts import Attempts
+
+log = logging.getLogger("raftoral.remote")
+
+MARGIN_S: Final = 2.0
+"""How much longer than its taker an owner keeps a lease."""
+
+RESERVED_S: Final = 0.05
+"""How long a job is reserved for the least loaded taker, so that a fan-out spreads, and wakes no more than it needs."""
+
+LINGER_S: Final = 0.02
+INVITATION_S: Final = 0.1
+SESSIONS_MAX: Final = 4_096
+OUTBOX_BYTES_MAX: Final = 64 * 1024 * 1024
+
+
+class Dispatcher(Runner):
+    """The sessions and the remote steps of one node. Call all methods on the node's loop."""
+
+    def __init__(
+        self,
+        attempts: Attempts,
+        lease_s: float,
+        unique: Callable[[], str],
+        invite: Callable[[Shape], bool],
+    ) -> None:
+        """``invite`` has the nodes that can run a shape open sessions, and returns whether it has called any."""
+        super().__init__(attempts.sink)
+        self.lease_s = lease_s
+        self.sessions: dict[str, Session] = {}
+        self.backlogs: dict[Shape, Backlog] = {}
+        self.refused: set[str] = set()
+        """The activities of which a taker has refused a step."""
+        self._attempts, self._loop = attempts, attempts.loop
+        self._unique, self._invite = unique, invite
+        self._numbers = count(1)
+        self._changed: dict[Backlog, None] = {}
+
+    def demand(self) -> Counter[str]:
+        """Count, by activity, the steps and probes that wait for a taker or run at one."""
+        found = Counter[str]()
+        for shape, each in self.backlogs.items():
+            found[shape.activity] += each.waiting + each.granted + len(each.probes)
+        return found
+
+    # -------------------------------------------------------------- the interface of `Runner`
+    def run(self, attempt: Attempt, prepared: bytes) -> None:
+        """Make an attempt available to the takers."""
+        backlog = self.backlog_of(self._attempts.offers.required_shape(attempt.effect.call))
+        shape = backlog.shape
+        job = attempt.job = RemoteJob(next(self._numbers), attempt, prepared, shape)
+        if attempt.is_probe:
+            attempt.begun_at = self._loop.time()  # Its limit includes the wait for a taker.
+            job.move_to(backlog.probes)
+            for each in backlog.sessions:
+                each.has_news.set()
+        elif len(backlog.sessions) > 1:
+            best = min(
+                backlog.sessions,
+                key=lambda each: (
+                    each.is_slow,
+                    each.load(shape),
+                    each.last_orders is not None,
+                    each.heard_at,
+                ),
+            )
+            job.move_to(best.reserved[best.pool_of(shape)])
+            best.announce(shape)
+            self._loop.call_later(RESERVED_S, self._end_reservation, job, best)
+        else:
+            self._share(job)
+
+    def _end_reservation(self, job: RemoteJob, session: Session) -> None:
+        if job.waits_in is session.reserved[session.pool_of(job.shape)]:
+            session.is_slow = True
+            self._share(job)
+
+    def _share(self, job: RemoteJob) -> None:
+        backlog = self.backlog_of(job.shape)
+        job.move_to(backlog.jobs)
+        for each in backlog.sessions:
+            each.announce(job.shape)
+
+    def measures_limits(self, attempt: Attempt) -> bool:
+        """Return True unless it is a probe: the taker knows when the function was called."""
+        return not attempt.is_probe
+
+    def waits_for(self, attempt: Attempt) -> str:
+        """Return ``worker`` until a taker has the attempt."""
+        return "worker" if attempt.job and attempt.job.waits_in is not None else ""
+
+    def withdraw(self, attempt: Attempt) -> bool:
+        """See `Runner.withdraw`."""
+        if not self.waits_for(attempt):
+            return False
+        attempt.job.move_to(None)
+        attempt.job = None
+        self._sink.report_exit(attempt)
+        return True
+
+    def request_stop(self, attempt: Attempt, *, cut: bool) -> None:
+        """See `Runner.request_stop`."""
+        if (job := attempt.job) and job.session:
+            job.session.check_awaited(job)
+            job.session.send(protocol.Stop(job.number, cut))
+
+    def cancel(self, attempt: Attempt) -> bool:
+        """Have the taker abandon the attempt."""
+        self.withdraw(attempt)
+        if (job := attempt.job) and not (job.has_ended or job.is_abandoned):
+            job.is_abandoned, job.is_awaited = True, False
+            job.session.send(protocol.Abandon(job.number))
+        return True
+
+    def end_if_blocked(self, attempt: Attempt, parts: Collection[str]) -> None:
+        """Leave the decision to the taker, which knows the parts in progress."""
+        if (job := attempt.job) and job.session:
+            for part in sorted({*parts} - job.blocked_parts):
+                job.blocked_parts.add(part)
+                job.session.send(protocol.EndAt(job.number, part))
+
+    # -------------------------------------------------------------- turns
+    def backlog_of(self, shape: Shape) -> Backlog:
+        """Return the backlog of a shape. One that is empty is dropped at the next tick."""
+        if (backlog := self.backlogs.get(shape)) is None:
+            backlog = self.backlogs[shape] = Backlog(shape, self._loop.time(), self._grant_soon)
+            self._match(backlog)
+            if self._invite(shape) and not backlog.sessions:
+                backlog.starts_at = self._loop.time() + INVITATION_S
+                self._loop.call_later(INVITATION_S, backlog.grant)
+        return backlog
+
+    def _match(self, backlog: Backlog) -> None:
+        sessions = [each for each in self.sessions.values() if each.accepts(backlog.shape)]
+        backlog.set_sessions(sessions, self._loop.time())
+        for each in sessions:
+            each.backlogs[backlog] = None
+
+    def _grant_soon(self, backlog: Backlog) -> None:
+        if not self._changed:
+            self._loop.call_soon(self._grant)
+        self._changed[backlog] = None
+
+    def _grant(self) -> None:
+        changed, self._changed = self._changed, {}
+        with self._attempts.phases:
+            for backlog in changed:
+                if self._loop.time() >= backlog.starts_at:
+                    backlog.grant()
+
+    def reconsider(self, activities: Collection[str]) -> None:
+        """Have the runs that wait for these activities decide again, because their offers have changed."""
+        with self._attempts.phases:
+            for backlog in [*self.backlogs.values()]:
+                if backlog.shape.activity in activities:
+                    backlog.revoke()
+
+    def tick(self) -> None:
+        """End the sessions whose leases are over, and look for takers."""
+        for session in [*self.sessions.values()]:
+            is_silent = self._loop.time() - session.heard_at > self.lease_s + MARGIN_S
+            if is_silent or session.outbox.size > OUTBOX_BYTES_MAX:
+                level = logging.WARNING if session.jobs else logging.INFO
+                log.log(
+                    level,
+                    "lost contact with %s, which had %d steps of this node",
+                    session.name,
+                    len(session.jobs),
+                )
+                self._end(session, interruptions.WORKER_LOST)
+            for job in session.jobs.values():
+                if job.has_ended:
+                    session.check_awaited(job)
+        for shape, backlog in [*self.backlogs.items()]:
+            if backlog.needs_taker:
+                self._invite(shape)
+            elif not backlog.queued:
+                del self.backlogs[shape]
+                for session in backlog.sessions:
+                    del session.backlogs[backlog]
+            for job in [] if backlog.sessions else [*backlog.jobs]:
+                self._attempts.withdraw(job.attempt)  # It waits unclaimed for the next taker.
+
+    # -------------------------------------------------------------- sessions
+    def open(self, request: protocol.Open, caller: str, node: int) -> Session:
+        """Start a session for ``caller``, which is the ``node`` with that id, or a worker if that is 0."""
+        validation.check_open(request)
+        for each in self.sessions.values():
+            if (each.nonce, each.caller, each.node) == (request.nonce, caller, node):
+                each.heard_at = self._loop.time()
+                return each
+        if len(self.sessions) >= SESSIONS_MAX:
+            raise Unavailable(
+                f"this node serves {SESSIONS_MAX:,} workers, which is the limit"
+            ).quoting("")
+        key = self._unique()
+        session = self.sessions[key] = Session(key, request, caller, node, self._sink)
+        for backlog in self.backlogs.values():
+            if session.accepts(backlog.shape):
+                self._match(backlog)
+        return session
+
+    def _find(self, key: str, caller: str) -> Session:
+        if (session := self.sessions.get(key)) is None:
+            raise SessionEnded(
+                "this session has ended, so its reports no longer count; open a new one"
+            ).quoting("")
+        if session.caller != caller:
+            raise Forbidden("this session belongs to another token or certificate").quoting("")
+        return session
+
+    async def wait(self, request: protocol.Wait, caller: str, seconds: float) -> protocol.News:
+        """Renew a lease, and return once there is news, or after ``seconds``."""
+        session = self._find(request.session, caller)
+        arrived_at = session.heard_at = self._loop.time()
+        await _wait_for(session.has_news, min(seconds, protocol.WAIT_S))
+        return self._find(request.session, caller).news([], arrived_at)
+
+    async def exchange(self, request: protocol.Exchange, caller: str) -> protocol.News:
+        """Renew a lease, apply the reports, and return the next orders."""
+        session = self._find(request.session, caller)
+        if request != session.last:
+            self._accept(session, request)
+        arrived_at = session.heard_at = self._loop.time()
+        if request.state == "closed":
+            self._end(session, interruptions.WORKER_STOPPED)
+            return session.news([], arrived_at)
+        if session.last_orders is None and self._should_linger(session, request):
+            session.has_job.clear()
+            await _wait_for(session.has_job, LINGER_S)
+            if self._find(request.session, caller).last != request:
+                raise protocol.invalid(f"exchange {request.number} is over")
+        if session.last_orders is None:
+            session.take(request.take)
+            session.last_orders = session.outbox.take()
+        return session.news(session.last_orders, arrived_at)
+
+    def _accept(self, session: Session, request: protocol.Exchange) -> None:
+        expected = session.last.number + 1 if session.last else 1
+        if request.number != expected or session.last_orders is None:
+            raise protocol.invalid(
+                f"exchange {request.number} is out of order; the next is {expected}"
+            )
+        reports = validation.checked_reports(request, session.jobs)
+        session.last, session.last_orders, session.is_slow = request, None, False
+        for report in reports:
+            if isinstance(report, protocol.Refused):
+                self.refused.add(session.jobs[report.job].shape.activity)
+            session.apply(report)
+        if request.state != "open":
+            self._drain(session)
+
+    def _should_linger(self, session: Session, request: protocol.Exchange) -> bool:
+        """Return whether a job is likely to appear at once: a run's next step, or one that gets a released turn."""
+        if (
+            not any(request.take)
+            or session.outbox.size
+            or any(map(session.available, protocol.POOLS))
+        ):
+            return False
+        return request.lingers or any(each.waiting for each in session.backlogs)
+
+    def _drain(self, session: Session) -> None:
+        """Give a session no further jobs."""
+        session.is_draining = True
+        while session.backlogs:
+            self._match(session.backlogs.popitem()[0])
+        for job in [each for jobs in session.reserved for each in jobs]:
+            self._share(job)
+
+    def _end(self, session: Session, cause: str) -> None:
+        del self.sessions[session.key]
+        self._drain(session)
+        session.interrupt_all(cause)
+        session.close()
+
+    def close(self) -> None:
+        """End all sessions. Their jobs keep their permits, since their takers may not learn of this in time."""
+        while self.sessions:
+            self.sessions.popitem()[1].close()
+
+
+async def _wait_for(event: asyncio.Event, seconds: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

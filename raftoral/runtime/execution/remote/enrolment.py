@@ -1,0 +1,75 @@
+"""Keeps a worker known to its cluster: records its offers, and opens a session with every node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record
+from raftoral.errors import RaftoralError
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote.link import REFUSALS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.replay.effects import Queue
+    from raftoral.runtime.execution.remote.taker import Taker
+
+log = logging.getLogger("raftoral.remote")
+
+POLL_S: Final = 4.0
+RETRY_S: Final = 1.0
+
+NEEDS_UPGRADE: Final = (
+    f"the cluster cannot use workers yet: {upgrade_required_message(first_format('addoffers'))}"
+)
+
+
+class Enrolment:
+    """The part of a worker that a node's taker does not need. Call all methods on the taker's loop."""
+
+    def __init__(self, taker: Taker, queues: Iterable[Queue]) -> None:
+        self.waiting = "it is starting"
+        """Why the worker has no contact with its cluster; empty if it has."""
+        self.is_ready = asyncio.Event()
+        """Set once its offers are recorded."""
+        self._taker = taker
+        self._queues = [(each.name, str(each.limits)) for each in queues]
+        self._digest = b""
+
+    async def run(self) -> None:
+        """Work until cancelled. Raises the error with which the cluster refuses this worker, such as `Forbidden`."""
+        while True:
+            try:
+                nodes = await self._refresh()
+            except REFUSALS:
+                raise
+            except RaftoralError as error:
+                if str(error) != self.waiting:
+                    log.warning("this worker is waiting: %s", error)
+                self.waiting = str(error)
+                await asyncio.sleep(RETRY_S)
+                continue
+            if self.waiting:
+                log.info("this worker is ready")
+            self.waiting = ""
+            self.is_ready.set()
+            for _ in range(round(POLL_S / RETRY_S)):
+                for node in nodes:
+                    self._taker.connect(node)
+                await asyncio.sleep(RETRY_S)
+
+    async def _refresh(self) -> list[int]:
+        """Return the cluster's nodes, after offering the activities if the cluster may lack them."""
+        taker = self._taker
+        directory = protocol.read(protocol.Directory, await taker.call(0, "nodes", b"", 0))
+        if directory.digest != self._digest and not taker.is_draining:
+            request = protocol.Announcement(taker.offers, self._queues, not self.is_ready.is_set())
+            directory = protocol.read(
+                protocol.Directory, await taker.call(0, "offer", pack_record(request), 0)
+            )
+            self._digest = directory.digest
+        return directory.nodes

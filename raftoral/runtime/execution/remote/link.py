@@ -1,0 +1,271 @@
+"""A taker's side of one session.
+
+The lease counts from the sending of the last request that got a response, so it ends before the owner's does. A broken
+connection ends nothing: a request is repeated for as long as the lease lasts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import defaultdict
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from raftoral.codec import pack_record
+from raftoral.errors import (
+    Forbidden,
+    InvalidInput,
+    LimitExceeded,
+    RaftoralError,
+    SessionEnded,
+    Unauthenticated,
+)
+from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote.protocol import POOLS
+from raftoral.runtime.execution.remote.taken import TakenJob
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Sequence
+
+    from raftoral.runtime.execution.remote.taker import Taker
+
+log = logging.getLogger("raftoral.remote")
+
+REFUSALS: Final = (Forbidden, InvalidInput, LimitExceeded, Unauthenticated)
+"""The errors after which repeating a request cannot help."""
+
+OPEN_S: Final = 10.0
+RETRY_S: Final = 0.2
+TICK_S: Final = 1.0
+POLL_S: Final = 0.5
+"""The least time between waits without news. A node that has too many waits responds at once."""
+
+STALLED_S: Final = 0.5
+"""After an exchange has taken this long, its owner's backlog no longer holds back the jobs of others."""
+
+
+class Link:
+    """The session with one owner. Call all methods on the taker's loop."""
+
+    def __init__(self, taker: Taker, owner: int) -> None:
+        self.taker, self.owner, self.loop = taker, owner, taker.attempts.loop
+        self.session = ""
+        self.jobs: dict[int, TakenJob] = {}
+        self.reserved = (0, 0)
+        """The slots that the exchange in flight may fill."""
+        self.is_closed = False
+        self.is_leaving = False
+        """Whether to end the session once all reports are sent."""
+        self._news = protocol.News(0, [], False, [(0, 0), (0, 0)], [])
+        self._outbox = protocol.Outbox()
+        self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
+        self._with_items: dict[TakenJob, None] = {}
+        self._just_freed = [0, 0]
+        self._due = asyncio.Event()
+        self._lease_s = 0.0
+        self._used_at = self.loop.time()
+        self._until = self._used_at + OPEN_S
+        self._exchanging_since = math.inf
+        self._tasks: list[asyncio.Task[None]] = []
+        self._spawn(self._run())
+        self._spawn(self._watch())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.append(self.loop.create_task(work))
+        self._tasks[-1].add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not self.is_closed:
+            is_routine = isinstance(error, SessionEnded) and not self.jobs
+            log.log(
+                logging.DEBUG if is_routine else logging.WARNING,
+                "the session with node %d has ended, and %d steps are abandoned: %s",
+                self.owner,
+                len(self.jobs),
+                error,
+                exc_info=None if isinstance(error, RaftoralError) else error,
+            )
+        self.close()
+
+    def close(self) -> None:
+        """End the session here, and abandon its jobs. Each keeps its slot until its code has stopped."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        del self.taker.links[self.owner]
+        for task in self._tasks:
+            task.cancel()
+        for job in [*self.jobs.values()]:
+            job.abandon()
+            job.close()
+        self.taker.wake()
+
+    # -------------------------------------------------------------- called by jobs and the taker
+    def wake(self) -> None:
+        """Check whether an exchange is needed."""
+        self._due.set()
+
+    def send(self, report: protocol.Report, delay_s: float = 0.0) -> None:
+        """Queue a report, and start an exchange within ``delay_s``."""
+        self._outbox.add(report)
+        if delay_s:
+            self.loop.call_later(delay_s, self.wake)
+        else:
+            self.wake()
+
+    def on_items(self, job: TakenJob, delay_s: float) -> None:
+        """Send a job's items soon. They stay in its bounded buffer while the outbox is full."""
+        self._with_items[job] = None
+        self.loop.call_later(delay_s, self.wake)
+
+    def on_exit(self, job: TakenJob) -> None:
+        """Release the slot of a job whose code has stopped."""
+        del self.jobs[job.number]
+        self._used_at = self.loop.time()
+        if not job.attempt.is_probe:
+            self.taker.running[job.pool] -= 1
+            self._just_freed[job.pool] += 1
+        self.send(protocol.Exit(job.number))
+        self.taker.wake()
+
+    def backlog(self, pool: bool) -> tuple[int, int]:
+        """Return how many more jobs the owner has for a pool, and when the oldest was requested."""
+        size, since = self._news.backlog[pool]
+        is_stalled = self.loop.time() - self._exchanging_since > STALLED_S
+        return 0 if is_stalled else max(0, size - self.reserved[pool]), since
+
+    # -------------------------------------------------------------- the lease
+    async def _watch(self) -> None:
+        while True:
+            now = self.loop.time()
+            ends = [self._until, *(each.permitted_until for each in self.jobs.values())]
+            await asyncio.sleep(min([TICK_S, *(end - now + 0.001 for end in ends if end > now)]))
+            self._check_lease()
+            for job in [*self.jobs.values()]:
+                job.tick()
+            self.wake()
+
+    def _check_lease(self) -> None:
+        if self.loop.time() >= self._until:
+            raise SessionEnded(
+                "it has not responded within the lease. If an activity here holds the GIL, declare it with "
+                "process=True; otherwise check that node and the network"
+            )
+
+    async def _call(
+        self, kind: str, request: Sequence[Any], wait_s: float = 0.0
+    ) -> tuple[bytes, float]:
+        """Repeat a request until it has a response. Return that, and when the request was last sent."""
+        data = pack_record(request)
+        while True:
+            sent_at = self.loop.time()
+            try:
+                response = await self.taker.call(self.owner, kind, data, wait_s)
+            except (SessionEnded, *REFUSALS):
+                raise
+            except RaftoralError as error:
+                log.debug("node %d: %s", self.owner, error)
+                wait_s = 0.0  # The lost response may have had news.
+                await asyncio.sleep(RETRY_S if self.session else TICK_S)
+            else:
+                self._check_lease()
+                return response, sent_at
+
+    def _receive(self, response: bytes, sent_at: float) -> bool:
+        """Renew the leases and execute the orders. Return whether more orders are ready."""
+        news = protocol.read(protocol.News, response)
+        self._until = max(self._until, sent_at + self._lease_s)
+        self._news = max(self._news, news._replace(orders=[]))
+        permits = {number: sent_at + ms / 1000 for number, ms in news.permits}
+        for number, until in permits.items():
+            if (job := self.jobs.get(number)) is not None:
+                job.permitted_until = max(job.permitted_until, until)
+        for data in news.orders:
+            order: protocol.Order = protocol.decode(protocol.ORDERS, data)
+            if (job := self.jobs.get(order.job)) is not None:
+                job.handle(order)
+            elif isinstance(order, protocol.Known):
+                self._known[order.job][order.part] = order.event
+            elif isinstance(order, protocol.Run):
+                self._start(order, permits.get(order.job, math.inf))
+        return news.has_orders
+
+    def _start(self, order: protocol.Run, permitted_until: float) -> None:
+        taker, known = self.taker, self._known.pop(order.job, {})
+        activity = taker.activities[order.request.activity]
+        if taker.is_draining or self.loop.time() >= permitted_until:
+            self.send(protocol.Interrupted(order.job, "withdrawn"))
+            self.send(protocol.Exit(order.job))
+            return
+        job = self.jobs[order.job] = TakenJob(self, order, activity, known)
+        job.permitted_until = permitted_until
+        if not order.is_probe:
+            taker.running[job.pool] += 1
+            slots, processes = (max(0, self.reserved[pool] - (pool == job.pool)) for pool in POOLS)
+            self.reserved = slots, processes
+
+    # -------------------------------------------------------------- requests
+    async def _run(self) -> None:
+        """Open the session, then do one exchange at a time until it is closed."""
+        response, sent_at = await self._call("open", self.taker.opening())
+        self.session, lease_ms, is_encrypted = protocol.read(protocol.Opened, response)
+        self._lease_s = lease_ms / 1000
+        self._until = sent_at + self._lease_s
+        if is_encrypted:
+            self.taker.on_encrypted()
+        self._spawn(self._listen())
+        state = "open"
+        for number in count(1):
+            while (request := self._next_exchange(number, state)) is None:
+                self._due.clear()
+                await self._due.wait()
+            self._exchanging_since, state = self.loop.time(), request.state
+            response, sent_at = await self._call("exchange", request)
+            if state == "closed":
+                return
+            self._exchanging_since = math.inf
+            if not self._receive(response, sent_at):
+                self.reserved = (0, 0)
+            self.taker.wake()
+
+    def _next_exchange(self, number: int, last_state: str) -> protocol.Exchange | None:
+        """Build the next exchange and reserve its slots, or return None if there is no reason for one."""
+        while self._with_items and self._outbox.size < protocol.BATCH_BYTES:
+            del self._with_items[job := next(iter(self._with_items))]
+            job.flush_items()
+        reports, take = self._outbox.take(), (0, 0)
+        # A job that is given but did not fit into the last response still has its reservation.
+        has_orders = self._news.has_orders or any(self.reserved)
+        if not (self._outbox.size or any(self.reserved)):
+            take = self.reserved = self.taker.share_for(self, self._just_freed)
+        lingers, self._just_freed = any(self._just_freed) and not self.jobs, [0, 0]
+        state: Literal["open", "draining", "closed"] = (
+            "draining" if self.taker.is_draining else "open"
+        )
+        is_idle = not self.jobs and self.loop.time() - self._used_at > self.taker.idle_s
+        if (self.is_leaving or is_idle) and not (self._outbox.size or has_orders or any(take)):
+            state = "closed"
+        if reports or any(take) or has_orders or state != last_state:
+            return protocol.Exchange(self.session, number, reports, take, lingers, state)
+        return None
+
+    async def _listen(self) -> None:
+        wait_s, empty = 0.0, 0
+        while True:
+            before = self._news
+            response, sent_at = await self._call("wait", protocol.Wait(self.session), wait_s)
+            self._receive(response, sent_at)
+            self.taker.wake()
+            has_news = self._news.has_orders or self._news.serial > before.serial + 1
+            is_early = self.loop.time() - sent_at < POLL_S
+            empty = (
+                empty + 1
+                if wait_s and is_early and not has_news and self._news.backlog == before.backlog
+                else 0
+            )
+            if empty > 1:
+                await asyncio.sleep(POLL_S)
+            wait_s = protocol.WAIT_S

@@ -1,0 +1,166 @@
+"""Records offers in group 0, and keeps a node's index of them current."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import pack_record
+from raftoral.errors import LimitExceeded, RaftoralError, UsageError
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.cluster import management, offers
+from raftoral.machines.commands import AddOffers, ForgetOffers, SetOffers
+from raftoral.registry.offers import NodeOffers, offers_of
+from raftoral.replay.effects.base import check_key
+from raftoral.replay.effects.queues import Limits
+from raftoral.runtime.execution.remote import protocol, validation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from raftoral.registry.app import Registry
+    from raftoral.registry.offers import Offer, Offers
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.queues.declarations import Declarations
+
+log = logging.getLogger("raftoral.remote")
+
+ACTIVITIES_MAX: Final = 10_000
+QUEUES_MAX: Final = 1_000
+"""How many activities all workers together may offer, and how many queues one may declare."""
+
+RETRY_S: Final = 1.0
+
+
+class Offering:
+    """The offers, as one node knows them. Call all methods on the node's loop."""
+
+    def __init__(
+        self, routing: Routing, declarations: Declarations, registry: Registry, index: Offers
+    ) -> None:
+        self.of_workers: list[Offer] = []
+        self.on_change: Callable[[Collection[str], bool], None] = lambda _names, _is_wider: None
+        """Receives the activities whose offers have changed, and whether that may let parked runs continue."""
+        self._routing, self._declarations = routing, declarations
+        self._registry, self._index = registry, index
+        self._own = self._registered()
+        self._digest = b""
+        self._may_record = False
+        self._recording: asyncio.Task[None] | None = None
+        self.refresh()
+
+    def _registered(self) -> NodeOffers:
+        return NodeOffers(
+            offers_of(self._registry), frozenset(name for name, _ in self._registry.workflows)
+        )
+
+    def offer_own(self) -> None:
+        """Record this node's offers in the background. Call it once its code is accepted, and after each change."""
+        self._own, self._may_record = self._registered(), True
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Read the offers again, after a change in group 0."""
+        routing, index = self._routing, self._index
+        if not routing.supports(SetOffers.tag):
+            return
+        before, was_elsewhere = index.by_name, self._signatures_elsewhere()
+        self.of_workers = offers.of_workers(routing.topology)
+        self._digest = sha256(pack_record(self.of_workers)).digest()
+        index.update(
+            routing.node, self._own.activities, offers.of_nodes(routing.topology), self.of_workers
+        )
+        if changed := {name for name, _ in before.items() ^ index.by_name.items()}:
+            self.on_change(changed, not self._signatures_elsewhere() <= was_elsewhere)
+        if (
+            self._may_record
+            and not self._is_recorded()
+            and (self._recording is None or self._recording.done())
+        ):
+            self._recording = asyncio.get_running_loop().create_task(self._record())
+
+    def _signatures_elsewhere(self) -> set[object]:
+        index = self._index
+        return {(name, each.parameters) for name in index.elsewhere for each in index.by_name[name]}
+
+    def _is_recorded(self) -> bool:
+        return self._index.by_node.get(self._routing.node) == self._own
+
+    async def _record(self) -> None:
+        while not self._is_recorded():
+            activities, workflows = self._own
+            command = SetOffers(
+                self._routing.node, [*map(pack_record, activities.values())], sorted(workflows)
+            )
+            try:
+                await self._routing.propose(MANAGEMENT, command.encode())
+            except UsageError as error:
+                log.warning("this node cannot offer its activities to other nodes: %s", error)
+                self._may_record = False
+                return
+            except RaftoralError as error:
+                log.debug("%s", error)
+            await asyncio.sleep(RETRY_S)
+
+    def unrecorded(self) -> str:
+        """Return a reason not to be ready while peers would park runs for an activity that this node has."""
+        recorded = self._index.by_node
+        if not self._may_record or not recorded.keys() - {self._routing.node}:
+            return ""
+        known = {name for each in recorded.values() for name in each.activities}
+        return (
+            "" if known.issuperset(self._own.activities) else "its activities are not recorded yet"
+        )
+
+    # -------------------------------------------------------------- for workers
+    def directory(self) -> protocol.Directory:
+        """Return the nodes with which a worker needs sessions."""
+        return protocol.Directory(
+            [each.id for each in management.nodes(self._routing.topology)], self._digest
+        )
+
+    async def announce(self, request: protocol.Announcement) -> None:
+        """Declare a worker's queues, then record those of its offers that are new."""
+        validation.check_offers(request.offers)
+        try:
+            queues = {
+                check_key(name, "a queue"): Limits.parse(limits) for name, limits in request.queues
+            }
+        except UsageError as error:
+            raise protocol.invalid(str(error)) from None
+        await self._routing.barrier(MANAGEMENT)
+        newest = {each.name: each for each in reversed(self.of_workers)}
+        if (
+            len({*newest, *(each.name for each in request.offers)}) > ACTIVITIES_MAX
+            or len(queues) > QUEUES_MAX
+        ):
+            raise LimitExceeded(
+                f"workers may offer {ACTIVITIES_MAX:,} activities, and each may declare {QUEUES_MAX:,} queues; "
+                "remove unused activities with `raftoral workers forget`"
+            ).quoting("")
+        if request.is_start:
+            new = [each for each in request.offers if newest.get(each.name) != each]
+            for name, limits in queues.items():
+                await self._declarations.of_caller(name, limits)
+        else:
+            stored = {(each.name, each.signature) for each in self.of_workers}
+            new = [each for each in request.offers if (each.name, each.signature) not in stored]
+        if new:
+            names, signatures = [each.name for each in new], [each.signature for each in new]
+            await self._commit(AddOffers(names, signatures, [*map(pack_record, new)]).encode())
+
+    async def forget(self, activity: str) -> None:
+        """Delete the workers' offers of an activity. A worker that still runs offers it again within seconds."""
+        await self._commit(ForgetOffers(activity).encode())
+
+    async def _commit(self, command: bytes) -> None:
+        await self._routing.propose(MANAGEMENT, command)
+        await self._routing.barrier(MANAGEMENT)
+
+    def close(self) -> None:
+        """Stop recording."""
+        self._may_record = False
+        if self._recording is not None:
+            self._recording.cancel()

@@ -1,0 +1,306 @@
+"""The messages between a taker and an owner. The protocol is private, and `PROTOCOL` numbers it.
+
+A *session* joins one taker and one owner. A *wait* only says that there is news. An *exchange* sends reports, and
+receives orders. A *job* is one attempt, with a number that is unique within its owner's process.
+
+Jobs are counted in two *pools*, indexed by `Offer.process`: a taker has fewer processes than slots.
+"""
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from functools import cache
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, cast, get_args
+
+from raftoral.codec import DECODE_ERRORS, pack_record, record_reader
+from raftoral.errors import InvalidInput
+from raftoral.registry.offers import Offer
+from raftoral.runtime.execution.activities.jobs import JobRequest
+
+T = TypeVar("T")
+
+PROTOCOL: Final = 1
+
+WAIT_S: Final = 2.0
+"""The longest wait, and so the interval at which an idle session renews its lease."""
+
+BATCH_BYTES: Final = 192 * 1024
+BATCH_MAX: Final = 1_000
+"""The size and the number of messages at which an exchange is full. A single message may be larger."""
+
+REQUEST_BYTES_MAX: Final = 512 * 1024
+SLOTS_MAX: Final = 10_000
+POOLS: Final = (False, True)
+
+Call: TypeAlias = Callable[[int, str, bytes, float], Awaitable[bytes]]
+"""Sends one request and returns the response: ``(owner or 0, kind, record, seconds that it may wait)``."""
+
+
+# ------------------------------------------------------------------ requests, each with its response
+class Announcement(NamedTuple):
+    """``offer``: a worker's activities and queues. Only at its start do they replace those of other workers."""
+
+    offers: list[Offer]
+    queues: list[tuple[str, str]]
+    is_start: bool
+
+
+class Directory(NamedTuple):
+    """The response to ``offer`` and ``nodes``. ``digest`` changes with the workers' offers."""
+
+    nodes: list[int]
+    digest: bytes
+
+
+class Open(NamedTuple):
+    """``open``: start a session. ``nonce`` identifies a repetition."""
+
+    nonce: str
+    name: str
+    offers: list[Offer]
+    slots: tuple[int, int]
+
+
+class Opened(NamedTuple):
+    """The owner names the session, so that no delayed request can revive one that has ended."""
+
+    session: str
+    lease_ms: int
+    is_encrypted: bool
+
+
+class Wait(NamedTuple):
+    """``wait``: return once there is news. It carries no order, so it may be lost."""
+
+    session: str
+
+
+class Exchange(NamedTuple):
+    """``exchange``: a repetition of the last one gets the same orders."""
+
+    session: str
+    number: int
+    reports: list[bytes]
+    take: tuple[int, int]
+    lingers: bool = False
+    """Whether to wait a moment for a job, since the next step of a run is only one commit away."""
+    state: Literal["open", "draining", "closed"] = "open"
+
+
+class News(NamedTuple):
+    """The response to a wait or an exchange. ``serial`` orders the responses of a session."""
+
+    serial: int
+    orders: list[bytes]
+    has_orders: bool
+    """Whether more orders are ready."""
+    backlog: list[tuple[int, int]]
+    """For each pool, how many jobs this taker could get, and when the oldest step was requested."""
+    permits: list[tuple[int, int]]
+    """For each job in a queue, the milliseconds from the request's arrival for which its permit is valid."""
+
+
+# ------------------------------------------------------------------ orders
+class Known(NamedTuple):
+    """A part that an earlier attempt has settled. These precede `Run` one by one, since they may take megabytes."""
+
+    job: int
+    part: str
+    event: bytes
+
+
+class Run(NamedTuple):
+    """Start an attempt."""
+
+    job: int
+    request: JobRequest
+    timeout_s: float
+    heartbeat_s: float
+    retries: tuple[int, tuple[str, ...], tuple[str, ...]]
+    """``attempts``, ``only`` and ``never`` of the retry policy, for the taker's log."""
+    once: bool
+    is_probe: bool
+    reports_start: bool
+    progress: tuple[int, int]
+    newest_part: str
+    part_refusal: bytes
+
+
+class Stop(NamedTuple):
+    """See `Attempt.stop`."""
+
+    job: int
+    cut: bool
+
+
+class Abandon(NamedTuple):
+    """See `Attempt.cancel`."""
+
+    job: int
+
+
+class Unwanted(NamedTuple):
+    """The step no longer wants the job's result, so its transaction must not commit."""
+
+    job: int
+
+
+class Settled(NamedTuple):
+    """A part is settled, or refused with ``error``. ``refusal`` is set if the history can hold no further one."""
+
+    job: int
+    part: str
+    error: bytes
+    refusal: bytes
+
+
+class EndAt(NamedTuple):
+    """The owner is stopping, and keeps this part blocked; see `Attempt.end_if_blocked`."""
+
+    job: int
+    part: str
+
+
+class Converted(NamedTuple):
+    """The response to `Convert`."""
+
+    job: int
+    call: int
+    ok: bool
+    data: bytes
+
+
+Order: TypeAlias = Known | Run | Stop | Abandon | Unwanted | Settled | EndAt | Converted
+
+
+# ------------------------------------------------------------------ reports
+class Started(NamedTuple):
+    """The activity was called. It is sent only for a queue with a rate."""
+
+    job: int
+
+
+class Beat(NamedTuple):
+    """New details of a heartbeat."""
+
+    job: int
+    details: bytes
+
+
+class Item(NamedTuple):
+    """An emitted item, and how many were dropped before it."""
+
+    job: int
+    part: str
+    data: bytes
+    dropped: int
+
+
+class Part(NamedTuple):
+    """The result of a part, and whether the attempt has used `Run.newest_part`."""
+
+    job: int
+    part: str
+    data: bytes
+    has_resumed: bool
+
+
+class Convert(NamedTuple):
+    """A request of a transactional function; see `raftoral.runtime.execution.activities.results.respond`."""
+
+    job: int
+    call: int
+    data: bytes
+    function: str | None
+
+
+class Done(NamedTuple):
+    """The attempt's result or failure."""
+
+    job: int
+    ok: bool
+    data: bytes
+    is_partial: bool = False
+    is_unstarted: bool = False
+
+
+class Refused(NamedTuple):
+    """See `StepRefused`."""
+
+    job: int
+    reason: str
+    ran: bool
+
+
+Cause: TypeAlias = Literal["withdrawn", "stopped", "cancelled", "permit"]
+
+
+class Interrupted(NamedTuple):
+    """The attempt has ended without an outcome."""
+
+    job: int
+    cause: Cause
+
+
+class Exit(NamedTuple):
+    """The job's code has stopped running. This is its last report."""
+
+    job: int
+
+
+Report: TypeAlias = Started | Beat | Item | Part | Convert | Done | Refused | Interrupted | Exit
+
+ORDERS: Final = get_args(Order)
+REPORTS: Final = get_args(Report)
+_TAGS: Final = {kind: bytes([tag]) for each in (ORDERS, REPORTS) for tag, kind in enumerate(each)}
+
+_reader = cache(record_reader)
+
+
+def invalid(reason: str) -> InvalidInput:
+    """Return the refusal of a message. ``reason`` must quote no value."""
+    return InvalidInput(f"this is no valid message of a worker: {reason}").quoting("")
+
+
+def read(kind: type[T], data: bytes) -> T:
+    """Decode a record, and check the types of its fields. Raises `InvalidInput`."""
+    try:
+        return cast("T", _reader(cast("Any", kind))(data))
+    except DECODE_ERRORS:
+        raise invalid(f"its `{kind.__name__}` is malformed") from None
+
+
+def encode(message: Order | Report) -> bytes:
+    """Return an order or a report with its tag."""
+    return _TAGS[type(message)] + pack_record(message)
+
+
+def decode(kinds: Sequence[type], data: bytes) -> Any:
+    """Reverse `encode` for one of `ORDERS` or `REPORTS`. Raises `InvalidInput`."""
+    if not data or data[0] >= len(kinds):
+        raise invalid("its tag is unknown")
+    return read(kinds[data[0]], data[1:])
+
+
+class Outbox:
+    """The messages that wait for an exchange, and their ``size`` in bytes."""
+
+    def __init__(self) -> None:
+        self._messages: deque[bytes] = deque()
+        self.size = 0
+
+    def add(self, message: Order | Report) -> None:
+        """Append a message."""
+        self._messages.append(data := encode(message))
+        self.size += len(data)
+
+    def take(self) -> list[bytes]:
+        """Remove the messages for one exchange."""
+        batch: list[bytes] = []
+        size = 0
+        while self._messages and len(batch) < BATCH_MAX:
+            if batch and size + len(self._messages[0]) > BATCH_BYTES:
+                break
+            batch.append(self._messages.popleft())
+            size += len(batch[-1])
+        self.size -= size
+        return batch

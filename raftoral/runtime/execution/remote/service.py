@@ -1,0 +1,253 @@
+"""A node's three roles in remote steps: it owns some, takes those of its peers, and forwards workers' requests."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftoral.codec import pack_record
+from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError, SessionEnded, Unavailable
+from raftoral.ids import NodeId
+from raftoral.machines.cluster import management
+from raftoral.replay.text import visible
+from raftoral.runtime.base.tasks import poll_until
+from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote.dispatcher import Dispatcher
+from raftoral.runtime.execution.remote.enrolment import NEEDS_UPGRADE
+from raftoral.runtime.execution.remote.offering import Offering
+from raftoral.runtime.execution.remote.taker import Taker
+from raftoral.runtime.execution.remote.validation import NAME_LENGTH_MAX
+from raftoral.runtime.queues.permits import lease_seconds
+from raftoral.transport.rpc import CONCURRENT_CALLS_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from raftoral.registry.app import Registry
+    from raftoral.registry.offers import Shape
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.config import NodeConfig
+    from raftoral.runtime.execution.activities.attempts import Attempts
+    from raftoral.runtime.queues.declarations import Declarations
+    from raftoral.transport.base import Transport
+
+IDLE_S: Final = 60.0
+"""How long a node keeps a session in which it gets no job."""
+
+INVITE_EVERY_S: Final = 2.0
+
+ABANDON_S: Final = 0.5
+"""How long a stopping owner waits for takers to stop the jobs that it has interrupted."""
+
+FORWARDED_MAX: Final = CONCURRENT_CALLS_MAX // 2
+"""How many of a node's peer calls may be waits of takers."""
+
+
+class RemoteSteps:
+    """The remote steps of one node. Call all methods on the node's loop."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        routing: Routing,
+        transport: Transport,
+        declarations: Declarations,
+        registry: Registry,
+        attempts: Attempts,
+        unique: Callable[[], str],
+        resume_parked: Callable[[], None],
+    ) -> None:
+        """``resume_parked`` has the groups assign the runs that have no owner to this node."""
+        self._config, self._routing, self._transport = config, routing, transport
+        self._registry, self._attempts = registry, attempts
+        self._unique, self._resume_parked = unique, resume_parked
+        lease_s = lease_seconds(config.takeover_after.total_seconds())
+        self.dispatcher = attempts.dispatcher = Dispatcher(attempts, lease_s, unique, self._invite)
+        self.offering = Offering(routing, declarations, registry, attempts.offers)
+        self.offering.on_change = self._on_offers_changed
+        self.taker: Taker | None = None
+        """Exists once an owner has invited this node."""
+        self._may_take = False
+        self._invited_at: dict[NodeId, float] = {}
+        self._invitations: set[asyncio.Task[None]] = set()
+        self._forwarded = 0
+        routing.serve("work.request", self._serve_peer)
+        routing.serve_peer("work.invite", self._serve_invitation)
+
+    def start(self) -> None:
+        """Offer this node's activities, and take steps for them. Call it again when the application has changed."""
+        self._may_take = True
+        self.offering.offer_own()
+        if self.taker is not None and self.taker.activities != self._registry.activities:
+            self.taker.close()
+            self.taker = None
+
+    def _on_offers_changed(self, activities: Collection[str], is_wider: bool) -> None:
+        if self.dispatcher.backlogs:
+            self._attempts.loop.call_soon(self.dispatcher.reconsider, activities)
+        if is_wider:
+            self._resume_parked()
+
+    def tick(self, *, leaves_cluster: bool) -> None:
+        """Do the periodic work."""
+        self.dispatcher.tick()
+        if leaves_cluster:
+            self._may_take = False
+            if self.taker is not None:
+                self.taker.stop_taking()
+
+    async def drain(self, grace_s: float, linger_s: float) -> None:
+        """Finish the steps that this node has taken; see `Taker.drain`."""
+        self._may_take = False
+        if self.taker is not None:
+            await self.taker.drain(grace_s, linger_s)
+
+    async def wait_for_exits(self) -> None:
+        """Give the takers a moment to fetch their last orders, while this node still serves them."""
+        sessions = self.dispatcher.sessions.values()
+        await poll_until(
+            lambda: not any(each.jobs for each in sessions),
+            self._routing.extend(ABANDON_S, trips=3),
+        )
+
+    def close(self) -> None:
+        """End all sessions, as an owner and as a taker."""
+        self._may_take = False
+        self.offering.close()
+        self.dispatcher.close()
+        if self.taker is not None:
+            self.taker.close()
+        for task in self._invitations:
+            task.cancel()
+
+    # -------------------------------------------------------------- requests
+    async def work(
+        self, version: int, owner: int, kind: str, data: bytes, wait_s: float, caller: str
+    ) -> bytes:
+        """Serve a worker's request, or forward it to ``owner``. ``caller`` is who has been authenticated."""
+        _check_version(version)
+        if len(data) > protocol.REQUEST_BYTES_MAX:
+            limit = protocol.REQUEST_BYTES_MAX
+            raise LimitExceeded(
+                f"a worker's request may take {limit:,} bytes, not {len(data):,}"
+            ).quoting("")
+        if not self._attempts.offers.is_enabled:
+            raise Unavailable(NEEDS_UPGRADE).quoting("")
+        if kind == "offer":
+            await self.offering.announce(protocol.read(protocol.Announcement, data))
+        if kind in ("offer", "nodes"):
+            return pack_record(self.offering.directory())
+        return await self._send(NodeId(owner), kind, data, wait_s, f"worker {caller}", 0)
+
+    async def _send(
+        self, owner: NodeId, kind: str, data: bytes, wait_s: float, caller: str, node: int
+    ) -> bytes:
+        routing, wait_s = self._routing, min(wait_s, protocol.WAIT_S)
+        if owner == routing.node:
+            return await self._serve(kind, data, wait_s, caller, node)
+        if self._transport.is_refused(owner) or management.is_gone(routing.topology, owner):
+            raise SessionEnded(f"node {owner} has stopped").quoting("")
+        body: list[Any] = [protocol.PROTOCOL, kind, data, int(wait_s * 1000), caller, node]
+        return cast("bytes", await routing.call(owner, "work.request", body, extra_s=wait_s))
+
+    async def _serve_peer(
+        self, version: int, kind: str, data: bytes, wait_ms: int, caller: str, node: int
+    ) -> bytes:
+        _check_version(version)
+        self._forwarded += 1
+        try:
+            wait_s = wait_ms / 1000 if self._forwarded <= FORWARDED_MAX else 0.0
+            return await self._serve(kind, data, wait_s, caller, node)
+        finally:
+            self._forwarded -= 1
+
+    async def _serve(self, kind: str, data: bytes, wait_s: float, caller: str, node: int) -> bytes:
+        dispatcher = self.dispatcher
+        match kind:
+            case "exchange":
+                return pack_record(
+                    await dispatcher.exchange(protocol.read(protocol.Exchange, data), caller)
+                )
+            case "wait":
+                return pack_record(
+                    await dispatcher.wait(protocol.read(protocol.Wait, data), caller, wait_s)
+                )
+            case "open":
+                session = dispatcher.open(protocol.read(protocol.Open, data), caller, node)
+                if not (node or dispatcher.refused.isdisjoint(session.offers)):
+                    dispatcher.refused.difference_update(session.offers)
+                    self._resume_parked()  # The new worker may have the fix.
+                is_encrypted = self._routing.encryption.is_on
+                return pack_record(
+                    protocol.Opened(session.key, int(dispatcher.lease_s * 1000), is_encrypted)
+                )
+            case _:
+                raise protocol.invalid("its kind is unknown")
+
+    # -------------------------------------------------------------- nodes as takers
+    def _invite(self, shape: Shape) -> bool:
+        """Invite the nodes that can run a shape and have no session. Return whether there were any."""
+        routing, now = self._routing, self._attempts.loop.time()
+        # A session that has missed a wait may be that of a process that has been replaced.
+        present = {
+            each.node
+            for each in self.dispatcher.sessions.values()
+            if now - each.heard_at < 2 * protocol.WAIT_S
+        }
+        nodes = [
+            node
+            for node, recorded in self._attempts.offers.by_node.items()
+            if node not in present
+            and now - self._invited_at.get(node, -math.inf) >= INVITE_EVERY_S
+            and (offer := recorded.activities.get(shape.activity)) is not None
+            and offer.accepts(shape)
+            and (node == routing.node or routing.is_connected(node))
+        ]
+        for node in nodes:
+            self._invited_at[node] = now
+            task = self._attempts.loop.create_task(self._send_invitation(node))
+            self._invitations.add(task)
+            task.add_done_callback(self._invitations.discard)
+        return bool(nodes)
+
+    async def _send_invitation(self, node: NodeId) -> None:
+        with suppress(RaftoralError):  # A later tick repeats it.
+            await self._routing.call(node, "work.invite", [])
+
+    async def _serve_invitation(self, owner: NodeId) -> None:
+        if not self._may_take:
+            return
+        if self.taker is None:
+            self.taker = Taker(
+                self._registry,
+                self._attempts,
+                self._call_as_taker,
+                self._unique,
+                name=visible(f"node {self._routing.node} ({self._transport.local.name})")[
+                    :NAME_LENGTH_MAX
+                ],
+                slots=min(self._config.activity_threads, protocol.SLOTS_MAX),
+                processes=self._config.activity_processes,
+                idle_s=IDLE_S,
+            )
+        self.taker.connect(owner)
+
+    async def _call_as_taker(self, owner: int, kind: str, data: bytes, wait_s: float) -> bytes:
+        node = self._routing.node
+        try:
+            # A request that gets no response must be repeated within the lease.
+            async with asyncio.timeout(
+                self._routing.extend(wait_s + self.dispatcher.lease_s / 4, trips=2)
+            ):
+                return await self._send(NodeId(owner), kind, data, wait_s, f"node {node}", node)
+        except TimeoutError:
+            raise Unavailable(f"node {owner} has not responded in time") from None
+
+
+def _check_version(version: int) -> None:
+    if version != protocol.PROTOCOL:
+        raise InvalidInput(
+            f"this worker speaks protocol {version}, and the node {protocol.PROTOCOL}; run the same release on both"
+        ).quoting("")

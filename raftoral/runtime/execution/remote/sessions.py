@@ -1,0 +1,294 @@
+"""An owner's side of one session: the jobs that a taker has, its orders, and the effects of its reports."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, assert_never
+
+from raftoral.codec import SMALL_BYTES_MAX, Encoded, pack, unpack_trusted
+from raftoral.errors import RaftoralError, to_fields
+from raftoral.owner import interruptions
+from raftoral.owner.protocol import StepRefused
+from raftoral.registry.interceptors import attempting
+from raftoral.replay.history import AttemptOutcome
+from raftoral.replay.text import visible
+from raftoral.runtime.execution.activities.attempt import Outcome
+from raftoral.runtime.execution.activities.jobs import JobRequest
+from raftoral.runtime.execution.activities.results import respond
+from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote.turns import Turn
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from raftoral.registry.offers import Shape
+    from raftoral.runtime.execution.activities.attempt import Attempt
+    from raftoral.runtime.execution.activities.runners import Sink
+    from raftoral.runtime.execution.remote.turns import Backlog
+    from raftoral.runtime.queues.permits import Permit
+
+_CAUSES: Final = {
+    "withdrawn": "",
+    "stopped": interruptions.WORKER_STOPPED,
+    "cancelled": interruptions.TASK_CANCELLED,
+    "permit": interruptions.PERMIT_LOST,
+}
+
+
+class RemoteJob:
+    """One attempt for a taker."""
+
+    def __init__(self, number: int, attempt: Attempt, arguments: bytes, shape: Shape) -> None:
+        self.number, self.attempt, self.shape = number, attempt, shape
+        context = attempt.context
+        self.request = JobRequest.of(
+            attempt.effect.call, arguments, context, attempt.variables[attempting]
+        )
+        self.waits_in: OrderedDict[RemoteJob, None] | None = None
+        self.session: Session | None = None
+        self.has_ended = False
+        """Whether its taker has reported the end of the attempt. Its code may still be running."""
+        self.is_abandoned = False
+        self.is_awaited = True
+        self.parts = {*context.memory.earlier_names()}
+        self.blocked_parts: set[str] = set()
+
+    @property
+    def since(self) -> int:
+        """When its step was requested."""
+        return self.attempt.permit.since if isinstance(self.attempt.permit, Turn) else 0
+
+    @property
+    def permit(self) -> Permit | None:
+        """The permit of its queue, if it has one."""
+        held = self.attempt.permit
+        return held.permit if isinstance(held, Turn) else held
+
+    def move_to(self, jobs: OrderedDict[RemoteJob, None] | None) -> None:
+        """Change where it waits for a taker. None means that it no longer does."""
+        if self.waits_in is not None:
+            del self.waits_in[self]
+        self.waits_in = jobs
+        if jobs is not None:
+            jobs[self] = None
+
+    def order(self) -> protocol.Run:
+        """Return the order that starts it."""
+        attempt = self.attempt
+        options, memory, policy = (
+            attempt.effect.options,
+            attempt.context.memory,
+            attempt.effect.options.policy,
+        )
+        return protocol.Run(
+            self.number,
+            self.request,
+            options.within.total_seconds() if options.within else 0.0,
+            options.heartbeat.total_seconds() if options.heartbeat else 0.0,
+            (min(policy.attempts, 2**62), (*map(str, policy.only),), (*map(str, policy.never),)),
+            options.once,
+            attempt.is_probe,
+            attempt.on_start is not None,
+            memory.progress,
+            memory.newest,
+            _packed_error(memory.refusal),
+        )
+
+
+def _packed_error(error: BaseException | None) -> bytes:
+    return pack(to_fields(error)) if isinstance(error, RaftoralError) else b""
+
+
+class Session:
+    """One taker, as one owner knows it. Call all methods on the node's loop."""
+
+    def __init__(
+        self, key: str, request: protocol.Open, caller: str, node: int, sink: Sink
+    ) -> None:
+        """``caller`` is who may use it. ``node`` is the taker's id if it is a node, and 0 for a worker."""
+        self.key, self.caller, self.node = key, caller, node
+        self.nonce, self.name, self.slots = request.nonce, request.name, request.slots
+        self.offers = {each.name: each for each in request.offers}
+        self.jobs: dict[int, RemoteJob] = {}
+        self.reserved: tuple[OrderedDict[RemoteJob, None], ...] = OrderedDict(), OrderedDict()
+        """For each pool, the jobs that only this session may take for now."""
+        self.backlogs: dict[Backlog, None] = {}
+        self.outbox = protocol.Outbox()
+        self.heard_at = sink.loop.time()
+        self.is_draining = False
+        self.is_slow = False
+        """Whether it has left a reserved job untaken since its last exchange."""
+        self.last: protocol.Exchange | None = None
+        self.last_orders: list[bytes] | None = []
+        """The orders for the ``last`` exchange; None while that lingers."""
+        self.has_news, self.has_job = asyncio.Event(), asyncio.Event()
+        self._knows_backlog = [False, False]
+        self._serial = 0
+        self._sink = sink
+        self._conversions: set[asyncio.Task[None]] = set()
+
+    def accepts(self, shape: Shape) -> bool:
+        """Return whether it takes new jobs of a shape."""
+        offer = self.offers.get(shape.activity)
+        return offer is not None and not self.is_draining and offer.accepts(shape)
+
+    def pool_of(self, shape: Shape) -> bool:
+        """Return the pool in which the taker runs an activity."""
+        return self.offers[shape.activity].process
+
+    def load(self, shape: Shape) -> float:
+        """Return the share of its slots for an activity that this owner uses."""
+        return (len(self.jobs) + sum(map(len, self.reserved))) / self.slots[self.pool_of(shape)]
+
+    # -------------------------------------------------------------- orders
+    def send(self, order: protocol.Order) -> None:
+        """Queue an order, and end the taker's wait."""
+        self.outbox.add(order)
+        self.has_news.set()
+
+    def announce(self, shape: Shape) -> None:
+        """Notify the taker of a job that it may take, unless it knows of some."""
+        if self.last_orders is None:
+            self.has_job.set()
+        elif not self._knows_backlog[self.pool_of(shape)]:
+            self.has_news.set()
+
+    def available(self, pool: bool) -> list[OrderedDict[RemoteJob, None]]:
+        """Return the non-empty sets of jobs that it may take for a pool."""
+        shared = (each.jobs for each in self.backlogs if self.pool_of(each.shape) == pool)
+        return [jobs for jobs in (*shared, self.reserved[pool]) if jobs]
+
+    def take(self, counts: tuple[int, int]) -> None:
+        """Take the waiting probes, and up to ``counts`` jobs, as far as they fit into the next response."""
+        for backlog in self.backlogs:
+            while backlog.probes and self.outbox.size < protocol.BATCH_BYTES:
+                self._start(next(iter(backlog.probes)))
+        for pool in protocol.POOLS:
+            for _ in range(counts[pool]):
+                if self.outbox.size >= protocol.BATCH_BYTES or not (
+                    available := self.available(pool)
+                ):
+                    break
+                self._start(
+                    min((next(iter(jobs)) for jobs in available), key=lambda job: job.since)
+                )
+
+    def _start(self, job: RemoteJob) -> None:
+        job.move_to(None)
+        job.session, self.jobs[job.number] = self, job
+        job.attempt.begun_at = job.attempt.begun_at or self._sink.loop.time()
+        for part, event in job.attempt.context.memory.earlier_events().items():
+            self.outbox.add(protocol.Known(job.number, part, event))
+        self.outbox.add(job.order())
+
+    def news(self, orders: list[bytes], arrived_at: float) -> protocol.News:
+        """Return the response to a request that arrived at that time."""
+        backlog = [
+            (sum(map(len, sets)), min((next(iter(jobs)).since for jobs in sets), default=0))
+            for sets in map(self.available, protocol.POOLS)
+        ]
+        self._knows_backlog = [count > 0 for count, _ in backlog]
+        self._serial += 1
+        self.has_news.clear()
+        waited_s = self._sink.loop.time() - arrived_at
+        permits = [
+            (number, int(1000 * (permit.remaining_s() + waited_s)))
+            for number, job in self.jobs.items()
+            if (permit := job.permit) is not None
+        ]
+        has_orders = self.outbox.size > 0 or any(each.probes for each in self.backlogs)
+        return protocol.News(self._serial, orders, has_orders, backlog, permits)
+
+    def check_awaited(self, job: RemoteJob) -> None:
+        """Notify the taker if a job's step no longer wants its result."""
+        results = job.attempt.context.pulse.results
+        if job.is_awaited and results is not None and not results.is_awaited():
+            job.is_awaited = False
+            self.send(protocol.Unwanted(job.number))
+
+    # -------------------------------------------------------------- reports
+    def apply(self, report: protocol.Report) -> None:
+        """Act on a report that has been validated. `Attempts` ignores those on an attempt that is over."""
+        job = self.jobs[report.job]
+        attempt, context = job.attempt, job.attempt.context
+        match report:
+            case protocol.Started():
+                if attempt.on_start is not None:
+                    attempt.on_start()
+            case protocol.Beat(_, details):
+                context.pulse.beat(details)
+            case protocol.Item(_, part, data, dropped):
+                if context.pulse.sink is not None:
+                    context.pulse.dropped += dropped
+                    context.pulse.sink(replace(context, part=part) if part else context, data)
+            case protocol.Part(_, part, data, has_resumed):
+                assert context.memory.settle is not None, (
+                    "`Attempts` sets it for every remote attempt"
+                )
+                job.parts.add(part)
+                context.memory.has_resumed |= has_resumed
+                settling = context.memory.settle(part, unpack_trusted(data))
+                settling.add_done_callback(partial(self._on_settled, job, part))
+            case protocol.Convert():
+                task = self._sink.loop.create_task(self._convert(job, report))
+                self._conversions.add(task)
+                task.add_done_callback(self._conversions.discard)
+            case protocol.Done(_, ok, data, is_partial, is_unstarted):
+                if is_partial or is_unstarted:
+                    attempt.observed = AttemptOutcome.PARTIAL if ok else AttemptOutcome.NOT_STARTED
+                value: Any = (
+                    Encoded(data) if ok and len(data) > SMALL_BYTES_MAX else unpack_trusted(data)
+                )
+                attempt.packed = data if ok else b""
+                self._end(job, Outcome(ok, value))
+            case protocol.Refused(_, reason, ran):
+                attempt.refusal = StepRefused(context.path, visible(reason), ran)
+                self._end(job, None)
+            case protocol.Interrupted(_, cause):
+                attempt.is_withdrawn, attempt.interruption = cause == "withdrawn", _CAUSES[cause]
+                self._end(job, None)
+            case protocol.Exit():
+                self._exit(job)
+            case _:
+                assert_never(report)
+
+    def _on_settled(self, job: RemoteJob, part: str, settling: Future[None]) -> None:
+        if not settling.cancelled():
+            errors = settling.exception(), job.attempt.context.memory.refusal
+            self.send(protocol.Settled(job.number, part, *map(_packed_error, errors)))
+
+    async def _convert(self, job: RemoteJob, request: protocol.Convert) -> None:
+        results = job.attempt.context.pulse.results
+        assert results is not None, "an owner gives every attempt access to its results"
+        response = await respond(results, request.data, request.function)
+        self.check_awaited(job)  # A commit follows.
+        self.send(protocol.Converted(job.number, request.call, *response))
+
+    def _end(self, job: RemoteJob, outcome: Outcome | None) -> None:
+        job.has_ended = True
+        if outcome is None and job.attempt.is_probe:
+            outcome = Outcome(False, ["Interrupted", "its worker did not finish the probe", {}])
+        self._sink.outcomes.send((job.attempt, outcome))
+
+    def _exit(self, job: RemoteJob) -> None:
+        del self.jobs[job.number]
+        job.session = job.attempt.job = None
+        self._sink.report_exit(job.attempt)
+
+    def interrupt_all(self, cause: str) -> None:
+        """End all jobs, because the taker no longer runs them."""
+        for job in [*self.jobs.values()]:
+            if not job.has_ended:
+                job.attempt.interruption = cause
+                self._end(job, None)
+            self._exit(job)
+
+    def close(self) -> None:
+        """Wake the requests that wait, and cancel the work for them."""
+        self.has_news.set()
+        self.has_job.set()
+        for task in self._conversions:
+            task.cancel()

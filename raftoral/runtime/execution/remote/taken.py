@@ -1,0 +1,272 @@
+"""One job at its taker: an ordinary attempt, whose heartbeats, items, parts and outcome become reports."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from concurrent.futures import Future
+from datetime import timedelta
+from functools import partial
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, assert_never
+
+from raftoral.codec import pack, pack_value, unpack, unpack_trusted
+from raftoral.errors import Unavailable, from_fields
+from raftoral.replay.context import Pulse
+from raftoral.replay.effects import Compute, Invocation, RetryPolicy
+from raftoral.replay.effects.compute import Options
+from raftoral.replay.failures import as_error
+from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome
+from raftoral.replay.remembered import Memory
+from raftoral.replay.streams import ITEM_OVERHEAD, STREAM_BYTES_MAX
+from raftoral.runtime.execution.activities.results import THE_ACTIVITY
+from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote.validation import REASON_LENGTH_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftoral.errors import RaftoralError
+    from raftoral.replay.context import ActivityContext
+    from raftoral.replay.effects import Activity
+    from raftoral.runtime.execution.activities.attempt import Attempt, Outcome
+    from raftoral.runtime.execution.remote.link import Link
+    from raftoral.values import Value
+
+ITEMS_DELAY_S: Final = 0.025
+"""How long an item waits for others that can share its exchange."""
+
+EXIT_DELAY_S: Final = 0.005
+"""How long an outcome waits for its `Exit`."""
+
+
+class TakenJob:
+    """A job that runs in this process. It is also the attempt's `ResultAccess`, which any thread may use."""
+
+    def __init__(
+        self,
+        link: Link,
+        order: protocol.Run,
+        activity: Activity[Any, Any],
+        known: Mapping[str, bytes],
+    ) -> None:
+        request, attempts = order.request, link.taker.attempts
+        assert request.info is not None, "an owner describes every step"
+        self.info = request.info
+        self.number, self.pool = order.job, bool(activity.process)
+        self.permitted_until = math.inf
+        self._link, self._order, self._sink = link, order, attempts.sink
+        self._function_name = getattr(activity.function, "__qualname__", None)
+        self._started_at = link.loop.time()
+        self._is_awaited = True
+        self._has_ended = self._has_exited = self._is_closed = False
+        self._blocked_parts: list[str] = []
+        self._lock = threading.Lock()
+        """Guards the items and the conversions."""
+        self._items: deque[tuple[str, bytes]] = deque()
+        self._item_bytes = self._dropped = 0
+        self._conversions: dict[int, Future[bytes]] = {}
+        self._calls = count()
+        pulse = Pulse(attempts.clock)
+        pulse.sink, pulse.results = self._add_item, self
+        memory = Memory(known, _error_of(order.part_refusal), *order.progress)
+        self.attempt = attempts.start(
+            _effect_of(order, activity),
+            request.context(pulse, memory),
+            self._on_done,
+            None,
+            self._on_parts,
+            self._on_exit,
+            on_start=self._on_start if order.reports_start else None,
+            is_probe=order.is_probe,
+            request=request,
+        )
+
+    def handle(self, order: protocol.Order) -> None:
+        """Execute an order for this job."""
+        match order:
+            case protocol.Stop(_, cut):
+                self.attempt.stop(cut=cut)
+            case protocol.Abandon():
+                self.abandon()
+            case protocol.Unwanted():
+                self._is_awaited = False
+            case protocol.Settled(_, part, error, refusal):
+                self.attempt.context.memory.refusal = _error_of(refusal)
+                self.attempt.on_part_settled(part, _error_of(error))
+                self._blocked_parts = [each for each in self._blocked_parts if each != part]
+            case protocol.EndAt(_, part):
+                self._blocked_parts.append(part)
+                self.tick()
+            case protocol.Converted(_, call, ok, data):
+                with self._lock:
+                    future = self._conversions.pop(call)
+                if ok:
+                    future.set_result(data)
+                else:
+                    future.set_exception(as_error(unpack_trusted(data)))
+            case protocol.Known() | protocol.Run():
+                raise protocol.invalid(f"job {self.number} has already started")
+            case _:
+                assert_never(order)
+
+    def tick(self) -> None:
+        """Report a new heartbeat, and end the attempt if it must not continue."""
+        if self._has_ended:
+            return
+        self._report_heartbeat()
+        if self._link.loop.time() >= self.permitted_until:
+            self.abandon("permit")
+        elif self._blocked_parts:
+            self.attempt.end_if_blocked(self._blocked_parts)
+
+    def abandon(self, cause: protocol.Cause = "stopped") -> None:
+        """Stop the code as far as possible, and end the attempt without an outcome."""
+        self._is_awaited = False
+        self.attempt.cancel()
+        self._end(protocol.Interrupted(self.number, cause))
+
+    def close(self) -> None:
+        """Fail the requests of its transactions, since the owner will not respond any more."""
+        with self._lock:
+            self._is_closed, pending, self._conversions = True, self._conversions, {}
+        for future in pending.values():
+            future.set_exception(_no_owner_error())
+
+    # -------------------------------------------------------------- reports
+    def _on_start(self) -> None:
+        if not self._has_ended:
+            self._link.send(protocol.Started(self.number))
+
+    def _report_heartbeat(self) -> None:
+        if (details := self.attempt.context.pulse.details) != self.attempt.proposed_heartbeat:
+            self.attempt.proposed_heartbeat = details
+            self._link.send(protocol.Beat(self.number, details))
+
+    def _add_item(self, context: ActivityContext, data: bytes) -> None:
+        """Buffer an item, and drop the oldest beyond the size of a stream. Any thread may call it."""
+        with self._lock:
+            is_first = not self._items
+            self._items.append((context.part, data))
+            self._item_bytes += len(data) + ITEM_OVERHEAD
+            while self._item_bytes > STREAM_BYTES_MAX:
+                _, oldest = self._items.popleft()
+                self._item_bytes -= len(oldest) + ITEM_OVERHEAD
+                self._dropped += bool(oldest)
+        if is_first:
+            self._sink.callbacks.send(partial(self._link.on_items, self, ITEMS_DELAY_S))
+
+    def flush_items(self) -> None:
+        """Move the buffered items to the session's outbox."""
+        with self._lock:
+            items, dropped = self._items, self._dropped
+            self._items, self._item_bytes, self._dropped = deque(), 0, 0
+        for part, data in () if self._has_ended else items:
+            self._link.send(protocol.Item(self.number, part, data, dropped))
+            dropped = 0
+
+    def _on_parts(self, parts: Sequence[tuple[Attempt, str, Value]]) -> None:
+        self.flush_items()
+        has_resumed = self.attempt.context.memory.has_used(self._order.newest_part)
+        for _, part, value in parts:
+            self._link.send(protocol.Part(self.number, part, pack_value(value), has_resumed))
+
+    def _on_done(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
+        ((attempt, outcome),) = ended
+        if outcome is not None:
+            data = getattr(outcome.value, "data", attempt.packed) if outcome.ok else b""
+            data = data or pack(outcome.value, floats=True, bytes_max=EVENT_BYTES_MAX)
+            is_partial = outcome.ok and attempt.observed is AttemptOutcome.PARTIAL
+            is_unstarted = not outcome.ok and attempt.observed is AttemptOutcome.NOT_STARTED
+            self._end(protocol.Done(self.number, outcome.ok, data, is_partial, is_unstarted))
+        elif (refusal := attempt.refusal) is not None:
+            reason = refusal.reason[:REASON_LENGTH_MAX].encode(errors="replace").decode()
+            self._end(protocol.Refused(self.number, reason, refusal.ran))
+        elif attempt.is_withdrawn:
+            self._end(protocol.Interrupted(self.number, "withdrawn"))
+        else:
+            is_planned = self._link.taker.is_draining or attempt.context.memory.is_ending
+            self._end(protocol.Interrupted(self.number, "stopped" if is_planned else "cancelled"))
+
+    def _end(self, report: protocol.Report) -> None:
+        if self._has_ended:
+            return
+        self.flush_items()
+        self._report_heartbeat()
+        self._has_ended = True
+        self._link.send(report, EXIT_DELAY_S)
+        if self._has_exited:
+            self._on_exit()
+
+    def _on_exit(self) -> None:
+        self._has_exited = True
+        if self._has_ended:
+            self.close()
+            self._link.on_exit(self)
+
+    # -------------------------------------------------------------- `ResultAccess`
+    def age(self) -> float:
+        """Return the seconds since this process received the job."""
+        return self._link.loop.time() - self._started_at
+
+    def is_abandoned(self) -> bool:
+        """Return whether the attempt has ended, although its thread may still run."""
+        return self._has_ended
+
+    def is_awaited(self) -> bool:
+        """Return whether the step still wants the result, as of the owner's last order."""
+        return self._is_awaited
+
+    def confirm(self) -> Future[bytes]:
+        """See `ResultAccess.confirm`."""
+        return self._convert(b"", None)
+
+    def seal(self, data: bytes, function: str) -> Future[bytes]:
+        """See `ResultAccess.seal`."""
+        return self._convert(data, THE_ACTIVITY if function == self._function_name else "")
+
+    def open(self, stored: bytes) -> Future[bytes]:
+        """See `ResultAccess.open`."""
+        return self._convert(stored, None)
+
+    def _convert(self, data: bytes, function: str | None) -> Future[bytes]:
+        future: Future[bytes] = Future()
+        future.set_running_or_notify_cancel()
+        with self._lock:
+            if self._is_closed:
+                future.set_exception(_no_owner_error())
+                return future
+            self._conversions[call := next(self._calls)] = future
+
+        def send() -> None:
+            if not self._is_closed:
+                self._link.send(protocol.Convert(self.number, call, data, function))
+
+        self._sink.callbacks.send(send)
+        return future
+
+
+def _no_owner_error() -> Unavailable:
+    return Unavailable("this attempt has ended, or has lost contact with the owner of its run")
+
+
+def _error_of(data: bytes) -> RaftoralError | None:
+    fields: Any = unpack(data) if data else None
+    return None if fields is None else from_fields(fields)
+
+
+def _effect_of(order: protocol.Run, activity: Activity[Any, Any]) -> Compute[Any]:
+    """Return a job's step, without its arguments."""
+    request, (attempts, only, never) = order.request, order.retries
+    function = None if request.by_name else activity.function
+    errors = None if request.errors is None else dict(request.errors)
+    options = Options(
+        RetryPolicy(attempts, only=only, never=never),
+        within=timedelta(seconds=order.timeout_s) or None,
+        heartbeat=timedelta(seconds=order.heartbeat_s) or None,
+        once=order.once,
+    )
+    return Compute.of(
+        None, Invocation(activity.name, (), (), function, activity.process, errors=errors), options
+    )

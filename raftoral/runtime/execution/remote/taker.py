@@ -1,0 +1,148 @@
+"""Takes jobs from owners, and gives them to an ordinary `Attempts`.
+
+A worker and a node differ only in their `Call`: HTTP through any node, or a peer call.
+
+Invariant: the jobs whose code runs, and those that exchanges in flight may bring, never exceed the slots.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import TYPE_CHECKING, Final
+
+from raftoral.registry.offers import offers_of
+from raftoral.runtime.base.tasks import poll_until
+from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote.link import Link
+from raftoral.runtime.execution.remote.protocol import POOLS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftoral.registry.app import Registry
+    from raftoral.runtime.execution.activities.attempts import Attempts
+    from raftoral.runtime.execution.remote.taken import TakenJob
+
+log = logging.getLogger("raftoral.remote")
+
+GOODBYE_S: Final = 3.0
+"""How long a stopping taker tries to deliver its last reports."""
+
+
+class Taker:
+    """Runs the remote steps of any number of owners. Call all methods on the loop of its ``attempts``."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        attempts: Attempts,
+        call: protocol.Call,
+        unique: Callable[[], str],
+        *,
+        name: str,
+        slots: int,
+        processes: int = 1,
+        idle_s: float = math.inf,
+    ) -> None:
+        """Of the ``slots``, at most ``processes`` are for activity processes. A session ends after ``idle_s``."""
+        self.attempts, self.call, self.name, self.idle_s = attempts, call, name, idle_s
+        self.activities = dict(registry.activities)
+        self.offers = [*offers_of(registry).values()]
+        self.slots = slots, min(slots, processes)
+        self.links: dict[int, Link] = {}
+        self.running = [0, 0]
+        """For each pool, the jobs whose code has not stopped, including those of sessions that have ended."""
+        self.is_draining = False
+        self.on_encrypted: Callable[[], None] = lambda: None
+        """Called before the first job of an owner that encrypts its values."""
+        self._unique = unique
+
+    def connect(self, owner: int) -> None:
+        """Open a session with a node, unless there is one."""
+        if owner not in self.links and not self.is_draining:
+            self.links[owner] = Link(self, owner)
+
+    def opening(self) -> protocol.Open:
+        """Return the request for a new session."""
+        return protocol.Open(self._unique(), self.name, self.offers, self.slots)
+
+    def jobs(self) -> list[TakenJob]:
+        """Return the jobs of all sessions."""
+        return [job for link in self.links.values() for job in link.jobs.values()]
+
+    def wake(self) -> None:
+        """Let all sessions check whether they can take jobs."""
+        for link in self.links.values():
+            link.wake()
+
+    def share_for(self, link: Link, just_freed: Sequence[int]) -> tuple[int, int]:
+        """Return how many jobs a session may request for each pool. Owners with older steps go first.
+
+        Slots that no known job needs go to the session that has ``just_freed`` them.
+        """
+        if self.is_draining:
+            return 0, 0
+        links = self.links.values()
+        used = [self.running[pool] + sum(each.reserved[pool] for each in links) for pool in POOLS]
+        backlogs = [(each.backlog(pool), each.owner, pool) for each in links for pool in POOLS]
+        demands = sorted(
+            (since, owner, pool, size) for (size, since), owner, pool in backlogs if size
+        )
+        share = [0, 0]
+        for _, owner, pool, size in [
+            *demands,
+            *((0, link.owner, each, just_freed[each]) for each in POOLS),
+        ]:
+            granted = max(0, min(size, self.slots[0] - sum(used), self.slots[pool] - used[pool]))
+            used[pool] += granted
+            share[pool] += granted if owner == link.owner else 0
+        return share[0], share[1]
+
+    def stop_taking(self) -> None:
+        """Take no further jobs."""
+        self.is_draining = True
+        self.wake()
+
+    async def drain(self, grace_s: float, linger_s: float = math.inf) -> None:
+        """Let the jobs finish within ``grace_s``, interrupt the others, and end all sessions.
+
+        This waits up to ``linger_s`` for code that ignores its interruption, so that no other taker repeats it yet.
+        """
+        self.stop_taking()
+        try:
+            await poll_until(self._withdraw_idle_jobs, grace_s)
+            for attempt in [job.attempt for job in self.jobs() if not job.attempt.over]:
+                log.warning(
+                    "run %s, step %s: %s did not finish within %g s and is interrupted, since %s is stopping",
+                    attempt.context.run_id,
+                    attempt.context.path,
+                    attempt.effect.call.activity,
+                    grace_s,
+                    self.name,
+                )
+                self.attempts.interrupt(attempt)
+            await poll_until(lambda: all(job.attempt.over for job in self.jobs()), linger_s)
+            for job in self.jobs():
+                job.abandon()
+            for link in [*self.links.values()]:
+                link.is_leaving = True
+                if not link.session:
+                    link.close()
+            self.wake()
+            await poll_until(lambda: not self.links, GOODBYE_S)
+        finally:
+            self.close()
+
+    def _withdraw_idle_jobs(self) -> bool:
+        """Return the jobs that are not running to their owners. Return whether no job is left."""
+        jobs = self.jobs()
+        for job in jobs:
+            self.attempts.end_if_idle(job.attempt)
+        return not jobs
+
+    def close(self) -> None:
+        """Abandon all jobs without notifying their owners."""
+        self.is_draining = True
+        for link in [*self.links.values()]:
+            link.close()

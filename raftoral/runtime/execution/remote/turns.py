@@ -1,0 +1,138 @@
+"""The steps that wait for a taker at one owner.
+
+A step needs a *turn* before it becomes an attempt, and there are as many turns as takers have slots. To its run a turn
+is a permit, so the step is not claimed while it waits, and the run can be evicted.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.registry.offers import Shape
+    from raftoral.runtime.execution.remote.sessions import RemoteJob, Session
+    from raftoral.runtime.queues.permits import Permit
+
+
+class Backlog:
+    """The remote steps of one `Shape`, and the sessions that can take them."""
+
+    def __init__(self, shape: Shape, now: float, on_change: Callable[[Backlog], None]) -> None:
+        self.shape = shape
+        self.on_change = on_change
+        self.sessions: list[Session] = []
+        self.slots = 0
+        self.without_taker_since: float | None = now
+        self.starts_at = 0.0
+        """Until then it grants no turn, because invited nodes are opening their sessions."""
+        self.queued: dict[Turn, None] = {}
+        """The steps that still wait for the permit of a queue."""
+        self.waiting = 0
+        """How many steps wait for their turn."""
+        self.granted = 0
+        """How many steps have their turn. Most of them are running."""
+        self.jobs: OrderedDict[RemoteJob, None] = OrderedDict()
+        """The jobs that any session may take."""
+        self.probes: OrderedDict[RemoteJob, None] = OrderedDict()
+        self._heap: list[tuple[int, int, Turn]] = []
+        self._entered = 0
+
+    @property
+    def needs_taker(self) -> bool:
+        """Whether any step or probe waits for a taker, or runs at one."""
+        return bool(self.waiting or self.granted or self.jobs or self.probes)
+
+    def set_sessions(self, sessions: list[Session], now: float) -> None:
+        """Replace the sessions that can take its jobs."""
+        if sessions or self.sessions:
+            self.without_taker_since = None if sessions else now
+        self.sessions = sessions
+        self.slots = sum(each.slots[each.pool_of(self.shape)] for each in sessions)
+        self.on_change(self)
+
+    def enter(self, turn: Turn) -> None:
+        """Let a step wait for its turn."""
+        del self.queued[turn]
+        self.waiting += 1
+        self._entered += 1
+        heapq.heappush(self._heap, (turn.since, self._entered, turn))
+        self.on_change(self)
+
+    def leave(self, turn: Turn) -> None:
+        """Remove a turn that has been released."""
+        if turn in self.queued:
+            del self.queued[turn]
+        elif turn.held:
+            self.granted -= 1
+            self.on_change(self)
+        else:
+            self.waiting -= 1
+            if len(self._heap) > 2 * self.waiting:
+                self._heap = sorted(each for each in self._heap if not each[2].is_released)
+
+    def grant(self) -> None:
+        """Give the free turns to the oldest steps."""
+        while self.waiting and self.granted < self.slots:
+            if not (turn := heapq.heappop(self._heap)[2]).is_released:
+                self.waiting, self.granted, turn.held = self.waiting - 1, self.granted + 1, True
+                turn.on_change(turn, True)
+
+    def revoke(self) -> None:
+        """Return the steps that wait to their runs, which decide again where they go."""
+        for turn in [*self.queued, *(each[2] for each in self._heap)]:
+            if not turn.is_released:
+                turn.release()
+                turn.on_change(turn, False)
+
+
+class Turn:
+    """One step's request for a turn, with the interface of a `Permit`. A step in a queue gets its ``permit`` first."""
+
+    __slots__ = ("backlog", "held", "is_released", "on_change", "permit", "since", "token")
+
+    def __init__(
+        self, backlog: Backlog, since: int, on_change: Callable[[Turn, bool], None]
+    ) -> None:
+        """``since`` is when the step was requested."""
+        self.backlog, self.since, self.on_change = backlog, since, on_change
+        self.held = self.is_released = False
+        self.permit: Permit | None = None
+        self.token: Any = None
+
+    def request(self, permit: Permit | None) -> None:
+        """Start to wait. ``permit`` must have been requested with `on_permit` as its callback."""
+        self.permit, self.backlog.queued[self] = permit, None
+        if permit is None:
+            self.backlog.enter(self)
+
+    def on_permit(self, _permit: Permit, held: bool) -> None:
+        """Continue after the permit was granted or lost."""
+        if self.is_released:
+            return
+        if held:
+            self.backlog.enter(self)
+        else:
+            self.on_change(self, False)
+
+    @property
+    def awaits_start(self) -> bool:
+        """See `Permit`."""
+        return self.permit is not None and self.permit.awaits_start
+
+    def report_start(self) -> None:
+        """See `Permit.report_start`."""
+        if self.permit is not None:
+            self.permit.report_start()
+
+    def release(self) -> None:
+        """Release the turn and the permit, or withdraw their requests. Idempotent."""
+        if not self.is_released:
+            self.is_released = True
+            self.backlog.leave(self)
+            permit, self.permit = self.permit, None
+            if permit is not None:
+                permit.release()

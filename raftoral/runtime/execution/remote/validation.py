@@ -1,0 +1,187 @@
+"""Checks a taker's requests, which are untrusted input. Nothing here changes any state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, assert_never
+
+from raftoral.codec import (
+    DEPTH_MAX,
+    VALUE_BYTES_MAX,
+    VALUE_DEPTH_MAX,
+    Sealed,
+    may_be_sealed,
+    pack,
+    unpack,
+)
+from raftoral.errors import CorruptionError, LimitExceeded, UsageError
+from raftoral.replay.context import (
+    DETAILS_BYTES_MAX,
+    DETAILS_DEPTH_MAX,
+    LAST_HEARTBEAT,
+    PARTS_USED,
+)
+from raftoral.replay.history import EVENT_BYTES_MAX, PARTS_TO_REDO
+from raftoral.replay.remembered import is_part_name
+from raftoral.replay.retry_delay import DELAY_MAX_S, RETRY_AFTER
+from raftoral.replay.streams import ITEM_BYTES_MAX
+from raftoral.replay.transactional import BARRED
+from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote.protocol import SLOTS_MAX, invalid
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftoral.registry.offers import Offer
+    from raftoral.runtime.execution.remote.sessions import RemoteJob
+
+NAME_LENGTH_MAX: Final = 200
+REASON_LENGTH_MAX: Final = 2_000
+COUNT_MAX: Final = 2**31
+
+
+def check_offers(offers: Sequence[Offer]) -> None:
+    """Raise `InvalidInput` unless these could be the offers of one application."""
+    _require(len({each.name for each in offers}) == len(offers), "an activity is offered twice")
+    try:
+        for each in offers:
+            each.check()
+    except UsageError as error:
+        raise invalid(str(error)) from None
+
+
+def check_open(request: protocol.Open) -> None:
+    """Raise `InvalidInput` unless a session can start with this request."""
+    check_offers(request.offers)
+    _require(
+        is_name(request.name) and is_name(request.nonce),
+        "its name is not a short, printable string",
+    )
+    _require(all(1 <= each <= SLOTS_MAX for each in request.slots), "its slots are out of range")
+
+
+def is_name(text: object) -> bool:
+    """Return whether a value can name a taker."""
+    return isinstance(text, str) and 0 < len(text) <= NAME_LENGTH_MAX and text.isprintable()
+
+
+def checked_reports(
+    request: protocol.Exchange, jobs: Mapping[int, RemoteJob]
+) -> list[protocol.Report]:
+    """Return the reports of an exchange on a session's ``jobs``. Raises `InvalidInput` or `LimitExceeded`."""
+    _require(all(0 <= each <= SLOTS_MAX for each in request.take), "its slots are out of range")
+    _require(len(request.reports) <= protocol.BATCH_MAX, "it has too many reports")
+    reports: list[protocol.Report] = [
+        protocol.decode(protocol.REPORTS, each) for each in request.reports
+    ]
+    ended: set[int] = set()
+    exited: set[int] = set()
+    parts: set[tuple[int, str]] = set()
+    for report in reports:
+        number = report.job
+        _require(number in jobs and number not in exited, f"this session has no job {number}")
+        job = jobs[number]
+        has_ended = job.has_ended or number in ended
+        if isinstance(report, protocol.Exit):
+            _require(has_ended or job.is_abandoned, f"job {number} has not ended")
+            exited.add(number)
+        elif not isinstance(report, protocol.Convert):  # A thread may outlast its timeout.
+            _require(not has_ended, f"job {number} has already ended")
+        if isinstance(report, protocol.Done | protocol.Refused | protocol.Interrupted):
+            ended.add(number)
+        elif isinstance(report, protocol.Part):
+            is_new = report.part not in job.parts and (number, report.part) not in parts
+            _require(is_new and not job.attempt.is_probe, f"job {number} repeats a part")
+            parts.add((number, report.part))
+        _check_fields(report)
+    return reports
+
+
+def _check_fields(report: protocol.Report) -> None:
+    match report:
+        case protocol.Beat(_, details):
+            _check_heartbeat(_value(details, DETAILS_BYTES_MAX))
+        case protocol.Item(_, part, data, dropped):
+            _require(not part or is_part_name(part), "the name of a part is invalid")
+            _require(_is_count(dropped), "the number of dropped items is out of range")
+            if data:
+                _value(data, ITEM_BYTES_MAX)
+        case protocol.Part(_, part, data, _):
+            _require(is_part_name(part), "the name of a part is invalid")
+            _value(data, VALUE_BYTES_MAX)
+        case protocol.Convert(_, _, data, function):
+            if function is not None:
+                _value(data, EVENT_BYTES_MAX, DEPTH_MAX)
+        case protocol.Done(_, ok, data, is_partial, is_unstarted):
+            _require(not (is_unstarted if ok else is_partial), "an outcome contradicts itself")
+            if ok:
+                _value(data, VALUE_BYTES_MAX)
+            else:
+                _check_failure(_value(data, EVENT_BYTES_MAX, DEPTH_MAX))
+        case protocol.Refused(_, reason, _):
+            _require(0 < len(reason) <= REASON_LENGTH_MAX, "a reason is empty or too long")
+        case protocol.Started() | protocol.Interrupted() | protocol.Exit():
+            pass
+        case _:
+            assert_never(report)
+
+
+def _require(holds: bool, reason: str) -> None:
+    if not holds:
+        raise invalid(reason)
+
+
+def _value(data: bytes, bytes_max: int, depth_max: int = VALUE_DEPTH_MAX) -> Any:
+    if len(data) > bytes_max:
+        message = f"a worker has sent a value of {len(data):,} bytes; it may take {bytes_max:,}"
+        raise LimitExceeded(message).quoting("")
+    try:
+        value = unpack(data, depth_max)
+    except (CorruptionError, UsageError):
+        raise invalid("a value is not in its stored form") from None
+    _require(not (may_be_sealed(data) and _holds_sealed(value)), "a value claims to be encrypted")
+    return value
+
+
+def _holds_sealed(value: object) -> bool:
+    if isinstance(value, dict | list):
+        return any(map(_holds_sealed, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, Sealed)
+
+
+def _check_heartbeat(details: object) -> None:
+    try:
+        pack(details, bytes_max=DETAILS_BYTES_MAX, depth_max=DETAILS_DEPTH_MAX)
+    except UsageError:
+        raise invalid("the details of a heartbeat cannot be stored") from None
+
+
+def _check_failure(failure: Any) -> None:
+    """Check the form of a failure, and those of its details on which the owner acts."""
+    match failure:
+        case [str(), str(), dict()] | [str(), str(), dict(), str()]:
+            pass
+        case [str(), str(), dict(), str(), {"classes": classes, "traceback": str()}] if (
+            _are_strings(classes)
+        ):
+            pass
+        case _:
+            raise invalid("a failure is malformed")
+    name, _, details, *_ = failure
+    _require(
+        len(name) <= NAME_LENGTH_MAX
+        and _are_strings(details.get(PARTS_TO_REDO, []))
+        and _is_count(details.get(PARTS_USED, 0))
+        and _is_count(details.get(RETRY_AFTER, 0), DELAY_MAX_S * 1000),
+        "a failure has an invalid detail",
+    )
+    _check_heartbeat(details.get(LAST_HEARTBEAT))
+    if name == BARRED:
+        _check_failure(details.get("failure"))
+
+
+def _are_strings(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(each, str) for each in value)
+
+
+def _is_count(value: object, most: int = COUNT_MAX) -> bool:
+    return isinstance(value, int) and 0 <= value <= most

@@ -1,0 +1,57 @@
+"""The one operation of workers."""
+
+from base64 import b64decode
+from typing import Annotated, Final
+
+from raftoral.runtime.operations import arguments, responses
+from raftoral.runtime.operations.arguments import Kind, Timeout
+from raftoral.runtime.operations.base import Operation
+
+_ROUTINE: Final = ("nodes", "wait", "exchange", "outbox")
+_KINDS: Final = ("offer", "open", *_ROUTINE)
+
+
+def _check_kind(value: object) -> object:
+    if value not in _KINDS:
+        raise ValueError(f"must be one of {', '.join(_KINDS)}")
+    return value
+
+
+def _check_data(value: object) -> bytes:
+    if isinstance(value, bytes):
+        return value
+    try:
+        return b64decode(arguments.text(value), validate=True)
+    except ValueError:
+        raise ValueError("must be bytes, or in JSON a string in base64") from None
+
+
+class Work(
+    Operation[tuple[bytes, int]], route="POST /v1/work", scope="work", response=responses.Worked
+):
+    """Take steps from the node `owner`, and report on them. Any node forwards the request.
+
+    The protocol is private to `raftoral worker`, and may change with any release.
+    """
+
+    protocol: int
+    owner: Annotated[int, arguments.whole(0, 2**32 - 1)]
+    kind: Annotated[str, Kind(_check_kind)]
+    data: Annotated[bytes, Kind(_check_data)]
+    timeout: Timeout = 0
+    caller: Annotated[str, arguments.CREDENTIAL] = ""
+
+    def further_scopes(self) -> str:
+        return "read values act" if self.kind == "outbox" else ""
+
+    def is_routine(self) -> bool:
+        return self.kind in _ROUTINE
+
+    def subject(self, response: responses.Worked) -> str:
+        return f"a session with node {self.owner}" if self.kind == "open" else "offers"
+
+    def response_of(self, result: tuple[bytes, int]) -> responses.Worked:
+        return responses.Worked(*result)
+
+    def result_of(self, response: responses.Worked) -> tuple[bytes, int]:
+        return response.data, response.node
