@@ -79,7 +79,7 @@ def branches_at(node: ast.Stmt) -> Iterator[tuple[str, int]]:
         case ast.Race(_, _, arms_):
             for arm_ in arms_:
                 yield _ARMS[type(arm_)], arm_.span.start
-        case ast.Await(otherwise=ast.Block(span)):
+        case ast.Await(otherwise=ast.Block(span)) | ast.AwaitRun(otherwise=ast.Block(span)):
             yield "in time", start
             yield "else", span.start
         case ast.Require(_, _, otherwise_):

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.ast import Ident
     from raftoral.lang.diagnostics import Diagnostics
+    from raftoral.lang.messages import Message
     from raftoral.lang.scope import Scope
     from raftoral.values import Value
 
@@ -48,6 +49,14 @@ ERRORS: Final = frozenset(
     }
 )  # fmt: skip
 """Built-in errors, raised by the engine and the built-in functions. They need no definition."""
+
+RUN_ERRORS: Final = frozenset(
+    {
+        "InvalidInput", "NotOwnChild", "ResultExpired", "RunCancelled", "RunConflict", "RunEnded",
+        "SelfWait", "Terminated", "Unanswered", "UnknownDefinition", "UnknownRun",
+    }
+)  # fmt: skip
+"""The errors of steps on other runs. They need no definition either, but a program may define these names."""
 
 TYPE_DEPTH_MAX: Final = 16
 # The most characters in the dotted name of an activity or a workflow.
@@ -122,6 +131,8 @@ class Child:
     version: int
     params: dict[str, Field]
     result: Type
+    definition: ast.WorkflowDef
+    origin: Definitions
 
 
 @dataclass(slots=True)
@@ -184,6 +195,8 @@ class Definitions:
         # The signature of each version of each workflow, by name. `workflows` lists only those with a body.
         self.children: dict[str, list[Child]] = {}
         self.workflows: list[ast.WorkflowDef] = []
+        # The cache of `messages.messages_of`, by the span of a workflow's header.
+        self.messages: dict[Span, dict[str, Message]] = {}
         self.tests: list[ast.TestDef] = []
         self._type_names = _type_names(file, self.known)
         self.used: set[str] = set()
@@ -268,7 +281,9 @@ class Definitions:
         if item.block is not None:
             self.workflows.append(item)
         kind = NOTHING if item.result is None else self.type_of(item.result)
-        child = Child(name, item.version or 1, self.fields(item.params, silent=True), kind)
+        child = Child(
+            name, item.version or 1, self.fields(item.params, silent=True), kind, item, self
+        )
         self.children.setdefault(name.text, []).append(child)
 
     def _check_length(self, name: Ident) -> None:
@@ -376,7 +391,11 @@ class Definitions:
         shape = self.find("errors", name.text)
         if shape is not None:
             return str(shape.name.text)
-        label = did_you_mean(name.text, [*self.names("errors"), *ERRORS], "not defined")
+        if name.text in RUN_ERRORS:
+            return name.text
+        label = did_you_mean(
+            name.text, [*self.names("errors"), *ERRORS, *RUN_ERRORS], "not defined"
+        )
         message = f"cannot find error `{name.text}`"
         self.diagnostics.error("RWF0203", message, name.span, label)
         return None

@@ -64,7 +64,9 @@ FIELDS: Final = {"record_def": "  ", "error_def": "  ", "enum_def": " "}
 MEMBERS: Final = frozenset({"field", "variant"})
 """The members of those rules. A comma after a member is dropped."""
 
-_OPTIONS: Final = frozenset({"activity_option", "raises", "search", "compensate"})
+_OPTIONS: Final = frozenset(
+    {"activity_option", "raises", "search", "compensate", "compensate_send", "compensate_cancel"}
+)
 # For each rule, the keywords and subrules before which a line may break.
 _BREAK_BEFORE: Final[dict[str, set[str]]] = {
     "require_stmt": {"else"},
@@ -78,7 +80,19 @@ _BREAK_BEFORE: Final[dict[str, set[str]]] = {
 }
 _UNGROUPED_RULES: Final = frozenset({"comp_arg", "comprehension item", "each"})
 _SIMPLE_STATEMENTS: Final = frozenset(
-    {"return", "fail", "give", "break", "continue", "log", "sleep", "undo", "assign_stmt"}
+    {
+        "return",
+        "fail",
+        "give",
+        "break",
+        "continue",
+        "log",
+        "sleep",
+        "undo",
+        "assign_stmt",
+        "answer_stmt",
+        "cancel_stmt",
+    }
 )
 _PRECEDENCE: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
                     "%": "product", "or": "or", "and": "and", "??": "coalesce"}  # fmt: skip
@@ -268,7 +282,7 @@ class _Layout:
         while number < len(children):
             child = children[number]
             end = number + 1
-            if tail and isinstance(child, _Piece) and child.rule == "block":
+            if tail and isinstance(child, _Piece) and child.rule in ("block", "takes"):
                 break  # after a multi-line header, the opening brace gets its own line
             is_clause = number > 0 and _rule(child) in _clauses() | _OPTIONS
             clauses += is_clause

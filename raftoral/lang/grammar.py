@@ -42,6 +42,9 @@ DESCRIPTIONS: Final = {
     "NEVER": "`never`",
     "WHERE": "`where`",
     "UNATTENDED": "`unattended`",
+    "SEND": "`send`",
+    "CANCEL_RUN": "`cancel`",
+    "ANSWER_LATER": "`answer`",
     "CMP": "a comparison",
     "$END": "the end of the file",
 }

@@ -15,6 +15,7 @@ from pygments.lexers import get_lexer_by_name
 from raftoral.lang.words import (
     CLAUSES,
     CONSTANTS,
+    CONTEXTUAL_EFFECTS,
     CONTROL,
     DEFINITIONS,
     EFFECTS,
@@ -62,6 +63,7 @@ class RwfLexer(RegexLexer):
             (r"\??\.(?=\s*[a-z_])", t.Operator, "member"),
             (r"[a-z_]\w*" + _NAMED, t.Name.Variable),
             (r"(?:min|max)(?=\()", t.Name.Function),
+            (CONTEXTUAL_EFFECTS, t.Keyword.Reserved),
             (_words(EFFECTS), t.Keyword.Reserved),
             (_words(CONTROL), t.Keyword),
             (_words(CLAUSES), t.Keyword.Pseudo),

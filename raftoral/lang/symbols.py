@@ -76,7 +76,7 @@ class Index:
         declared = {
             id(symbol.node.name): symbol
             for symbol in self.symbols
-            if symbol.kind in ("field", "case", "branch")
+            if symbol.kind in ("field", "case", "branch", "signal", "update")
         }
         for mention in mentions:
             target = getattr(mention.among.get(mention.name.text), "name", None)
@@ -163,11 +163,20 @@ class Index:
         if dot and imported is not None:
             imported.uses.append(Span(span.start, span.start + len(alias)))
 
+    def _refer_mocked(self, name: str, span: Span) -> None:
+        """Record what a test mocks or counts: an activity, a workflow, or the workflow of ``workflow.message``."""
+        workflow = name.rpartition(".")[0]
+        is_defined = ("activity", name) in self._globals or ("workflow", name) in self._globals
+        if not is_defined and ("workflow", workflow) in self._globals:
+            self._refer(workflow, Span(span.start, span.start + len(workflow)), "workflow")
+        else:
+            self._refer(name, span, "activity", "workflow")
+
     # -------------------------------------------------------------- traversal
     def _item(self, item: ast.Item) -> None:
         match item:
             case ast.WorkflowDef(_, _, _, params, result, raises, search, block):
-                self._body(item, params, block)
+                self._body(item, params, block or item.takes)
                 self._walk(result)
                 for name in raises:
                     self._refer(name.text, name.span, "error")
@@ -260,7 +269,7 @@ class Index:
                     if isinstance(called, ast.Call):
                         self._walk(called.args)
                         called = called.callee
-                    self._refer(_dotted(called), called.span, "activity", "workflow")
+                    self._refer_mocked(_dotted(called), called.span)
             case ast.Call(_, ast.Name(_, function) as callee, args):
                 self._walk(callee)
                 self._arguments("function", function, args)
@@ -329,6 +338,20 @@ class Index:
                 self._walk((type_, node.timeout, node.limit))
                 self._arguments("workflow", child.text, args)
                 self._declare("result", name_, node, here)
+            case ast.RunTarget(_, workflow, _, run_id):
+                self._refer(workflow.text, workflow.span, "workflow")
+                self._walk(run_id)
+            case ast.Send(_, name_, type_, target, _, args, start):
+                self._walk((type_, target, args, node.timeout))
+                self._arguments("workflow", target.workflow.text, start.args if start else ())
+                self._declare("result", name_, node, here)
+                self._walk(node.compensate)
+            case ast.AwaitRun(_, target, name_, timeout, otherwise):
+                self._walk((target, timeout, otherwise))
+                self._declare("result", name_, node, here)
+            case ast.AnswerStmt(_, name_, _, value):
+                self._use(name_.text, name_.span)
+                self._walk(value)
             case ast.Restart(_, args, _):
                 for arg in args:
                     if arg.name is not None:
@@ -392,7 +415,7 @@ class Index:
         """Index a test or one of its steps. Returns False for other nodes."""
         match node:
             case ast.Mock(_, name_, answer_) | ast.MockTakes(_, name_, answer_):
-                self._refer(name_.text, name_.span, "activity", "workflow")
+                self._refer_mocked(name_.text, name_.span)
                 self._walk((node.args, answer_))
             case ast.TestDef(_, _, name_, _, steps):
                 self._refer(name_.text, name_.span, "workflow")
@@ -409,10 +432,10 @@ class Index:
             ):
                 self._refer(child.workflow.text, child.workflow.span, "workflow")
                 self._arguments("workflow", child.workflow.text, child.args)
-                self._walk(parts)
+                self._walk((parts, getattr(node, "response", None)))
             case ast.SendSignal(_, _, name_, args):
                 self._use(name_.text, name_.span)
-                self._walk(args)
+                self._walk((args, node.response))
             case ast.CompleteCallback(_, name_, answer_):
                 self._use(name_.text, name_.span)
                 self._walk(answer_)
@@ -468,6 +491,6 @@ def outline(file: ast.File) -> Iterator[tuple[Kind, str, Span, Span]]:
     for item in file.items:
         kind = _DEFINED.get(type(item))
         if kind is not None and not isinstance(item, ast.TestDef):
-            block = getattr(item, "block", None)
+            block = getattr(item, "block", None) or getattr(item, "takes", None)
             end = item.span.end if block is None else block.span.end
             yield kind, item.name.text, item.name.span, Span(item.span.start, end)

@@ -91,6 +91,8 @@ _EFFECTS: Final[dict[str, tuple[str, ...]]] = {
     "await": ("text", "source"),
     "receive": ("slot?", "text", "expr", "block?"),
     "receive_where": ("slot", "text", "expr", "expr?", "block?"),
+    "answer": ("slot", "bool", "expr"),
+    "ask": ("slot?", "text?", "request", "expr?", "undo?", "block?"),
     "log": ("expr",),
     "saga": ("block",),
     "undo": (),
@@ -108,8 +110,17 @@ _NEW_STATEMENTS: Final = {
     "now": "now()",
     "history_is_long": "history_is_long()",
     "receive_where": "await ... where",
+    "answer": "answer ... with",
 }
 """The source syntax of each statement that format 1 lacks; see `raftoral.formats.FEATURES`."""
+
+_REQUESTS: Final = {
+    "signal": "send",
+    "update": "send",
+    "cancel": "cancel",
+    "result": "await workflow(id)",
+}
+"""The source syntax of each verb of a step on another run."""
 
 
 def is_effect(kind: str) -> bool:
@@ -518,12 +529,33 @@ class _Reader:
     def undo(self, undo: Any) -> None:
         """Check a compensation."""
         match undo:
+            case [request]:
+                self.request(request)
             case [name, args, options]:
                 self.activity_name(name)
                 self.exprs(args)
                 self.options(options)
             case _:
                 raise corruption_error("a compensation")
+
+    def request(self, request: Any) -> None:
+        """Check what a step asks of another run; see `raftoral.lang.check.runs`."""
+        match request:
+            case [str(verb), str(workflow), run_id, str(), payload, kind, start] if (
+                verb in _REQUESTS
+            ):
+                self.new_forms.add(_REQUESTS[verb])
+                self.exprs([run_id, payload])
+                self.type(kind)
+            case _:
+                raise corruption_error("a step on another run")
+        match start:
+            case None:
+                pass
+            case [int(version), pairs] if (workflow, version) in self.children:
+                self.pairs(pairs)
+            case _:
+                raise corruption_error("the start of another run")
 
     def source(self, source: Any) -> None:
         """Check what an `await` or an `on` arm waits for: a signal, an update or a callback."""
@@ -540,6 +572,9 @@ class _Reader:
                 self.slot(slot)
                 if answer is not None:
                     self.expr(answer)
+            case ["accept", str(), slot, handle]:
+                self.new_forms.add(_NEW_STATEMENTS["answer"])
+                self.each(self.slot, [slot, handle])
             case ["callback", place, slot]:
                 self.slot(place)
                 if slot is not None:

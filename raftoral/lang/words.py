@@ -8,10 +8,16 @@ from __future__ import annotations
 from typing import Final
 
 EFFECTS: Final = (
-    "await", "call", "callback", "checkpoint", "compute", "log", "parallel", "race", "restart",
-    "saga", "sleep", "start", "undo",
+    "await", "call", "callback", "cancel", "checkpoint", "compute", "log", "parallel", "race",
+    "restart", "saga", "sleep", "start", "undo",
 )  # fmt: skip
 """Keywords of the statements that write events to the history."""
+
+CONTEXTUAL_EFFECTS: Final = (
+    r"\b(?:send(?=[ \t]+[a-z_][\w.]*[ \t]*(?:[(:]|=(?!=)|version\b))"
+    r"|answer(?=[ \t]+\w+[ \t]+(?:with|fails)\b))"
+)
+"""Matches `send` and `answer` where they start a statement."""
 
 CONTROL: Final = (
     "branch", "break", "case", "catch", "collect", "continue", "else", "fail", "finally", "for",
@@ -30,8 +36,7 @@ DEFINITIONS: Final = (
 )  # fmt: skip
 
 TESTING: Final = (
-    "at", "cancel", "crash", "expect", "fails", "failure", "given", "mock", "returns", "takes",
-    "times",
+    "at", "crash", "expect", "fails", "failure", "given", "mock", "returns", "takes", "times",
 )  # fmt: skip
 
 OPERATORS: Final = ("and", "decode", "in", "is", "not", "or")

@@ -9,11 +9,13 @@ lists. An event is *settled* once it is committed to its run's history.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from raftoral import errors
 from raftoral.convert import to_plain
 from raftoral.errors import InvalidInput, RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang.boundary import Decoder
@@ -39,6 +41,7 @@ from raftoral.replay.history import (
     RunStarted,
     decode,
 )
+from raftoral.testing.block_runs import OtherRuns
 from raftoral.testing.mocks import Takes, to_mock_function
 from raftoral.testing.world import World
 from raftoral.values import instant_of, span_of
@@ -127,9 +130,15 @@ def run_trial(
     return runner.verdict()
 
 
+def _mocked_workflows(compiled: Compiled, trial: CheckedTest) -> set[str]:
+    """Return the workflows that a run may start, and that the test mocks."""
+    started = {name for unit in compiled.units for name, _ in unit.children}
+    return started & {mock.name for mock in trial.mocks}
+
+
 def _definitions_with_stubs(compiled: Compiled, trial: CheckedTest) -> list[Definition]:
     """Return the workflows of the file, plus a stub for each child that is mocked or defined elsewhere."""
-    mocked = {mock.name for mock in trial.mocks}
+    mocked = _mocked_workflows(compiled, trial)
     definitions = {
         (unit.name, unit.version): rwf_definition(unit)
         for unit in compiled.units
@@ -223,7 +232,13 @@ class _TrialRunner:
         results = {name: result for each in units for name, _, result, _, _ in each.activities}
         results |= {name: result for each in units for name, _, _, result in each.children}
         self.compiled = compiled
+        self.uses = Counter[int]()
+        """How often each of the trial's mocks was used, by its index."""
         self.world = self.world_of(self.mocks(results))
+        real = {each.name for each in units} - _mocked_workflows(compiled, trial)
+        self.other_runs = OtherRuns(self.world, real, self.mock_of_ask)
+        self.updates: dict[int, tuple[str, str]] = {}
+        """The run and id of each update that was sent, by the identity of its test event."""
         self.started = instant_of(self.world.clock)
         self.ended_at = 0
         self.children: dict[RunId, tuple[str, Any]] = {}
@@ -257,16 +272,11 @@ class _TrialRunner:
     # -------------------------------------------------------------- mocks
     def mocks(self, results: Mapping[str, Node]) -> dict[str, Callable[..., Any]]:
         """Build the mock functions, by activity name. ``results`` maps activities and children to result types."""
-        queues: dict[str, list[MockOutcome]] = {}
-        for mock in self.trial.mocks:
-            queues.setdefault(mock.name, []).append(mock)
+        mocked = {mock.name for mock in self.trial.mocks}
         void = {name for name, result in results.items() if result == ["none"]}
         functions: dict[str, Callable[..., Any]] = {}
-        for name in {*queues, *(name for name, _, _ in self.trial.takes), *void}:
-            queue = sorted(queues.get(name, []), key=lambda mock: not mock.wanted)
-            functions[name] = functions[_STUB_PREFIX + name] = self.mock(
-                name, queue, void=name in void
-            )
+        for name in {*mocked, *(name for name, _, _ in self.trial.takes), *void}:
+            functions[name] = functions[_STUB_PREFIX + name] = self.mock(name, void=name in void)
         return functions
 
     def matches(self, wanted: ArgumentMatchers, arguments: Any) -> bool:
@@ -279,7 +289,7 @@ class _TrialRunner:
             for place, name, node in wanted
         )
 
-    def takes(self, name: str, args: Sequence[Any]) -> Any:
+    def takes(self, name: str, args: Any) -> Any:
         """Return an attempt's duration from the last matching `takes` line. Lines with arguments take priority."""
         lines = [
             line for line in self.trial.takes if line[0] == name and self.matches(line[2], args)
@@ -287,28 +297,43 @@ class _TrialRunner:
         lines.sort(key=lambda line: bool(line[2]))
         return self.value(lines[-1][1]) if lines else None
 
-    def mock(self, name: str, queue: list[MockOutcome], *, void: bool) -> Callable[..., Any]:
-        """Return the function that mocks ``name`` with the outcomes in ``queue``.
+    def matching_mocks(self, name: str, args: Any) -> list[int]:
+        """Return the indexes of the mocks for a call. Those with arguments come first."""
+        mocks = self.trial.mocks
+        found = (
+            at
+            for at, mock in enumerate(mocks)
+            if mock.name == name and self.matches(mock.wanted, args)
+        )
+        return sorted(found, key=lambda at: not mocks[at].wanted)
 
-        Each call uses the first outcome that matches its arguments and is not used up. ``void`` means that the
-        activity declares no result, so a call needs no matching outcome.
-        """
-        remaining = [mock.times for mock in queue]
+    def use_first(self, indexes: list[int]) -> MockOutcome | None:
+        """Use and return the first of these mocks that is not used up."""
+        for index in indexes:
+            if self.uses[index] != self.trial.mocks[index].times:
+                self.uses[index] += 1
+                return self.trial.mocks[index]
+        return None
+
+    def mock_of_ask(self, name: str, args: dict[str, Any], void: bool) -> Callable[..., Any] | None:
+        """Return the function that mocks one step on another run, or None if the test has no mock for it."""
+        mock, duration = self.use_first(self.matching_mocks(name, args)), self.takes(name, args)
+        if mock is not None:
+            return lambda *_: self.outcome_of_mock(mock, duration)
+        return (lambda *_: Takes(duration)) if void and duration is not None else None
+
+    def mock(self, name: str, *, void: bool) -> Callable[..., Any]:
+        """Return the function that mocks the activity ``name``. If it is ``void``, a call needs no matching mock."""
+        is_mocked = any(mock.name == name for mock in self.trial.mocks)
         # An attempt that is repeated after a crash must have the same outcome as the lost one.
         chosen: dict[tuple[str, int, str, int], MockOutcome | None] = {}
 
         def next_mock(args: Sequence[Any]) -> MockOutcome | None:
-            indexes = [at for at, mock in enumerate(queue) if self.matches(mock.wanted, args)]
-            if queue and not indexes and not void:
+            indexes = self.matching_mocks(name, args)
+            if is_mocked and not indexes and not void:
                 shown = ", ".join(map(text, args))
                 raise WorkflowFailed("UnknownActivity", f"no mock is for {name}({shown:.200})")
-            for index in indexes:
-                if remaining[index] == 0:
-                    continue
-                if remaining[index] is not None:
-                    remaining[index] -= 1  # type: ignore[operator]
-                return queue[index]
-            return None
+            return self.use_first(indexes)
 
         def mocked_activity(*args: Any, **_named: Any) -> Any:
             context = current()
@@ -341,6 +366,7 @@ class _TrialRunner:
         history: list[bytes] = []
         world.settled = self.on_settled
         world.choose = partial(self.choose, world.choose)
+        world.choose_ask = self.other_runs.choose
         try:
             for expectation in trial.expectations:
                 if expectation.when is not None:
@@ -358,6 +384,7 @@ class _TrialRunner:
             history = world.history(_RUN_ID)
             self.events = [decode(data) for data in history]
             self.compare(self.ended_at - started_at)
+            self.check_responses()
         except RaftoralError as error:
             self.wrong.append((trial.span, f"{type(error).__name__}: {error}"))
         finally:
@@ -385,6 +412,7 @@ class _TrialRunner:
     def on_settled(self, run_id: RunId, event: Event) -> None:
         """Record a settled event, inject the crash if it is due, track children, and resend deferred test events."""
         self.settled.append((run_id, event))
+        self.other_runs.on_settled(run_id, event)
         if len(self.settled) > EVENTS_MAX:
             raise UsageError(f"the test does not end: its runs have written {EVENTS_MAX:,} events")
         if len(self.settled) == self.crash_behind:
@@ -429,7 +457,10 @@ class _TrialRunner:
             case "signal":
                 world.signal(run_id, event.name, self.payload(event))
             case "update":
-                world.update(run_id, event.name, self.payload(event))
+                self.updates[id(event)] = (
+                    run_id,
+                    world.update(run_id, event.name, self.payload(event)),
+                )
             case _:
                 self.complete(event, run_id)
 
@@ -489,10 +520,38 @@ class _TrialRunner:
             elif expectation.when is None:
                 self.check(expectation, outcome, failure)
 
+    def check_responses(self) -> None:
+        """Compare the outcome of each update with its `returns` or `fails`."""
+        for event in self.trial.events:
+            if event.response is None:
+                continue
+            span, fails, node = event.response
+            expected, actual = self.value(node), self.response_to(event)
+            if isinstance(actual, WorkflowFailed):
+                if not (fails and _is_like(actual, _as_failure(expected))):
+                    shown = error_line(actual, self.notation())
+                    self.wrong.append((span, f"the sender gets the error {shown}"))
+            elif fails or not same(actual, expected):
+                shown = self.notation().value(actual, "response", event.name)
+                self.wrong.append((span, f"the response is {shown}"))
+
+    def response_to(self, event: TestEvent) -> Any:
+        """Return the response to an update of the test, or its sender's error."""
+        if id(event) not in self.updates:
+            return WorkflowFailed("RunEnded", "the run ended before the update was sent")
+        try:
+            return to_plain(self.world.answer(*self.updates[id(event)]))
+        except WorkflowFailed as refusal:
+            return refusal
+        except (errors.Unanswered, errors.RunEnded) as error:
+            return WorkflowFailed(type(error).__name__, str(error))
+        except UsageError:
+            return WorkflowFailed("Timeout", "there is no response at the end of the test")
+
     def calls(self, events: Sequence[Event]) -> list[tuple[str, Any]]:
-        """Return the name and arguments of each attempt so far, and of each child that ``events`` request."""
+        """Return the name and arguments of each attempt and message, and of each child that ``events`` request."""
         children = [(each.name, each.input) for each in events if isinstance(each, ChildRequested)]
-        return [*self.world.attempts_made, *children]
+        return [*self.world.attempts_made, *children, *self.other_runs.calls]
 
     def frame(self, expectation: Expectation, outcome: list[Any]) -> list[Any]:
         """Build the variable frame in which an expectation is evaluated, from the current state.
@@ -554,6 +613,15 @@ class _TrialRunner:
         """Return the notation of the workflow under test."""
         tested = self.world.definition_of(_RUN_ID)
         return cast("RwfNotation", notation_of("rwf", tested.source, tested.name, tested.version))
+
+
+def _is_like(actual: WorkflowFailed, expected: WorkflowFailed) -> bool:
+    """Return whether an error has the expected name and fields, and the expected message if there is one."""
+    return (
+        actual.name == expected.name
+        and expected.message in ("", actual.message)
+        and all(same(actual.details.get(name), value) for name, value in expected.details.items())
+    )
 
 
 def _as_failure(value: Any) -> WorkflowFailed:

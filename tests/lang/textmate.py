@@ -8,6 +8,7 @@ from typing import Any, Final
 from raftoral.lang.words import (
     CLAUSES,
     CONSTANTS,
+    CONTEXTUAL_EFFECTS,
     CONTROL,
     DEFINITIONS,
     EFFECTS,
@@ -64,6 +65,7 @@ def grammar() -> str:
         _match("variable.other.member", r"\b[a-z_]\w*(?=\s*(?::|=(?![=>])))"),
         _match("entity.name.function", r"\b(?:min|max)(?=\()"),
         # What writes events has a scope of its own, so that a theme can let it stand out.
+        _match("keyword.control.effect", CONTEXTUAL_EFFECTS),
         _words("keyword.control.effect", EFFECTS),
         _words("keyword.control", CONTROL),
         _words("storage.modifier", CLAUSES),

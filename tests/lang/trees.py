@@ -241,6 +241,7 @@ class Maker:
         flat = [
             self.let, self.assign, self.leave, self.jump, self.checkpoint, self.compute, self.child,
             self.callback, self.sleep, self.wait, self.log, self.restart, self.declaration,
+            self.answer, self.send, self.cancel, self.await_run,
         ]  # fmt: skip
         deep = [
             self.if_, self.match, self.while_, self.for_, self.try_, self.saga, self.parallel,
@@ -308,6 +309,31 @@ class Maker:
         return ast.ChildStmt(
             HERE, detached, name, kind, workflow, version, args, close, None, limit
         )
+
+    def answer(self):
+        return ast.AnswerStmt(HERE, self.name(), bool(self.choose(2)), self.expr())
+
+    def target(self):
+        return ast.RunTarget(HERE, self.dotted(), self.maybe(lambda: 3), self.expr())
+
+    def message(self):
+        start = self.maybe(lambda: ast.WithStart(HERE, self.args()))
+        return self.target(), self.name(), self.args(), start
+
+    def send(self):
+        undo = self.one(
+            [None, ast.Cancel(HERE, self.value()), ast.Send(HERE, None, None, *self.message())]
+        )
+        return ast.Send(
+            HERE, self.maybe(self.name), None, *self.message(), self.maybe(self.expr), undo
+        )
+
+    def cancel(self):
+        return ast.Cancel(HERE, self.expr())
+
+    def await_run(self):
+        wait = self.wait()
+        return ast.AwaitRun(HERE, self.target(), wait.name, wait.timeout, wait.otherwise)
 
     def callback(self) -> ast.CallbackStmt:
         return ast.CallbackStmt(HERE, self.name(), self.type(), self.some(self.clause, 0, 2))
@@ -713,6 +739,21 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.CallbackStmt: lambda n: f"callback {n.name.text}: {write(n.type)}{_clauses(n.clauses)}",
     ast.Sleep: lambda n: f"sleep {'until ' if n.until else ''}{_group(n.value)}",
     ast.Await: _await,
+    ast.AnswerStmt: lambda n: (
+        f"answer {n.update.text} {'fails' if n.fails else 'with'} {write(n.value)}"
+    ),
+    ast.RunTarget: lambda n: (
+        n.workflow.text + (f" version {n.version} " if n.version else "") + _group(n.id)
+    ),
+    ast.WithStart: lambda n: f"start {_args(n.args)}",
+    ast.Send: lambda n: (
+        f"send {_bound(n.name, n.type)}{write(n.target)}.{n.message.text}{_args(n.args)}"
+        f"{_opt('with', n.start)}{_opt('timeout', n.timeout)}{_opt('compensate', n.compensate)}"
+    ),
+    ast.Cancel: lambda n: f"cancel {write(n.id)}",
+    ast.AwaitRun: lambda n: (
+        f"await {write(n.target)}{_opt('as', n.name)}{_opt('timeout', n.timeout)}{_opt('else', n.otherwise)}"
+    ),
     ast.Log: lambda n: f"log {write(n.value)}",
     ast.Restart: lambda n: (
         f"restart with {_args(n.args)}" + (f" on {n.version.text}" if n.version else "")

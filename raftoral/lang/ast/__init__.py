@@ -16,6 +16,7 @@ from raftoral.lang.ast.definitions import (
     WorkflowDef,
 )
 from raftoral.lang.ast.effects import (
+    AnswerStmt,
     AtMostOnce,
     Await,
     Backoff,
@@ -24,6 +25,7 @@ from raftoral.lang.ast.effects import (
     ChildStmt,
     Clause,
     Compensate,
+    Compensation,
     ComputeStmt,
     Deadline,
     Heartbeat,
@@ -69,6 +71,7 @@ from raftoral.lang.ast.expressions import (
     Unary,
     Update,
 )
+from raftoral.lang.ast.runs import AwaitRun, Cancel, RunTarget, Send, WithStart
 from raftoral.lang.ast.statements import (
     AfterArm,
     Arm,
@@ -118,12 +121,14 @@ __all__ = [
     "AfterArm",
     "Alternatives",
     "Answer",
+    "AnswerStmt",
     "Arg",
     "Arm",
     "Assign",
     "At",
     "AtMostOnce",
     "Await",
+    "AwaitRun",
     "Backoff",
     "Binary",
     "BindPattern",
@@ -132,6 +137,7 @@ __all__ = [
     "Break",
     "Call",
     "CallbackStmt",
+    "Cancel",
     "Case",
     "Catch",
     "CheckpointStmt",
@@ -140,6 +146,7 @@ __all__ = [
     "Choice",
     "Clause",
     "Compensate",
+    "Compensation",
     "CompleteCallback",
     "Comprehension",
     "ComputeStmt",
@@ -195,7 +202,9 @@ __all__ = [
     "Retry",
     "RetryPolicy",
     "Return",
+    "RunTarget",
     "Saga",
+    "Send",
     "SendSignal",
     "ShapePattern",
     "Share",
@@ -217,5 +226,6 @@ __all__ = [
     "UpdateDef",
     "Variant",
     "While",
+    "WithStart",
     "WorkflowDef",
 ]

@@ -108,7 +108,8 @@ class FnDef:
 class WorkflowDef:
     """``workflow name version n (params) -> type raises ... search ... { }``.
 
-    The span covers only the header. Without a block, it declares a workflow that is deployed separately.
+    The span covers only the header. Without a block, it declares a workflow that is deployed separately, and
+    ``takes`` may list its signals and updates.
     """
 
     span: Span
@@ -119,6 +120,7 @@ class WorkflowDef:
     raises: tuple[Ident, ...]
     search: tuple[Ident, ...]
     block: Block | None
+    takes: Block | None = None
 
 
 Item: TypeAlias = (

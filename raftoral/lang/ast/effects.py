@@ -9,6 +9,7 @@ from raftoral.lang.node import node
 if TYPE_CHECKING:
     from raftoral.lang.ast.base import Ident, Param, TypeRef
     from raftoral.lang.ast.expressions import Arg, Expr
+    from raftoral.lang.ast.runs import Cancel, Send
     from raftoral.lang.ast.statements import Block
     from raftoral.lang.source import Span
 
@@ -119,6 +120,9 @@ class Compensate:
     clauses: tuple[Clause, ...]
 
 
+Compensation: TypeAlias = "Compensate | Send | Cancel"
+
+
 @node
 class ComputeStmt:
     """``compute x = activity(args) retry ... timeout ... compensate ...``."""
@@ -129,7 +133,7 @@ class ComputeStmt:
     activity: Ident
     args: tuple[Arg, ...]
     clauses: tuple[Clause, ...]
-    compensate: Compensate | None
+    compensate: Compensation | None
 
 
 @node
@@ -188,6 +192,16 @@ class Await:
 
 
 @node
+class AnswerStmt:
+    """``answer update with e`` or ``answer update fails e``: responds to an update that was taken earlier."""
+
+    span: Span
+    update: Ident
+    fails: bool
+    value: Expr
+
+
+@node
 class Log:
     """``log e``."""
 
@@ -237,9 +251,10 @@ class QueryDef:
 
 @node
 class UpdateDef:
-    """``update name(params) -> type``: a request that gets a response."""
+    """``update name(params) -> type``: a request that gets a response. A contract may have ``update name: type``."""
 
     span: Span
     name: Ident
     params: tuple[Param, ...]
     result: TypeRef | None
+    record: TypeRef | None = None

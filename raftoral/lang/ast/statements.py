@@ -9,6 +9,7 @@ from raftoral.lang.node import node
 if TYPE_CHECKING:
     from raftoral.lang.ast.base import Ident, TypeRef
     from raftoral.lang.ast.effects import (
+        AnswerStmt,
         Await,
         CallbackStmt,
         CheckpointStmt,
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
         UpdateDef,
     )
     from raftoral.lang.ast.expressions import Expr, Pattern
+    from raftoral.lang.ast.runs import AwaitRun, Cancel, Send
     from raftoral.lang.source import Span
 
 
@@ -267,6 +269,7 @@ class Race:
 
 Stmt: TypeAlias = (
     "Let | Assign | Require | Return | Fail | Give | Break | Continue | CheckpointStmt"
+    " | AnswerStmt | Send | Cancel | AwaitRun"
     " | ComputeStmt | ChildStmt | CallbackStmt | Sleep | Await | Log | Restart | Undo | If | Match"
     " | While | For | Try | Saga | Parallel | Race | SignalDef | QueryDef | UpdateDef"
 )

@@ -70,6 +70,8 @@ class SendSignal:
     name: Ident
     args: tuple[Arg, ...]
     child: ChildSelector | None = None
+    response: Answer | None = None
+    """The response that an update must get."""
 
 
 @node

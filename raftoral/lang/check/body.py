@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftoral.lang import ast
-from raftoral.lang.check import branches, children, control, loops, steps, waits
+from raftoral.lang.check import answers, branches, children, control, loops, runs, steps, waits
 from raftoral.lang.check.expressions import ONCE_PRESENT, Expressions
 from raftoral.lang.check.giving import GiveTarget
 from raftoral.lang.diagnostics import (
@@ -62,6 +62,10 @@ _EFFECT_WORDS: Final = {
     ast.CallbackStmt: "callback",
     ast.Sleep: "sleep",
     ast.Await: "await",
+    ast.AwaitRun: "await",
+    ast.AnswerStmt: "answer",
+    ast.Send: "send",
+    ast.Cancel: "cancel",
     ast.Log: "log",
     ast.Restart: "restart",
     ast.Undo: "undo",
@@ -129,6 +133,14 @@ class Body(Expressions):
         self.warned_no_timeout: set[str] = set()
         """The activities that were already reported for having no timeout."""
         self.children: dict[tuple[str, int], Child] = {}
+        self.asked: dict[str, Type] = {}
+        """The result type of each awaited ``workflow``, and of each ``workflow.message`` that is sent."""
+        self.blocks: list[ast.Block] = []
+        """The blocks around the current statement."""
+        self.taken: dict[int, answers.Taken] = {}
+        """The updates that an `answer` statement may name, by slot."""
+        self.misanswered: set[int] = set()
+        """Those of them whose `answer` was reported as misplaced."""
 
     # -------------------------------------------------------------- blocks
     def block(self, block: ast.Block, *, new: bool = True) -> tuple[Node, bool]:
@@ -148,6 +160,7 @@ class Body(Expressions):
         if new:
             self.scope.open()
         self.scope.declared_later[-1] |= frozenset(_declared_names(block))
+        self.blocks.append(block)
         nodes: Node = []
         exits = reported = False
         for statement in block.statements:
@@ -163,6 +176,7 @@ class Body(Expressions):
             if node is not None:
                 nodes.append(node)
             exits = exits or statement_exits
+        self.blocks.pop()
         if new:
             self.close_block()
         self.narrowed_at_end, self.narrowed = self.narrowed, before
@@ -260,6 +274,8 @@ class Body(Expressions):
     def finish(self) -> None:
         """Run the checks that need the whole body, such as the one for unused variables."""
         self.report_uninferred()
+        if self.block_depth_seen <= BLOCK_DEPTH_MAX:
+            answers.check_answered(self)
         for slot, span in self.assumed_present:
             if slot in self.nullable_assignments:
                 self.diagnostics.error(
@@ -382,6 +398,14 @@ class Body(Expressions):
                 return ["until" if until else "sleep", ir], False
             case ast.Await():
                 return waits.wait(self, node), False
+            case ast.AnswerStmt():
+                return answers.answer(self, node), False
+            case ast.Send():
+                return runs.send(self, node), False
+            case ast.Cancel():
+                return runs.cancel(self, node), False
+            case ast.AwaitRun():
+                return runs.await_run(self, node), False
             case ast.Log(_, value):
                 return ["log", self.as_text(value)], False
             case ast.Restart():
@@ -406,6 +430,12 @@ class Body(Expressions):
                 return control.try_statement(self, node)
             case _:
                 assert_never(node)
+
+    def compensation(self, node: ast.Compensation) -> Node | None:
+        """Return the IR of a step's compensation."""
+        if isinstance(node, ast.Compensate):
+            return steps.compensation(self, node)
+        return runs.compensation(self, node)
 
     def report_effect(self, span: Span, word: str) -> None:
         """Report an effect in a pure function."""
@@ -543,6 +573,8 @@ def _declared_names(block: ast.Block) -> Iterable[str]:
             case ast.ComputeStmt(_, ast.Ident(_, text)) | ast.Await(_, _, ast.Ident(_, text)):
                 yield text
             case ast.ChildStmt(_, _, ast.Ident(_, text)) | ast.Race(_, ast.Ident(_, text)):
+                yield text
+            case ast.Send(name=ast.Ident(_, text)) | ast.AwaitRun(name=ast.Ident(_, text)):
                 yield text
             case ast.Parallel(name=ast.Ident(_, text)):
                 yield text

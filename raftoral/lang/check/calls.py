@@ -13,7 +13,7 @@ from raftoral.lang.builtins import BUILTINS, NAMES, ArgumentError
 from raftoral.lang.check import deprecated, enums
 from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.nodes import Node, Typed, const, do
-from raftoral.lang.definitions import ERRORS
+from raftoral.lang.definitions import ERRORS, RUN_ERRORS
 from raftoral.lang.diagnostics import did_you_mean
 from raftoral.lang.source import Span
 from raftoral.lang.types import (
@@ -236,7 +236,7 @@ def construct(checker: Expressions, node: ast.Call, origin: Definitions, name: s
         pairs = [[field, ir] for field, ir in zip(fields, given, strict=False)]
         return RecordType(name), ["map", pairs]
     shape = origin.errors.get(name)
-    if shape is None and name not in ERRORS:
+    if shape is None and name not in ERRORS | RUN_ERRORS:
         visit_args(checker, node)
         known = [*origin.records, *origin.errors, *ERRORS]
         label = did_you_mean(name, known, "not defined")

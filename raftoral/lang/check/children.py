@@ -25,7 +25,7 @@ CLOSE_POLICIES: Final = ("abandon", "cancel", "terminate")
 
 def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
     """Return the IR of a `call` or a `start`."""
-    callee = _resolve_child(checker, node)
+    callee = resolve_workflow(checker, node)
     if callee is None:
         for arg in node.args:
             checker.expr(arg.value)
@@ -87,8 +87,8 @@ def _close_policy(checker: Body, node: ast.ChildStmt) -> str:
     return node.close.text
 
 
-def _resolve_child(checker: Body, node: ast.ChildStmt) -> Child | None:
-    """Resolve the workflow and version to call. Reports one that is undefined or ambiguous."""
+def resolve_workflow(checker: Body, node: ast.ChildStmt | ast.RunTarget) -> Child | None:
+    """Resolve the workflow and version that a step names. Reports one that is undefined or ambiguous."""
     name = node.workflow
     candidates: list[Child] = checker.definitions.find("children", name.text) or []
     if not candidates:

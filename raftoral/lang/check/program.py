@@ -22,6 +22,7 @@ from raftoral.lang.check.workflows import Workflow
 from raftoral.lang.definitions import Definitions, Mention, ProgramTypes
 from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
 from raftoral.lang.imports import FILES_MAX, path_of
+from raftoral.lang.messages import messages_of
 from raftoral.lang.parse import TEXT_BYTES_MAX, parse
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import DURATION, UNKNOWN, show
@@ -195,6 +196,11 @@ def _check_defaults(probe: Expressions, definitions: Definitions) -> None:
     fields = [f for shape in shapes for f in shape.fields.values()]
     fields += [f for callee in definitions.activities.values() for f in callee.params.values()]
     fields += [f for callee in definitions.functions.values() for f in callee.params.values()]
+    contracts = (
+        w for versions in definitions.children.values() for w in versions if w.definition.takes
+    )
+    messages = (message for each in contracts for message in messages_of(each).values())
+    fields += [f for message in messages for f in message.params.values()]
     for field in fields:
         if field.default is not None:
             constants.evaluate_default(probe, field)

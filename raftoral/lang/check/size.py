@@ -136,12 +136,15 @@ def _statement_size(node: Node, lines: Iterator[int]) -> Size:
     match node:
         case ["checkpoint" | "set" | "log" | "start" | "start_in" | "restart" | "renew", *_]:
             return Size(1)
-        case ["now" | "history_is_long", *_]:
+        case ["now" | "history_is_long" | "answer", *_]:
             return Size(1)
         case ["sleep" | "until" | "call" | "callback", *_] | ["call_in", *_, None, _]:
             return Size(2)
         case ["compute", _, _, _, _, clauses, undo]:
-            return _compute_size(clauses) + (Size() if undo is None else _compute_size(undo[2]))
+            return _compute_size(clauses) + _compensation_size(undo)
+        case ["ask", _, _, _, timeout, undo, block]:
+            step = Size(2 if timeout is None else 6)
+            return step + _compensation_size(undo) + _block_size(block, lines)
         case ["await", _, source]:
             return _wait_size(source)
         case ["receive", _, _, _, block]:
@@ -228,6 +231,12 @@ def _race_size(arms: Node, lines: Iterator[int]) -> Size:
 
 def _wait_size(source: Node) -> Size:
     return Size(0 if source[0] == "callback" else 1)  # `callback` already counted both events
+
+
+def _compensation_size(undo: Node | None) -> Size:
+    if undo is None:
+        return Size()
+    return Size(2) if len(undo) == 1 else _compute_size(undo[2])
 
 
 def _compute_size(clauses: list[Any]) -> Size:

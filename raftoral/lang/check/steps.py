@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from raftoral.lang.check.body import Body
     from raftoral.lang.check.nodes import Node
     from raftoral.lang.definitions import Activity, Definitions
+    from raftoral.lang.source import Span
 
 ATTEMPTS_MAX: Final = 10_000
 
@@ -63,7 +64,7 @@ def compute(checker: Body, node: ast.ComputeStmt) -> Node | None:
             checker.step(node.name)
             checker.declare(node.name, UNKNOWN, "compute")
         if node.compensate is not None:
-            _compensate(checker, node.compensate)
+            checker.compensation(node.compensate)
         return None
     subject = f"activity {activity.name.text}"
     args = check_arguments(checker, node.args, activity.params, subject, node.span)
@@ -84,7 +85,7 @@ def compute(checker: Body, node: ast.ComputeStmt) -> Node | None:
         slot, key = checker.declare(node.name, kind, "compute").slot, node.name.text
     undo = None
     if node.compensate is not None:
-        undo = _compensate(checker, node.compensate)
+        undo = checker.compensation(node.compensate)
     return ["compute", slot, key, activity.name.text, args, clauses, undo]
 
 
@@ -149,11 +150,16 @@ def _report_unknown_activity(checker: Body, name: ast.Ident, args: Sequence[ast.
     checker.diagnostics.error("RWF0203", message, name.span, label, help=help_)
 
 
-def _compensate(checker: Body, node: ast.Compensate) -> Node | None:
-    """Return the IR of a step's compensation."""
+def require_saga(checker: Body, span: Span) -> None:
+    """Report a compensation that is not inside a saga."""
     if not checker.in_saga:
         message = "`compensate` outside of a saga"
-        checker.error("RWF0332", message, node.activity.span, "no enclosing `saga { ... }`")
+        checker.error("RWF0332", message, span, "no enclosing `saga { ... }`")
+
+
+def compensation(checker: Body, node: ast.Compensate) -> Node | None:
+    """Return the IR of a compensation that is an activity."""
+    require_saga(checker, node.activity.span)
     clauses = check_clauses(checker, node.clauses, "a compensation", _ALL_CLAUSES)
     activity = _resolve_activity(checker, node.activity, node.args)
     if activity is None:

@@ -17,7 +17,9 @@ from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.expressions import Expressions
 from raftoral.lang.check.functions import link_functions
 from raftoral.lang.check.nodes import const
+from raftoral.lang.definitions import Field
 from raftoral.lang.diagnostics import Suggestion, did_you_mean, replace_fix
+from raftoral.lang.messages import messages_of
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -41,7 +43,7 @@ if TYPE_CHECKING:
     from raftoral.lang.check.functions import Functions
     from raftoral.lang.check.nodes import Node, Typed
     from raftoral.lang.check.workflows import Workflow
-    from raftoral.lang.definitions import Definitions, Field, Function
+    from raftoral.lang.definitions import Child, Definitions, Function
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.source import Span
 
@@ -88,6 +90,8 @@ class TestEvent:
     fails: bool = False
     child: str = ""
     child_input: ArgumentMatchers = ()
+    response: tuple[Span, bool, Node] | None = None
+    """The response that an update must get: its place in the test, whether it is a refusal, and its value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,23 +289,42 @@ class _TestChecker(Expressions):
         return self.check_named_arguments(args, fields, f"error {name.text}", span)
 
     def unqualified_name(self, name: ast.Ident) -> str:
-        """Return the name of an activity or a child without its import alias, as the run uses it."""
+        """Return the name of an activity, a workflow or a message without its import alias, as the run uses it."""
         for table in ("activities", "children"):
             definition = self.definitions.find(table, name.text)
             if definition is not None:
                 callee = definition[0] if isinstance(definition, list) else definition
                 return str(callee.name.text)
+        if (workflow := self.addressee(name)) is not None:
+            return f"{workflow.name.text}.{name.text.rpartition('.')[2]}"
         return name.text
+
+    def addressee(self, name: ast.Ident) -> Child | None:
+        """Return the last version of the workflow in ``workflow.message`` that has this message."""
+        workflow, _, message = name.text.rpartition(".")
+        versions: list[Child] = self.definitions.find("children", workflow) or []
+        return next((each for each in reversed(versions) if message in messages_of(each)), None)
 
     def resolve_mock_target(
         self, name: ast.Ident, args: Sequence[ast.Arg]
     ) -> tuple[Type, ArgumentMatchers]:
-        """Return the result type of an activity or a child, and the arguments that its calls must match."""
+        """Return the result type of what a test mocks or counts, and the arguments that its calls must match."""
         children = self.definitions.find("children", name.text) or [None]
         callee = self.definitions.find("activities", name.text) or children[-1]
         if callee is not None:
             return callee.result, self.wanted(args, callee.params, name)
+        if (workflow := self.addressee(name)) is not None:
+            last = name.text.rpartition(".")[2]
+            ident = ast.Ident(name.span._replace(start=name.span.end - len(last)), last)
+            self.definitions.mention(ident, messages_of(workflow))
+            sent = messages_of(workflow)[last]
+            wanted = self.wanted(args, sent.params, name)
+            return sent.result, _unnamed(wanted) if sent.is_bare else wanted
+        if name.text == "cancel":
+            run_id = Field(ast.Ident(name.span, "id"), STRING, None, self.definitions)
+            return NOTHING, _unnamed(self.wanted(args, {"id": run_id}, name))
         known = [*self.definitions.names("activities"), *self.definitions.names("children")]
+        known += self.workflow.asked
         label = did_you_mean(name.text, known, "not declared")
         message = f"cannot find activity or workflow `{name.text}`"
         self.error("RWF0203", message, name.span, label)
@@ -354,6 +377,10 @@ class _TestChecker(Expressions):
                     self.report_undeclared(word, name, receiver)
                     return TestEvent(when, word, name.text)
                 given = self.check_named_arguments(args, shape.fields, f"{word} {name.text}", span)
+                response = None
+                if event.response is not None:
+                    expected = self.answer(event.response, receiver.updates[name.text])
+                    response = event.response.span, *expected
                 return TestEvent(
                     when,
                     word,
@@ -361,6 +388,7 @@ class _TestChecker(Expressions):
                     given,
                     child=child,
                     child_input=self.child_input(receiver, event.child),
+                    response=response,
                 )
             case ast.CompleteCallback(_, path, answer):
                 receiver, child, name = self.receiver(path, event.child)
@@ -486,6 +514,11 @@ class _ExpectationChecker(Expressions):
             CallCount(self.scope.allocate_slot(INT), self.test.unqualified_name(ident), wanted)
         )
         return ["local", self.counted[-1].slot]
+
+
+def _unnamed(wanted: ArgumentMatchers) -> ArgumentMatchers:
+    """Return the matchers for a single value that is not a field."""
+    return tuple((position, "", value) for position, _, value in wanted)
 
 
 def _dotted_name(node: ast.Expr) -> str | None:

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from raftoral.lang.check import constants
 from raftoral.lang.check.functions import link_functions
 from raftoral.lang.check.nodes import number_calls
-from raftoral.lang.definitions import ERRORS
 from raftoral.lang.ir import FUEL, Unit, encode_value, errors_read
 from raftoral.lang.types import (
     JSON,
@@ -86,7 +85,7 @@ class _UnitBuilder:
             [name, self.type(kind), cells, number_calls(ir, numbers)]
             for name, kind, cells, ir in workflow.queries
         ]
-        shapes = {n: self.known.errors[n] for n in sorted(errors) if n not in ERRORS}
+        shapes = {n: self.known.errors[n] for n in sorted(errors) if n in self.known.errors}
         error_fields = [[name, self.fields(shape.fields)] for name, shape in shapes.items()]
         signals = [
             row + ["unattended"] * (row[0] in workflow.unattended)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.lang import ast
 from raftoral.lang.check import steps
+from raftoral.lang.check.answers import Taken
 from raftoral.lang.diagnostics import did_you_mean
 from raftoral.lang.types import (
     BOOL,
@@ -20,12 +22,10 @@ from raftoral.lang.types import (
     Type,
     is_storable,
     optional,
-    show,
     to_ir,
 )
 
 if TYPE_CHECKING:
-    from raftoral.lang import ast
     from raftoral.lang.check.body import Body
     from raftoral.lang.check.nodes import Node
 
@@ -141,10 +141,9 @@ def _check_update(checker: Body, node: ast.Await | ast.OnArm) -> Node:
         slot = checker.scope.allocate_slot(kind)
     result = checker.updates[name]
     if node.answer is None:
-        if result != NOTHING:
-            message = f"update `{name}` needs an `answer` of type {show(result)}"
-            checker.error("RWF0204", message, node.span, "add `answer ...`")
-        return ["update", name, slot, None]
+        block = node.block if isinstance(node, ast.OnArm) else checker.blocks[-1]
+        taken = checker.taken[slot] = Taken(node, ["update", name, slot, None], block)
+        return taken.source
     if result == NOTHING:
         checker.expr(node.answer)
         message = f"update `{name}` has no result type, so it takes no `answer`"
@@ -167,7 +166,10 @@ def _report_unknown_source(checker: Body, node: ast.Await | ast.OnArm) -> None:
     if checker.scope.find(name.text) is not None:
         label, help_ = (
             "this is a value",
-            ("`compute` and `call` already wait for their result; `start` cannot be awaited",),
+            (
+                "`compute` and `call` already wait for their result",
+                f"to wait for a run by its id, name its workflow: `await workflow({name.text})`",
+            ),
         )
     message = f"cannot find signal `{name.text}`"
     checker.diagnostics.error("RWF0203", message, name.span, label, help=help_)

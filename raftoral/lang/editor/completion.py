@@ -17,11 +17,12 @@ from raftoral.lang.builtins import NAMES
 from raftoral.lang.check.steps import BUILTIN_STEPS
 from raftoral.lang.definitions import Field, Shape
 from raftoral.lang.diagnostics import Diagnostics
+from raftoral.lang.messages import Message
 from raftoral.lang.parse import TEXT_BYTES_MAX, check_limits, diagnose_syntax
 from raftoral.lang.read import parse_and_check, read
 from raftoral.lang.source import Source, Span
 from raftoral.lang.symbols import Index, Symbol
-from raftoral.lang.types import BUILT_IN, show
+from raftoral.lang.types import BUILT_IN, NOTHING, show
 from raftoral.lang.words import CLAUSES, CONTROL, DEFINITIONS, EFFECTS
 
 if TYPE_CHECKING:
@@ -35,11 +36,13 @@ _EVENTS: Final = {
     "result": "recorded once; all nodes read the recorded value",
     "callback": "opening and completing it are events: `CallbackOpened`, `CallbackEnded`",
     "signal": "receiving one is an event: `SignalReceived`",
-    "update": "responding to one is an event: `UpdateAnswered`",
+    "update": "responding to one is an event: `UpdateAnswered`, or `UpdateAccepted` and later `UpdateResponded`",
 }
 _STEPS: Final[dict[type, str]] = {
     ast.ComputeStmt: "`ActivityEnded`, and one `AttemptFailed` for each attempt that fails and is retried",
     ast.ChildStmt: "`ChildRequested`, and `ChildEnded` if the run waits for it",
+    ast.Send: "`RunAsked` and `AskEnded`",
+    ast.AwaitRun: "`RunAsked` and `AskEnded`",
     ast.Await: "`SignalReceived`, or `TimerStarted` and `TimerFired`",
 }
 
@@ -169,6 +172,12 @@ class Document:
             items += list(known.activities(""))
         if re.search(r"\bcompute\s+\w+\s*=\s*\Z", before[:start]):
             items += [Completion(name, "function") for name in BUILTIN_STEPS]
+        if index and re.search(r"\b(?:send(?:\s+\w+\s*=)?|await)\s+\Z", before[:start]):
+            items += [
+                Completion(symbol.name, symbol.kind, known.signature(symbol))
+                for symbol in index.symbols
+                if symbol.kind == "workflow"
+            ]
         if types and index is not None:
             items += [
                 Completion(symbol.name, symbol.kind, known.signature(symbol))
@@ -198,9 +207,10 @@ class Document:
         is_case = re.search(r"\b(?:[A-Z]\w*|outcome)\.\Z", head[line:])
         probe = "Zz_0" if is_case else "zz_0"
         path = re.sub(r".*[ ({,]", "", head[line:][-300:])
-        # Try the line as it is, as the header of a block, and reduced to the expression alone.
+        # Try the line as it is, as a message, as the header of a block, and reduced to the expression alone.
         for text in (
             head + probe + tail,
+            f"{head}{probe}(){tail}",
             f"{head}{probe} {{}}{tail}",
             f"{head[:line]}  log {path}{probe}{rest}",
         ):
@@ -216,11 +226,15 @@ class Document:
 
 
 _TYPE_KINDS: Final = ("record", "enum", "error", "constant")
-_KEYWORDS: Final = (*EFFECTS, *CONTROL, *CLAUSES, *DEFINITIONS)
+_KEYWORDS: Final = (*EFFECTS, "send", *CONTROL, *CLAUSES, *DEFINITIONS)
 
 
 def _member_completion(name: str, definition: Any) -> Completion:
     """Return the completion for a field, an enum case or an imported name, from what the checker found for it."""
+    if isinstance(definition, Message):
+        params = ", ".join(f"{key}: {show(each.type)}" for key, each in definition.params.items())
+        result = "" if definition.result == NOTHING else f" -> {show(definition.result)}"
+        return Completion(name, definition.verb, f"{definition.verb} {name}({params}){result}")
     if definition is None or isinstance(definition, Shape):
         return Completion(name, "case" if definition else "value", name)
     return Completion(
@@ -255,6 +269,10 @@ def _accepted_after(before: str) -> tuple[list[str], bool, bool]:
         accepted = reading.accepts()
     except UnexpectedInput:
         return sorted(_KEYWORDS), True, True
-    fixed = grammar.fixed_texts(parser)
+    fixed = grammar.fixed_texts(parser) | {
+        "SEND": "send",
+        "CANCEL_RUN": "cancel",
+        "ANSWER_LATER": "answer",
+    }
     words = sorted(w for t in accepted if (w := fixed.get(t, "")).replace("_", "").isalpha())
     return words, "NAME" in accepted, "UNAME" in accepted

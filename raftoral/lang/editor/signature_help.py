@@ -24,6 +24,9 @@ _SENT: Final = re.compile(r"\bat\b[^\n{}]*\b(?:signal|update)\s+\Z")
 _TESTED: Final = re.compile(r"\btest\s+for\s+([\w.]+)(?:\s+version\s+(\d+))?")
 _WORKFLOW: Final = re.compile(r"\bworkflow\s+([\w.]+)(?:\s+version\s+(\d+))?")
 _NAMED: Final = re.compile(r"\s*(\w+)\s*:")
+# The workflow of a `send`, and the text before the workflow of a `send` or an `await`.
+_TARGET: Final = re.compile(r"\bsend\s+(?:\w+\s*(?::[^=\n]*)?=\s*)?([\w.]+)(?:\s+version\s+(\d+))?")
+_ASKED: Final = re.compile(r"\b(?:send\s+(?:\w+\s*=\s*)?|await\s+)\Z")
 
 
 class Signature(NamedTuple):
@@ -100,7 +103,11 @@ def _callee_signatures(
         name, version = tests[-1]
     elif name == "with" and (around := _WORKFLOW.findall(before)):
         name, version = around[-1]
-    elif _SENT.search(start):
+    elif name == "start" and start.rstrip().endswith("with") and (sent := _TARGET.findall(start)):
+        name, version = sent[-1]
+    elif _ASKED.search(start):
+        return  # The argument is a run's id, not the workflow's input.
+    elif _SENT.search(start) or start.endswith(")."):
         yield from _message_signatures(name, known)
         return
     assert known.index is not None

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.boundary import Payload, TypeMismatch
+from raftoral.lang.evaluate import answers, requests
 from raftoral.lang.evaluate.expressions import noop
 from raftoral.lang.evaluate.frames import (
     FLOW,
@@ -84,7 +85,7 @@ def statement(compiler: Compiler, node: Node) -> tuple[int, Any, Any]:
             return STEP, compute(compiler, slot, key, activity, args, clauses, undo), accept
         case ["call", slot, key, name, version, pairs]:
             arguments = _named_arguments(compiler, pairs)
-            accept_result = _decode_into(
+            accept_result = decode_into(
                 compiler, slot, compiler.results[name, version], f"workflow {name}"
             )
             return (
@@ -142,6 +143,8 @@ def statement(compiler: Compiler, node: Node) -> tuple[int, Any, Any]:
             return STEP, lambda frame: Log(line(frame)), None
         case ["await", _, source]:
             return STEP, *wait(compiler, source)
+        case ["answer", handle, fails, value]:
+            return STEP, answers.answer(handle, expr(value), fails=fails), None
         case ["receive", slot, name, timeout, block]:
             return receive(compiler, slot, name, expr(timeout), block)
         case ["receive_where", slot, name, condition, timeout, block]:
@@ -159,7 +162,7 @@ def store(slot: int) -> Callable[[Frame, Any], None]:
     return accept
 
 
-def _decode_into(
+def decode_into(
     compiler: Compiler, slot: int | None, kind: Node, what: str
 ) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that checks the result against its declared type, then stores it."""
@@ -219,32 +222,50 @@ def compute(
 ) -> Pure:
     """Return the closure that builds a `Compute`, the call of an activity.
 
-    ``clauses`` are its options. ``undo`` is its compensation as (activity, arguments, clauses), or None.
+    ``clauses`` are its options. ``undo`` is its compensation, or None.
     """
     make_options = options(compiler, clauses)
     invoked = _invocation(compiler, activity, args)
-    if undo is None:
-        return lambda frame: Compute.of(key, invoked(frame), make_options(frame))
-    name, undo_args, undo_clauses = undo
-    undo_invocation = _invocation(compiler, name, undo_args)
-    undo_options = options(compiler, undo_clauses)
-    reads_result = slot is not None and _reads_slot(undo, slot)
 
     def step(frame: Frame) -> Compute[Any]:
+        return Compute.of(key, invoked(frame), make_options(frame))
+
+    if undo is None:
+        return step
+    return compensated(compiler, step, undo, slot, None if slot is None else store(slot))
+
+
+def compensated(
+    compiler: Compiler,
+    work: Pure,
+    undo: Node,
+    slot: int | None,
+    accept: Callable[[Frame, Any], None] | None,
+) -> Pure:
+    """Add a compensation to the closure of a step. ``accept`` stores the step's result in ``slot``.
+
+    ``undo`` is an activity with its arguments and clauses, or a single request to another run.
+    """
+    if len(undo) == 1:
+        make_undo: Pure = requests.ask(compiler, None, undo[0])
+    else:
+        make_undo = compute(compiler, None, None, undo[0], undo[1], undo[2], None)
+    bind_result = accept if slot is not None and _reads_slot(undo, slot) else None
+
+    def step(frame: Frame) -> Any:
         # Snapshot the variables: the compensation may be built after the program has moved on.
         snapshot = fork_frame(frame)
 
-        def compensation(_result: Any) -> Compute[Any]:
+        def compensation(_result: Any) -> Any:
             with ErrorBoundary(snapshot[0]):
-                return Compute.of(None, undo_invocation(snapshot), undo_options(snapshot))
+                return make_undo(snapshot)
 
-        def with_result(result: Any) -> Compute[Any]:
-            assert slot is not None
-            snapshot[slot] = result
+        def with_result(result: Any) -> Any:
+            assert bind_result is not None
+            bind_result(snapshot, result)
             return compensation(None)
 
-        compute = Compute.of(key, invoked(frame), make_options(frame))
-        return compute.undone_by(with_result if reads_result else compensation)
+        return work(frame).undone_by(compensation if bind_result is None else with_result)
 
     return step
 
@@ -432,6 +453,8 @@ def wait(compiler: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any],
             return _receive_matching(compiler, name, slot, condition), store(slot)
         case ["update", name, slot, result]:
             return update(compiler, name, slot, compiler.maybe(result)), store(slot)
+        case ["accept", name, slot, handle]:
+            return answers.accept_update(compiler, name, slot, handle)
         case ["callback", callback_slot, slot]:
             return lambda frame: frame[callback_slot].pending.wait(), _accept_callback(
                 compiler, callback_slot, slot
@@ -452,7 +475,7 @@ def _accept_callback(
 ) -> Callable[[Frame, Any], None]:
     def accept(frame: Frame, result: Any) -> None:
         waiting: OpenCallback = frame[callback_slot]
-        _decode_into(compiler, slot, waiting.kind, "callback")(frame, result)
+        decode_into(compiler, slot, waiting.kind, "callback")(frame, result)
 
     return accept
 

@@ -89,7 +89,7 @@ def _blocks_of(statement: Node) -> list[tuple[Node, bool]]:
             blocks = [case[-1] for case in cases]
         case ["try", body, catches, final]:
             blocks = [body, *(catch[-1] for catch in catches), final]
-        case ["saga" | "receive" | "receive_where", *_, body]:
+        case ["saga" | "receive" | "receive_where" | "ask", *_, body]:
             blocks = [body]
         case _:
             blocks = []

@@ -11,7 +11,7 @@ import functools
 from typing import TYPE_CHECKING, Any
 
 from raftoral.lang.boundary import Decoder
-from raftoral.lang.evaluate import effects, flows, groups, pure
+from raftoral.lang.evaluate import answers, effects, flows, groups, pure, runs
 from raftoral.lang.evaluate.errors import Errors
 from raftoral.lang.evaluate.expressions import ExpressionContext, Function, expression, noop
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, FLOW, PURE, Flow, Frame, Pure
@@ -72,6 +72,8 @@ class Compiler:
         self.context = ExpressionContext(self.decoder)
         self.number = 0
         self.lines = flows.Lines()
+        self.handles: list[int] = []
+        """The slots of the updates that respond later, in the statements compiled so far."""
 
     def workflow(self, body: Node) -> Flow:
         """Compile the functions and return the workflow's body."""
@@ -178,6 +180,8 @@ class Compiler:
                 return self.try_(body, catches, final, count=count)
             case ["parallel" | "fan" | "race" | "saga" | "undo", *_]:
                 return groups.statement(self, node)
+            case ["ask", *_]:
+                return FLOW, runs.statement(self, node), None
             case _:
                 return effects.statement(self, node)
 
@@ -227,10 +231,13 @@ class Compiler:
     ) -> tuple[int, Any, Any]:
         """Compile a `try`."""
         instrument = self.instrument
+        first_handle = len(self.handles)
         flow = flows.as_flow(*self.block(body, count=count))
-        handlers = []
+        handlers, handles = [], self.handles[first_handle:]
         for branch_number, (names, slot, block) in enumerate(catches, 1):
             handler = flows.as_flow(*self.block(block, count=count))
+            if handles:
+                handler = answers.abandon_first(handles, handler)
             if _always_fails(block):
                 handler = flows.shield_from_cancel(handler)
             handlers.append(
@@ -287,5 +294,7 @@ def _blocks_of(statement: Node) -> list[Node]:
             return [arm[-1] for arm in arms if arm[0] != "branch"]
         case ["for" | "while" | "saga", *_, body]:
             return [body]
+        case ["ask", *_, list(otherwise)]:
+            return [otherwise]
         case _:
             return []

@@ -27,7 +27,8 @@ DEPTH_MAX: Final = 32
 _COMMA = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 
 Kind: TypeAlias = Literal[
-    "await", "call", "callback", "checkpoint", "compute", "let", "log", "sleep", "start", "undo"
+    "answer", "await", "call", "callback", "cancel", "checkpoint", "compute", "let", "log", "send",
+    "sleep", "start", "undo",
 ]  # fmt: skip
 ExitKind: TypeAlias = Literal["return", "fail", "restart", "give", "break", "continue"]
 
@@ -274,7 +275,17 @@ class _Reader:
                 return [Step("callback", words, tuple(map(self.text, clauses)))]
             case ast.Sleep(_, value, until):
                 return [Step("sleep", f"until {self.text(value)}" if until else self.text(value))]
-            case ast.Await():
+            case ast.AnswerStmt(_, update, fails, value):
+                return [
+                    Step(
+                        "answer", f"{update.text} {'fails' if fails else 'with'} {self.text(value)}"
+                    )
+                ]
+            case ast.Send():
+                return [self._send(stmt)]
+            case ast.Cancel(_, run_id):
+                return [Step("cancel", self.text(run_id))]
+            case ast.Await() | ast.AwaitRun():
                 return [self._await(stmt)]
             case ast.Log(_, value):
                 return [Step("log", self.text(value))]
@@ -352,12 +363,33 @@ class _Reader:
         end = trailing[0].span.start if trailing else stmt.span.end
         call = self._between(stmt.activity.span.start, end)
         words = call if stmt.name is None else f"{stmt.name.text} = {call}"
-        undo = "" if stmt.compensate is None else stmt.compensate.activity.text
+        undo = self._compensation(stmt.compensate)
         return Step("compute", words, tuple(map(self.text, stmt.clauses)), undo)
 
-    def _await(self, stmt: ast.Await) -> Node:
-        words = stmt.source.text + ("" if stmt.name is None else f" as {stmt.name.text}")
-        words += "" if stmt.where is None else f" where {self.text(stmt.where)}"
+    def _send(self, stmt: ast.Send) -> Step:
+        call = f"{stmt.message.text}({', '.join(map(self.text, stmt.args))})"
+        clauses = [f"to {self.text(stmt.target)}"]
+        clauses += [] if stmt.start is None else [self.text(stmt.start)]
+        clauses += [] if stmt.timeout is None else [f"timeout {self.text(stmt.timeout)}"]
+        words = call if stmt.name is None else f"{stmt.name.text} = {call}"
+        return Step("send", words, tuple(clauses), self._compensation(stmt.compensate))
+
+    def _compensation(self, undo: ast.Compensation | None) -> str:
+        match undo:
+            case None:
+                return ""
+            case ast.Compensate():
+                return undo.activity.text
+            case ast.Send():
+                return f"send {undo.message.text}"
+            case ast.Cancel():
+                return f"cancel {self.text(undo.id)}"
+
+    def _await(self, stmt: ast.Await | ast.AwaitRun) -> Node:
+        words = stmt.source.text if isinstance(stmt, ast.Await) else self.text(stmt.target)
+        words += "" if stmt.name is None else f" as {stmt.name.text}"
+        if isinstance(stmt, ast.Await) and stmt.where is not None:
+            words += f" where {self.text(stmt.where)}"
         if stmt.timeout is None:
             return Step("await", words)
         limit = self.text(stmt.timeout)

@@ -42,7 +42,7 @@ _CLASS_OF: Final = {
     "compute": "compute", "checkpoint": "checkpoint", "await": "wait", "sleep": "wait",
     "callback": "wait", "call": "child", "start": "child", "log": "quiet", "let": "quiet",
     "undo": "bad", "return": "good", "give": "good", "fail": "bad", "restart": "checkpoint",
-    "break": "quiet", "continue": "quiet",
+    "break": "quiet", "continue": "quiet", "send": "child", "cancel": "child", "answer": "wait",
 }  # fmt: skip
 
 _Exit: TypeAlias = "tuple[str, str]"

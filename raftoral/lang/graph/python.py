@@ -24,9 +24,18 @@ _EFFECTS: Final[dict[str, tuple[Kind, int]]] = {
     "Checkpoint": ("checkpoint", 0),
     "set": ("checkpoint", 0),
     "Log": ("log", 0),
+    "respond": ("answer", 0),
+    "refuse": ("answer", 0),
 }
 """The step kind of each effect, and the index of the argument that labels it."""
 _EFFECTS.update({old: _EFFECTS[new] for old, new in RENAMED.items() if new in _EFFECTS})
+_VERBS: Final[dict[str, Kind]] = {
+    "signal": "send",
+    "update": "send",
+    "cancel": "cancel",
+    "result": "await",
+}
+"""The step kind of each method of `RunRef`."""
 
 
 def python_flow(source: str, first_line: int) -> tuple[Flow, str]:
@@ -97,6 +106,11 @@ def _steps(tree: ast.AST) -> Flow:
 def _step(effect: ast.expr) -> Node:
     """Return the step for a yielded expression. Anything but a known effect is drawn as a call."""
     match effect:
+        case ast.Call(ast.Attribute(ast.Call(ast.Name("RunRef"), [run]), verb), arguments) if (
+            verb in _VERBS
+        ):
+            label = arguments[0] if arguments and _VERBS[verb] == "send" else run
+            return Step(_VERBS[verb], ast.unparse(label).strip("'"))
         case ast.Call(ast.Attribute(ast.Call() as inner)):  # An option, such as `.retry(3)`.
             return _step(inner)
         case ast.Call(ast.Name(name) | ast.Attribute(_, name), arguments) if name in _EFFECTS:

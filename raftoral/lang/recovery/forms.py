@@ -35,6 +35,9 @@ await approve as answer timeout 1d else { ... }
 callback done: string timeout 1d
 call result = child(id: id)
 start run = child(id: id)
+send seat = pool("pool-1").acquire(who: self.id)
+cancel child
+answer item with total
 restart with (round: round + 1)
 require n > 0 else "too few"
 fail Declined(code: "51")

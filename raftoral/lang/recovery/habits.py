@@ -604,6 +604,23 @@ SYNTAX: Final = (
     Habit(
         _BIND + r"(call|start) +", r"`\2` comes first, and then the name of the result", r"\2 \1 = "
     ),
+    Habit(_BIND + r"(await +[\w.]+\([^,]*\))", "name the result with `as`", r"\2 as \1"),
+    Habit(_BIND + r"send +(?=[\w.]+\()", "name the response after `send`", r"send \1 = "),
+    Habit(
+        _S + r"(?:(?:signal|update) +)?(?=[\w.]+\([^()]+\)\.\w+\()",
+        "a message to a run starts with `send`",
+        "send ",
+    ),
+    Habit(
+        _S + r"(answer +\w+) +(?:= *)?(?!with\b|fails\b)(?=\S)",
+        "the response follows `with`",
+        r"\1 with ",
+    ),
+    Habit(
+        _S + r"(answer +\w+)$",
+        "an update without a result is answered `with none`",
+        r"\1 with none",
+    ),
     Habit(_BIND + r"(await +\w+|race|parallel)", "name the result with `as`", r"\2 as \1"),
     Habit(
         _S + r"(compute|call|start) +([\w.]+\(" + _ARGS + r"\)) *(?:as|->|into) +(\w+)",
@@ -802,6 +819,12 @@ MEANING: Final = (
     Habit(_BIND + r"(?=[\w.]+\()", _COMPUTE, r"compute \1 = "),
     Habit(_BIND + r"(?=[\w.]+\()", "this is a workflow; use `call`", r"call \1 = "),
     Habit(_BIND + r"(\w+)\(\)", r"`\2` is a signal; wait for it with `await`", r"await \2 as \1"),
+    Habit(_S + r"await +(\w+)\((\w+)\)", "name a signal's payload with `as`", r"await \1 as \2"),
+    Habit(
+        _S + r"await +sleep\((.*)\)", "`sleep` already waits, so it needs no `await`", r"sleep \1"
+    ),
+    Habit(_S + r"await +([\w.]+\(.*\)) +as +(\w+)", _COMPUTE, r"compute \2 = \1"),
+    Habit(_S + r"await +(?=[\w.]+\()", _COMPUTE, "compute "),
     Habit(_S + r"(?:call|start)\b", "this is an activity; use `compute`", "compute"),
     Habit(_S + r"compute\b", "this is a workflow; use `call`", "call"),
     Habit(_S + r"compute\b", "this is a function; bind its result with `let`", "let"),

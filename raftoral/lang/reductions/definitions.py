@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftoral.lang import ast
+from raftoral.lang.node import copy_with
 from raftoral.lang.reductions import literals
 from raftoral.lang.reductions.statements import Statements, retry_of
 from raftoral.lang.reductions.tokens import at, dotted_ident, ident, last, span
@@ -165,8 +166,16 @@ class Definitions(Statements):
             children[8],
             raises,
             search,
-            block=children[-1],
+            *(children[-1] if type(children[-1]) is tuple else (children[-1], None)),
         )
+
+    def takes(self, children: list[Any]) -> tuple[None, ast.Block]:
+        """Return the body of a contract, which is None, and its messages."""
+        return None, ast.Block(span(children[0], children[-1]), tuple(children[2:-1]))
+
+    def typed_update_def(self, children: list[Any]) -> ast.UpdateDef:
+        where = span(children[0], last(children))
+        return ast.UpdateDef(where, ident(children[1]), (), children[5], children[3])
 
     def search(self, children: list[Any]) -> list[Ident]:
         """Return the names of a `search` clause as a list, which `workflow_def` tells from the `raises` tuple."""
@@ -227,7 +236,7 @@ class Definitions(Statements):
         return ast.SendSignal(where, is_update, ident(children[6]), children[8], _child(children))
 
     def update_event(self, children: list[Any]) -> ast.SendSignal:
-        return self.signal_event(children)
+        return copy_with(self.signal_event(children), response=children[-1])
 
     def callback_event(self, children: list[Any]) -> ast.CompleteCallback:
         where = span(children[0], children[-1])

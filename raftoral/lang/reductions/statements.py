@@ -126,14 +126,7 @@ class Statements(Expressions):
         return ast.Sleep(span(children[0], children[2]), children[2], children[1] is not None)
 
     def await_stmt(self, children: list[Any]) -> ast.Await:
-        get = _options(children[2:-2]).get
-        if children[-1] is not None and get("timeout") is None:
-            report(
-                "RWF0220",
-                "this `else` needs a `timeout`",
-                at(children[-2]),
-                "it runs when the timeout expires",
-            )
+        get = _await_options(children).get
         return ast.Await(
             span(children[0], last(children)),
             ident(children[1]),
@@ -143,6 +136,10 @@ class Statements(Expressions):
             children[-1],
             get("where"),
         )
+
+    def answer_stmt(self, children: list[Any]) -> ast.AnswerStmt:
+        keyword, update, word, value = children
+        return ast.AnswerStmt(span(keyword, value), ident(update), word == "fails", value)
 
     def log_stmt(self, children: list[Any]) -> ast.Log:
         return ast.Log(span(children[0], children[1]), children[1])
@@ -154,6 +151,44 @@ class Statements(Expressions):
 
     def undo_stmt(self, children: list[Any]) -> ast.Undo:
         return ast.Undo(at(children[0]))
+
+    # other runs
+    def run_target(self, children: list[Any]) -> ast.RunTarget:
+        version = None if children[2] is None else literals.integer_value(children[2])
+        return ast.RunTarget(span(children[0], children[-1]), children[0], version, children[4])
+
+    def message(self, children: list[Any]) -> ast.Send:
+        where = span(children[0], children[-1])
+        return ast.Send(where, None, None, children[0], ident(children[2]), children[4])
+
+    def start_clause(self, children: list[Any]) -> ast.WithStart:
+        return ast.WithStart(span(children[0], children[-1]), children[3])
+
+    def send_stmt(self, children: list[Any]) -> ast.Send:
+        name, kind = children[1] or (None, None)
+        options = {"name": name, "type": kind, "compensate": children[-1]}
+        for clause in children[3:-1]:
+            if type(clause) is ast.Timeout:
+                _add_option(options, "timeout", clause.span, clause.value)
+            else:
+                _add_option(options, "start", clause.span, clause)
+        message: ast.Send = children[2]
+        return copy_with(message, span=span(children[0], last(children)), **options)
+
+    def compensate_send(self, children: list[Any]) -> ast.Send:
+        message: ast.Send = children[2]
+        return copy_with(message, span=span(children[0], last(children)), start=children[3])
+
+    def cancel_stmt(self, children: list[Any]) -> ast.Cancel:
+        return ast.Cancel(span(children[0], children[-1]), children[-1])
+
+    compensate_cancel = cancel_stmt
+
+    def await_run_stmt(self, children: list[Any]) -> ast.AwaitRun:
+        get, where = _await_options(children).get, span(children[0], last(children))
+        return ast.AwaitRun(
+            where, children[1], optional_ident(get("as")), get("timeout"), children[-1]
+        )
 
     # clauses
     def retry(self, children: list[Any]) -> _Part:
@@ -320,6 +355,15 @@ def _options(children: list[Any]) -> dict[str, Any]:
     rest = iter(children)
     for word in rest:
         _add_option(options, word.value, at(word), at(word) if word == "outcomes" else next(rest))
+    return options
+
+
+def _await_options(children: list[Any]) -> dict[str, Any]:
+    """Return the options of an `await`, and report an `else` without a timeout."""
+    options = _options(children[2:-2])
+    if children[-1] is not None and "timeout" not in options:
+        label = "it runs when the timeout expires"
+        report("RWF0220", "this `else` needs a `timeout`", at(children[-2]), label)
     return options
 
 

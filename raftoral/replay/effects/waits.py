@@ -183,6 +183,13 @@ class Respond(Effect[None]):
     error: BaseException | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class AbandonUpdates(Effect[None]):
+    """Tell the senders of open updates that they get no response, when `.rwf` code can no longer name them."""
+
+    updates: list[AcceptedUpdate[Any]]
+
+
 class Callback(Effect["Pending[T]"], Generic[T]):
     """Create a step that an external system completes, and return a `Pending` with its token.
 

@@ -1,0 +1,209 @@
+"""Checks updates that respond later: each path through the rest of their block has one `answer`, or ends in an error.
+
+A wait for an update responds later if an `answer` statement names its variable. Its source in the IR then becomes
+``["accept", name, slot, handle]``, where the slot ``handle`` holds the open update.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from raftoral.lang import ast
+from raftoral.lang.diagnostics import Label
+from raftoral.lang.source import Span
+from raftoral.lang.types import NOTHING, UNKNOWN, show
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.lang.check.body import Body
+    from raftoral.lang.check.nodes import Node
+
+ACCEPTS_MAX: Final = 100
+"""The most waits of a workflow that respond later. Each costs a pass over its block."""
+
+_Paths: TypeAlias = "dict[tuple[str, int], Span | None]"
+"""The ways out of some code, each with its number of answers: 0, 1, or 2 for more.
+
+A way is "end", "error" or the keyword of a jump. The value is the last answer, or without one, the jump.
+"""
+
+_EMPTY: Final[_Paths] = {("end", 0): None}
+_ERROR: Final[_Paths] = {("error", 0): None}
+
+
+class Taken(NamedTuple):
+    """A wait for an update that has no `answer` clause, the IR of its source, and the block of its variable."""
+
+    wait: ast.Await | ast.OnArm
+    source: Node
+    block: ast.Block
+
+
+def answer(checker: Body, node: ast.AnswerStmt) -> Node | None:
+    """Return the IR of an `answer` statement."""
+    name = node.update
+    variable = checker.scope.find(name.text)
+    taken = None if variable is None else checker.taken.get(variable.slot)
+    if variable is None or taken is None:
+        checker.expr(node.value)
+        if variable is None and name.text not in checker.updates:
+            checker.scope.report_unknown(name.text, name.span)
+        elif variable is None or variable.type != UNKNOWN:
+            label = "expected the name after `as` in a wait that has no `answer` clause"
+            checker.error("RWF0341", f"`{name.text}` is not an open update", name.span, label)
+        return None
+    if variable.branch != checker.scope.branch:
+        checker.diagnostics.error(
+            "RWF0320",
+            f"cannot answer `{name.text}`, which was taken outside this branch",
+            name.span,
+            labels=(Label(variable.name.span, "taken here"),),
+            help=("let the branch `give` its result, and answer with that afterwards",),
+        )
+        checker.misanswered.add(variable.slot)
+    source = taken.source
+    if source[0] == "update":
+        source[0], source[3] = "accept", checker.scope.allocate_slot(NOTHING)
+    if node.fails:
+        return ["answer", source[3], True, checker.failure(node.value)]
+    value = checker.value(node.value, checker.updates[source[1]], f"the answer to `{source[1]}`")
+    return ["answer", source[3], False, value]
+
+
+def check_answered(checker: Body) -> None:
+    """Report each update of a workflow that may get no response, or two."""
+    accepts = 0
+    for slot, (wait, source, block) in checker.taken.items():
+        result = checker.updates[source[1]]
+        if source[0] == "update" and result != NOTHING:
+            message = f"update `{source[1]}` needs an `answer` of type {show(result)}"
+            later = (
+                f"`answer {wait.name.text} with ...`"
+                if wait.name
+                else "`as x` and `answer x with ...`"
+            )
+            help_ = (f"to respond after further steps, write {later}",)
+            checker.diagnostics.error("RWF0204", message, wait.span, "add `answer ...`", help=help_)
+        elif source[0] == "accept" and wait.name and slot not in checker.misanswered:
+            accepts += 1
+            if accepts > ACCEPTS_MAX:
+                message = f"a workflow can have at most {ACCEPTS_MAX} waits that respond later"
+                checker.error("RWF0404", message, wait.name.span)
+                return
+            _check_paths(checker, wait.name, block)
+
+
+def _check_paths(checker: Body, name: ast.Ident, block: ast.Block) -> None:
+    rest = (each for each in block.statements if each.span.start > name.span.start)
+    taken_here = (Label(name.span, "taken here"),)
+    for (way, count), span in _Counter(name.text).sequence(rest).items():
+        where = span or Span(block.span.end - 1, block.span.end)
+        if count == 0 and way != "error":
+            checker.diagnostics.error(
+                "RWF0340",
+                f"not every path answers `{name.text}`",
+                where,
+                "its sender may still be waiting here",
+                labels=taken_here,
+                help=(f"add `answer {name.text} with ...` or `answer {name.text} fails ...`",),
+            )
+        elif count > 1:
+            checker.diagnostics.error(
+                "RWF0341",
+                f"`{name.text}` may already have its answer",
+                where,
+                "answered again here",
+                labels=taken_here,
+                help=(
+                    "in a loop, `break` after an answer; in a `try`, make it the last statement",
+                ),
+            )
+
+
+def _then(first: _Paths, second: _Paths, after: str = "end") -> _Paths:
+    """Return the paths of ``first``, with those that leave by ``after`` continued by ``second``."""
+    paths = {key: span for key, span in first.items() if key[0] != after}
+    for (way, count), span in first.items():
+        for (next_way, more), next_span in second.items() if way == after else ():
+            witness = next_span if count < 2 and (more or not count) else span
+            paths.setdefault((next_way, min(2, count + more)), witness)
+    return paths
+
+
+def _only(paths: _Paths, *ways: str) -> _Paths:
+    return {key: span for key, span in paths.items() if key[0] in ways}
+
+
+class _Counter:
+    """Counts the answers to one update along all paths. Concurrent branches cannot answer it."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def sequence(self, statements: Iterable[ast.Stmt]) -> _Paths:
+        paths = _EMPTY
+        for statement in statements:
+            paths = _then(paths, self._statement(statement))
+        return paths
+
+    def _one_of(self, *blocks: ast.Block | None) -> _Paths:
+        paths = dict(_ERROR)
+        for block in blocks:
+            paths |= self.sequence(block.statements if block else ())
+        return paths
+
+    def _statement(self, node: ast.Stmt) -> _Paths:
+        word = type(node).__name__.lower()
+        match node:
+            case ast.AnswerStmt(span, update) if update.text == self._name:
+                return _ERROR | {("end", 1): span}
+            case ast.Break(span) | ast.Continue(span):
+                return {(word, 0): span}
+            case ast.Return(span, value) | ast.Give(span, value):
+                is_plain = isinstance(value, ast.Name | ast.Literal)
+                return {(word, 0): span} if is_plain else _ERROR | {(word, 0): span}
+            case ast.Restart(span):
+                return _ERROR | {(word, 0): span}
+            case ast.Fail():
+                return _ERROR
+            case ast.If(_, arms, otherwise):
+                return self._one_of(*(arm.block for arm in arms), otherwise)
+            case ast.Match(_, _, cases):
+                return self._one_of(*(case.block for case in cases))
+            case ast.Await() | ast.AwaitRun():
+                return self._one_of(None, node.otherwise)
+            case ast.Saga(_, block):
+                return self._one_of(block)
+            case ast.Race(_, name, ways):
+                paths = self._one_of(
+                    *(None if type(arm) is ast.Branch else arm.block for arm in ways)
+                )
+                return paths if name is None else _then(paths, _EMPTY, "give")
+            case ast.While() | ast.For(fan=None):
+                return self._loop(node)
+            case ast.Try():
+                return self._try(node)
+            case _:
+                return _ERROR | _EMPTY
+
+    def _loop(self, node: ast.While | ast.For) -> _Paths:
+        once = _then(self._one_of(node.block), _EMPTY, "continue")
+        paths = _EMPTY | once | _then(once, once)
+        match node:
+            case ast.While(_, ast.Literal(_, True)):
+                paths = _then(paths, _ERROR)
+            case _:
+                pass
+        return _then(paths, _EMPTY, "break")
+
+    def _try(self, node: ast.Try) -> _Paths:
+        handlers = self._one_of(*(catch.block for catch in node.catches))
+        paths = _then(self._one_of(node.block), handlers, "error")
+        if node.final is None:
+            return paths
+        final, after_final = self._one_of(node.final), _only(paths, "restart")
+        for (way, count), span in paths.items():
+            if way != "restart":
+                after_final |= _then(_then({("end", count): span}, final), {(way, 0): span})
+        return after_final

@@ -1,0 +1,60 @@
+"""Compile the updates that respond later. The slot ``handle`` holds such an update from its wait on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import WorkflowFailed
+from raftoral.lang.boundary import Payload
+from raftoral.lang.evaluate.frames import check_size
+from raftoral.replay.effects import Update
+from raftoral.replay.effects.waits import AbandonUpdates
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.lang.evaluate.frames import Flow, Frame, Pure, Steps
+    from raftoral.lang.evaluate.program import Compiler
+    from raftoral.replay.effects import AcceptedUpdate, Respond
+
+
+def accept_update(
+    compiler: Compiler, name: str, slot: int, handle: int
+) -> tuple[Pure, Callable[[Frame, Any], None]]:
+    """Return the closure that waits for an update, and the one that stores it."""
+    kind: Any = Payload(compiler.unit, "update", name)
+    compiler.handles.append(handle)
+
+    def store(frame: Frame, update: AcceptedUpdate[Any]) -> None:
+        frame[slot], frame[handle] = update.value, update
+
+    return lambda frame: Update(name, kind).later(), store
+
+
+def answer(handle: int, value: Pure, *, fails: bool) -> Pure:
+    """Return the closure of an `answer` statement."""
+
+    def step(frame: Frame) -> Respond:
+        update: AcceptedUpdate[Any] = frame[handle]
+        given = value(frame)
+        if fails:
+            return update.refuse(WorkflowFailed("Failed", given) if type(given) is str else given)
+        check_size(given)
+        return update.respond(given)
+
+    return step
+
+
+def abandon_first(handles: list[int], handler: Flow) -> Flow:
+    """Return a `catch` block that first abandons the updates that its `try` has left open.
+
+    Their variables are out of scope, so their senders would wait until the run ends.
+    """
+
+    def run(frame: Frame) -> Steps:
+        taken = filter(None, (frame[handle] for handle in handles))
+        if still_open := [update for update in taken if update.is_open]:
+            yield AbandonUpdates(still_open)
+        return (yield from handler(frame))
+
+    return run

@@ -1,0 +1,67 @@
+"""Compile `send`, `cancel` and `await workflow(id)`, with their timeouts and compensations."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import WorkflowFailed
+from raftoral.lang.evaluate import effects, requests
+from raftoral.lang.evaluate.expressions import noop
+from raftoral.replay.effects import Race, Sleep
+from raftoral.replay.origins import copy_marks
+
+if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from raftoral.lang.evaluate.frames import Flow, Frame, Steps
+    from raftoral.lang.evaluate.program import Compiler
+    from raftoral.lang.ir import Node
+    from raftoral.replay.effects import Effect
+
+
+def statement(compiler: Compiler, node: Node) -> Flow:
+    """Return the flow of a step on another run. With a timeout, the step races against a timer."""
+    _, slot, key, request, timeout, undo, block = node
+    verb, subject, instrument = request[0], requests.subject_of(request), compiler.instrument
+    step = requests.ask(compiler, key if timeout is None else None, request)
+    # A contract may omit the type of a result that it does not need.
+    kind = ["json"] if request[5] == ["none"] else request[5]
+    accept = effects.decode_into(compiler, slot, kind, subject)
+    if undo is not None:
+        step = effects.compensated(compiler, step, undo, slot, accept)
+    limit, in_time, otherwise = compiler.maybe(timeout), noop, None
+    if block is not None:
+        in_time = instrument.record_branch(0, noop)
+        otherwise = instrument.record_branch(1, compiler.flow(block))
+
+    def run(frame: Frame) -> Steps:
+        effect: Effect[Any] = step(frame)
+        if limit is not None:
+            arms: dict[str, Any] = {verb: effect}
+            effect = Race(key, **arms, after=Sleep(effects.require_positive(limit(frame))))
+        frame[0].left = frame[0].limit
+        result = yield from _outcome(effect)
+        if limit is None or not result.index:
+            accept(frame, result if limit is None else result.value)
+            in_time(frame)
+            return None
+        if otherwise is None:
+            raise WorkflowFailed("Timeout", f"{subject} did not end in time")
+        if slot is not None:
+            frame[slot] = None
+        jump: int | None = yield from otherwise(frame)
+        return jump
+
+    return run
+
+
+def _outcome(effect: Effect[Any]) -> Generator[Effect[Any], Any, Any]:
+    """Yield a step. Its target's cancellation is ``RunCancelled``, since `catch Cancelled` must end the run."""
+    try:
+        return (yield effect)
+    except WorkflowFailed as error:
+        if error.name != "Cancelled":
+            raise
+        renamed = WorkflowFailed("RunCancelled", error.message)
+        copy_marks(error, renamed)
+        raise renamed from None

@@ -1,0 +1,77 @@
+"""Decides which steps on other runs a `.rwf` test block mocks, and counts them for ``calls(...)``.
+
+A step that the test does not mock is delivered if its target really runs in the test. Otherwise it succeeds if it has
+no result, and fails the test if it needs one.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import UsageError
+from raftoral.lang.evaluate.requests import DeclaredAsk
+from raftoral.replay.history import RunAsked, RunEnded, RunStarted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from raftoral.replay.history import Event
+    from raftoral.testing.world import World
+
+
+class OtherRuns:
+    """The steps on other runs in one test.
+
+    ``real`` names the workflows that run their own code. ``mock_of`` returns the mock function for a step's subject
+    and arguments, or None.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        real: Collection[str],
+        mock_of: Callable[[str, dict[str, Any], bool], Callable[..., Any] | None],
+    ) -> None:
+        self._world, self._real, self._mock_of = world, real, mock_of
+        self._effects: dict[str, DeclaredAsk] = {}
+        self._workflows: dict[str, str] = {}
+        self._ended: set[str] = set()
+        self.calls: list[tuple[str, Any]] = []
+        """The subject and arguments of each message and cancellation so far."""
+
+    def on_settled(self, run_id: str, event: Event) -> None:
+        """Track the runs of the test, and what they ask."""
+        if isinstance(event, RunStarted):
+            self._workflows[run_id] = event.name
+        elif isinstance(event, RunEnded):
+            self._ended.add(run_id)
+        elif isinstance(event, RunAsked):
+            effect = getattr(self._world.wait_at(run_id, event.path), "effect", None)
+            if isinstance(effect, DeclaredAsk):
+                self._effects[event.id] = effect
+                if effect.verb != "result":
+                    self.calls.append((effect.subject, arguments_of(effect)))
+
+    def choose(self, _sender: str, request: RunAsked) -> Callable[..., Any] | None:
+        """Return the mock function for a step, or None to deliver it."""
+        effect, target = self._effects.get(request.id), request.target
+        exists = target in self._workflows
+        if effect is None or (exists and effect.verb == "result"):
+            return None  # The stub of a mocked child already ends as its mock says.
+        if mock := self._mock_of(effect.subject, arguments_of(effect), effect.is_void):
+            return mock
+        if self._workflows.get(target, request.start) in self._real:
+            return None
+        if effect.verb == "cancel" and exists and target not in self._ended:
+            return None
+        if effect.is_void:
+            return lambda *_: None
+        raise UsageError(
+            f"run {target} does not run in this test; add `mock {effect.subject} returns ...`"
+        )
+
+
+def arguments_of(effect: DeclaredAsk) -> dict[str, Any]:
+    """Return the fields of a step's message. The empty name has the whole payload, or else the target's id."""
+    fields = effect.payload if isinstance(effect.payload, dict) else {}
+    return {**fields, "": effect.payload if effect.name else effect.target}
