@@ -10,7 +10,7 @@ import pytest
 from raftoral._assets import asset
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.compile import Source, compile_source
-from raftoral.lang.definitions import ERRORS
+from raftoral.lang.definitions import ERRORS, RUN_ERRORS
 from raftoral.lang.grammar import RESERVED, keywords
 from raftoral.lang.render import render_all
 from raftoral.registry.files import import_loader
@@ -52,7 +52,7 @@ def test_every_example_passes_its_own_tests(path: Path) -> None:
 def test_the_reference_names_every_word() -> None:
     """Keywords, built-ins, built-in errors and reserved words all stand in the reference."""
     words = set(re.findall(r"[A-Za-z_]+", REFERENCE))
-    assert not (keywords() | NAMES | ERRORS) - words
+    assert not (keywords() | NAMES | ERRORS | RUN_ERRORS) - words
 
 
 def test_the_reference_says_which_words_name_no_value() -> None:
@@ -75,7 +75,7 @@ def test_the_table_of_patterns_is_true() -> None:
     """Every pattern stands in the table with its file and the lines that it takes."""
     page = (asset("workflows") / "README.md").read_text()
     patterns = [path for path in EXAMPLES if path.parent.name == "patterns"]
-    assert len(patterns) == 25
+    assert len(patterns) == 27
     for path in patterns:
         number = int(path.name[:2])
         files = rf"\[{path.name}\]\(patterns/{path.name}\), \[\.py\]\(patterns/{path.stem}\.py\)"

@@ -131,6 +131,11 @@ LOOPS = {
     "24_entity": ({"customer": "ann"}, {"tea": 2}, [
         ("1m", "add", {"sku": "tea", "qty": 2}, "t"), ("2m", "add", {"sku": "tea", "qty": 2}, "t"),
         ("365d", "checkout", {}, "c"), ("366d", "checkout", {}, "c")]),
+    # The first ticket is released again, under a new id, while the second holder has its seat.
+    "27_pool": ({"seats": 1}, [(1, ["ann"]), (5, []), (5, ["bob"]), (6, ["bob"])], [
+        ("1m", "acquire", {"who": "ann"}, ""), ("2m", "acquire", {"who": "bob"}, ""),
+        ("3m", "acquire", {"who": "cy"}, ""), ("5m", "release", {"ticket": 1}, "a"),
+        ("6m", "release", {"ticket": 1}, "b")]),
 }
 """Each pattern that receives signals in a loop: its input, outcome, and messages as time, name, value and id."""
 # fmt: on
@@ -147,9 +152,9 @@ def test_every_pattern_with_a_signal_and_a_loop_has_late_and_repeated_signals():
 @pytest.mark.parametrize("language", ["python", "rwf"])
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_late_or_repeated_signal_is_not_taken_for_another(name, language):
-    """The outcome is the result, or for the lock, the minutes at which its holder changes."""
+    """The outcome is the result, or for the lock and the pool, the minutes at which their holders are set."""
     given, expected, messages = LOOPS[name]
-    definition = rwf_definition(compiled(name).units[-1])
+    definition = rwf_definition(compiled(name).units[0 if name == "27_pool" else -1])
     mocks = {"parcels.pack": "packed", "chat.ask": None, "mail.remind": None}
     world = (
         World(in_python(name), mocks=mocks)
@@ -158,15 +163,20 @@ def test_a_late_or_repeated_signal_is_not_taken_for_another(name, language):
     )
     world.start(definition.name, given)
     for after, message, value, message_id in messages:
-        if message in ("enter", "add"):
+        if message in ("enter", "add", "acquire"):
             world.at(after, partial(world.update, "run", message, value, update_id=message_id))
         else:
             world.at(after, partial(world.signal, "run", message, value, signal_id=message_id))
     world.run()
     holders = [
-        ((at - world.times()[0]) // 60_000, event.value)
+        (
+            (at - world.times()[0]) // 60_000,
+            event.value
+            if event.path == "inside"
+            else [each["who"] for each in flatten(event.value)],
+        )
         for at, event in zip(world.times(), world.events(), strict=True)
-        if isinstance(event, CellSet) and event.path == "inside"
+        if isinstance(event, CellSet) and event.path in ("inside", "held")
     ]
     assert (holders[1:] or as_case(world.result())) == expected
     world.close()
