@@ -33,7 +33,7 @@ PAGES = [
 _BLOCK = re.compile(r'^((?:<!--[^\n]*\n)*)```(\w*)(?: title="(.*?)")?\n(.*?)^```', re.M | re.S)
 _PROMPT = re.compile(r"^[\w/:]+> (.*)", re.M)
 _SERVER = re.compile(r"(\w+=\S+ )*(raftoral start|raftoral dev|uvicorn) ")
-_READS = re.compile(r"raftoral (show|attention|list)|curl -s localhost")
+_READS = re.compile(r"raftoral (show|attention|list|versions$)|curl -s localhost")
 
 
 class Block(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import TYPE_CHECKING
 
 import pytest
@@ -33,6 +34,24 @@ def test_every_link_leads_somewhere_and_every_page_is_in_the_site() -> None:
         assert f'"{page.relative_to(ROOT)}"' in (ROOT / "docs/zensical.toml").read_text()
         for target in re.findall(r"\]\((?!http)([\w./-]+)[#)]", page.read_text()):
             assert (page.parent / target).exists(), (page, target)
+
+
+def test_every_anchor_is_a_heading() -> None:
+    """A section that moves takes its links along."""
+
+    @cache
+    def anchors(page: Path) -> set[str]:
+        headings = re.findall(r"(?m)^#+ (.*)", page.read_text().lower())
+        return {re.sub(r"[^\w -]", "", each).replace(" ", "-") for each in headings}
+
+    broken = [
+        f"{page.relative_to(ROOT)}: {target}#{anchor}"
+        for pattern in ("*.md", "*/README.md", "docs/*/*.md", "grammar/codes/*.md")
+        for page in ROOT.glob(pattern)
+        for target, anchor in re.findall(r"\]\(([\w./-]*)#([\w-]+)\)", page.read_text())
+        if anchor not in anchors((page.parent / (target or page.name)).resolve())
+    ]
+    assert not broken, "\n".join(broken)
 
 
 @pytest.mark.parametrize(
