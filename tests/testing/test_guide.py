@@ -36,7 +36,9 @@ def guides(tmp_path_factory: pytest.TempPathFactory) -> dict[str, ModuleType]:
     """The program of each page, after it has run: each block holds what it says."""
     folder, programs = tmp_path_factory.mktemp("guides"), {}
     for page in PAGES:
-        blocks = blocks_of(ROOT / "docs" / ("reference" if page == "python-code" else "write") / f"{page}.md")
+        blocks = blocks_of(
+            ROOT / "docs" / ("reference" if page == "python-code" else "write") / f"{page}.md"
+        )
         texts = [each.text for each in blocks if each.language == "python" and not each.title]
         file = folder / f"guide_{page.replace('-', '_')}.py"
         file.write_text("\n\n".join(texts), encoding="utf-8")
