@@ -144,8 +144,8 @@ def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
     seen: set[Hashable] = set()
     for history, _, run in samples:
         events = [*map(decode, history.events)]
-        # The rest has the arguments of an activity, or the id of a child.
-        waiting_for = run.waiting_for.partition(" = ")[0] if run else ""
+        # The rest has the arguments of an activity, or the id of a child or of another run.
+        waiting_for = run.waiting_for.partition(" = ")[0].partition(" run ")[0] if run else ""
         calls: list[Hashable] = []
         for event in events:
             if isinstance(event, ActivityEnded):

@@ -173,9 +173,12 @@ class References:
             and not isinstance(arguments[callee_index], ast.Call)
         ):
             self.uses[Step(names.target(arguments.pop(callee_index)))] = None
+        if (started := names.started_by(node)) is not None:
+            self.uses[Step(names.target(started.value))] = None
         yield node.func, True
         for each in (*arguments, *node.keywords):
-            yield each, callee in _FACTORIES
+            if each is not started:
+                yield each, callee in _FACTORIES
 
     def _search(self, owner: Target | None, key: ast.expr) -> None:
         """Record the names that a dynamic lookup such as ``getattr(owner, key)`` can match."""

@@ -233,6 +233,8 @@ class Uses(ast.NodeVisitor):
         elif effect in ("Compute", "CallWorkflow", "StartWorkflow"):
             self._parts(node, skipped=1)
             return
+        elif effect == "Ask" and isinstance(node.func, ast.Attribute):
+            self.visit(node.func.value)
         elif effect == "ForEach" and len(node.args) > 1:
             self.check_order(node.args[1], node.args[1])
         if isinstance(node.func, ast.Attribute) and effect in (
@@ -250,7 +252,8 @@ class Uses(ast.NodeVisitor):
                 continue
             self.visit(argument)
         for keyword in node.keywords:
-            self.visit(keyword.value)
+            if keyword is not self._names.started_by(node):
+                self.visit(keyword.value)
 
     def check_arguments(self, node: ast.Call, found: Target | None) -> None:
         """Hook for checking the arguments of a call of ``found``."""

@@ -8,6 +8,9 @@ Only open waits are compared. If a repeated step leads the code elsewhere, the t
 hold nothing back. A step that is executed again is held only by earlier turns in other branches of a race or of
 ``enough``, so that parallel steps stay parallel.
 
+An update that is sent to another run again may wait for ever, or for a parallel branch to release something. So it
+holds only the other branches of its races, and not their time limits.
+
 The ends of children and callbacks do not pass through the owner, so the group *withholds* them until it releases them.
 """
 
@@ -68,6 +71,10 @@ class Retracing:
         """The paths of the children and asks that wait for a commit, such as that of a child's request."""
         self._turns: dict[str, _Turn] = {}
         self._first = ""
+        self._asks: dict[str, _Turn] = {}
+        """The turns of the asks that wait for another run again. They are not in ``_turns``."""
+        self._asking: dict[str, dict[int, tuple[int, ...]]] = {}
+        """The same as ``_leaders``, for those."""
         self._leaders: dict[str, dict[int, tuple[int, ...]]] = {}
         """The earliest turns of the two leading branches of each contest, by their indexes."""
         self._requested: set[str] = set()
@@ -85,13 +92,9 @@ class Retracing:
             self._first = min(self._turns, key=lambda path: self._turns[path].order)
             if self._refresh(core, reader, replay, self._first):
                 break  # Otherwise another wait has taken its message, or its result was dropped.
-        self._leaders, self._requested = {}, set()
-        for order, is_attempted, contests, carries in sorted(self._turns.values()):
-            if is_attempted:
-                self._requested.update(carries)
-            for group, index in contests:
-                if len(leaders := self._leaders.setdefault(group, {})) < 2:
-                    leaders.setdefault(index, order)
+        self._leaders, self._asking = _leaders_of(self._turns), _leaders_of(self._asks)
+        turns = (*self._turns.values(), *self._asks.values())
+        self._requested = {path for each in turns if each.is_attempted for path in each.carries}
         self.held = {path: None for path in self.held if path in replay.waits}
         return [
             path
@@ -101,6 +104,7 @@ class Retracing:
 
     def _refresh(self, core: RunOwner, reader: Reader, replay: Replay, path: str) -> bool:
         """Look up the turn of a wait, and return whether it has one."""
+        self._asks.pop(path, None)
         wait = replay.waits.get(path)
         outcome = None if wait is None else _outcome_of(core, reader, wait)
         order = outcome and (outcome.opened if isinstance(wait, TokenWait) else outcome.turn)
@@ -108,6 +112,10 @@ class Retracing:
             self._turns.pop(path, None)
             return False
         is_attempted = isinstance(wait, WorkWait) and core.reused_answer(path, wait.call) is None
+        if is_attempted and isinstance(wait, AskWait) and wait.effect.verb in ("update", "result"):
+            self._turns.pop(path, None)
+            self._asks[path] = _Turn(tuple(order), True, replay.contests(path), outcome.carries)
+            return False
         if is_attempted and isinstance(wait, WorkWait) and wait.cancelling:
             # It will not start, so it stands in for its compensation, which had kept its group open.
             order, is_attempted = _last_turn(core, reader, path, order), False
@@ -116,20 +124,34 @@ class Retracing:
         return True
 
     def _must_wait(self, core: RunOwner, wait: Wait) -> bool:
-        if not self._turns or wait.path == self._first:
+        if not (self._turns or self._asks):
             return False
-        turn = self._turns.get(wait.path)
+        turn = self._turns.get(wait.path) or self._asks.get(wait.path)
         if isinstance(wait, WorkWait):
             is_ending = wait.cancelling or wait.cleanup or wait.path.startswith(UNDO)
             if core.has_started(wait) or (is_ending and (turn is None or core.run.cancel_asked)):
                 return False
+        if turn is None and isinstance(wait, CallbackWait) and wait.abandoned:
+            return False
+        if self._asking and core.replay and self._follows_ask(core.replay, wait, turn):
+            return True
+        if not self._turns or wait.path == self._first:
+            return False
         if turn is None:
-            return not (isinstance(wait, CallbackWait) and wait.abandoned)
+            return True
         return not turn.is_attempted or any(
             rival != index and order < turn.order
             for group, index in turn.contests
-            for rival, order in self._leaders[group].items()
+            for rival, order in self._leaders.get(group, {}).items()
         )
+
+    def _follows_ask(self, replay: Replay, wait: Wait, turn: _Turn | None) -> bool:
+        """Return whether a rival branch repeats an ask with an earlier turn, and the wait is not its time limit."""
+        return any(
+            rival != index and (turn is None or order < turn.order)
+            for group, index in replay.contests(wait.path)
+            for rival, order in self._asking.get(group, {}).items()
+        ) and not (turn is None and isinstance(wait, TimerWait) and any(replay.time_limits([wait])))
 
     def decide(self, core: RunOwner, reader: Reader, wait: Wait) -> decisions.Decision | None:
         """Return the next action for a wait, or None if the usual rule decides it."""
@@ -177,6 +199,15 @@ class Retracing:
     def is_repeating(self, path: str) -> bool:
         """Return whether the wait at ``path`` ends as it did before, whatever has arrived since."""
         return path in self._turns
+
+
+def _leaders_of(turns: dict[str, _Turn]) -> dict[str, dict[int, tuple[int, ...]]]:
+    found: dict[str, dict[int, tuple[int, ...]]] = {}
+    for order, _, contests, _ in sorted(turns.values()):
+        for group, index in contests:
+            if len(leaders := found.setdefault(group, {})) < 2:
+                leaders.setdefault(index, order)
+    return found
 
 
 def _is_withheld(wait: Wait, outcome: Outcome | None) -> bool:

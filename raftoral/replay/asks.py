@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftoral.replay.effects import Ask
-    from raftoral.replay.history import Event
+    from raftoral.replay.history import Event, Failure
     from raftoral.replay.rules import Rules
 
 FEATURE: Final = "event:ask"
@@ -50,9 +50,10 @@ def encode_request(path: str, effect: Ask[Any], call: bytes, rules: Rules) -> by
 
 def typed_error(error: WorkflowFailed, verb: str, end: AskEnded) -> WorkflowFailed:
     """Return the error of a failed ask as an instance of the class that a client would get."""
-    if end.outcome != AttemptOutcome.NO_EFFECT and error.name in DELIVERY_ERRORS:
+    is_from_target = end.outcome == AttemptOutcome.NO_EFFECT
+    if not is_from_target and error.name in DELIVERY_ERRORS:
         kind = _as_failure(error.name)
-    elif verb == "update":
+    elif is_from_target and verb == "update":
         kind = UpdateRefused
     else:
         return error
@@ -64,7 +65,15 @@ def typed_error(error: WorkflowFailed, verb: str, end: AskEnded) -> WorkflowFail
 @cache
 def _as_failure(name: str) -> type[WorkflowFailed]:
     """Return a subclass of a delivery error that fails a run, where the class itself would be a bug that parks it."""
-    return type(name, (WorkflowFailed, DELIVERY_ERRORS[name]), {"__module__": errors.__name__})
+    return type(name, (WorkflowFailed, DELIVERY_ERRORS[name]), {"__module__": __name__})
+
+
+def mocked_outcome(failure: Failure) -> str:
+    """Return the `AskEnded.outcome` for a failure that a test or a user of the debugger has chosen."""
+    if failure[0] == "Unanswered":
+        return AttemptOutcome.PARTIAL.value
+    is_undelivered = failure[0] in DELIVERY_ERRORS
+    return (AttemptOutcome.NOT_STARTED if is_undelivered else AttemptOutcome.NO_EFFECT).value
 
 
 def open_messages(events: Iterable[Event]) -> dict[str, RunAsked]:

@@ -16,6 +16,7 @@ from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records.runs import NOBODY_YET
 from raftoral.runtime.execution.driver.step_counts import PENDING_STEPS_MAX
+from raftoral.runtime.explanations import ask_text
 from raftoral.runtime.marks import Mark, PublicKeys
 from raftoral.runtime.views import (
     AttemptView,
@@ -140,6 +141,8 @@ def _waiting_for(steps: list[StandingView]) -> str:
     step, more = steps[0], len(steps) - 1
     if step.kind in ("signal", "update"):
         first = f"{step.kind} {step.name} ({step.path})"
+    elif step.kind == "ask":
+        first = f"{ask_text(step)} ({step.path})"
     elif step.kind in ("compute", "call"):
         first = f"{step.kind} {step.path} = {step.name}"
     else:

@@ -8,11 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import pack
 from raftoral.convert import EXACT_VALUES, result_as
-from raftoral.errors import Cancelled, Unanswered, UsageError
+from raftoral.errors import Cancelled, UsageError
 from raftoral.machines import commands
-from raftoral.replay.asks import DELIVERY_ERRORS
+from raftoral.replay.asks import mocked_outcome
 from raftoral.replay.failures import failure_of
-from raftoral.replay.history import AttemptOutcome
 from raftoral.runtime.execution.activities import django_support
 from raftoral.testing.mocks import Outcomes, Takes, as_takes, check_mocks, to_mock_function
 
@@ -68,7 +67,7 @@ class MockRuns:
         takes = self._outcomes[ask.id]
         if isinstance(takes.result, BaseException):
             value: Any = failure_of(takes.result)
-            outcome = _outcome_of(takes.result).value
+            outcome = mocked_outcome(value)
         else:
             has_value = ask.verb in ("update", "result")
             value, outcome = EXACT_VALUES.encode(takes.result) if has_value else None, ""
@@ -103,10 +102,3 @@ def _call(function: Callable[..., Any], request: RunAsked) -> Takes:
     except (Exception, Cancelled) as error:
         outcome = error
     return as_takes(outcome)
-
-
-def _outcome_of(error: BaseException) -> AttemptOutcome:
-    if isinstance(error, Unanswered):
-        return AttemptOutcome.PARTIAL
-    is_undelivered = type(error) in DELIVERY_ERRORS.values()
-    return AttemptOutcome.NOT_STARTED if is_undelivered else AttemptOutcome.NO_EFFECT

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event, RunStarted
     from raftoral.replay.notation import Notation
     from raftoral.replay.scheduler import Begin
-    from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait, Wait
+    from raftoral.replay.waits import SignalWait, UpdateWait, Wait
     from raftoral.values import Value
 
 VALUE_WIDTH: Final = 80
@@ -143,7 +143,7 @@ class Code(ABC):
         """Evaluate an expression as the mocked result of the activity or workflow ``name``."""
 
     @abstractmethod
-    def mock_outcome(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+    def mock_outcome(self, wait: Wait, mock: Any) -> Value | BaseException:
         """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
 
     def accepts(self, wait: Wait, event: Event) -> bool:

@@ -23,6 +23,7 @@ from raftoral.replay.interpreter import Replay
 from raftoral.replay.recorded_calls import as_called, has_activity
 from raftoral.replay.rules import CURRENT, rules_of
 from raftoral.replay.waits import (
+    AskWait,
     CallbackWait,
     ChildWait,
     ComputeWait,
@@ -32,6 +33,7 @@ from raftoral.replay.waits import (
     UpdateWait,
     ValueWait,
 )
+from raftoral_repl import asks
 from raftoral_repl.history import NEXT, History, RecordedEvent
 from raftoral_repl.trace import Trace, path_of
 
@@ -224,6 +226,8 @@ class ForkRun:
             case ChildWait():
                 self._drop_child(wait.path)
                 self.add(h.ChildEnded(wait.path, ok, value))
+            case AskWait():
+                self.add(asks.end_of(wait, outcome))
             case CallbackWait():
                 self.add(h.CallbackEnded(wait.path, ok, value))
             case SignalWait() if ok:
@@ -281,6 +285,8 @@ class ForkRun:
         return recorded_next, decisions
 
     def _decide(self, wait: Wait) -> object:
+        if isinstance(wait, AskWait):
+            return asks.decide(wait, self._shared.mocks)
         try:
             return decide(self.replay.waits[wait.path], self)
         except StaleReplay:
@@ -318,6 +324,8 @@ class ForkRun:
                 return None  # The wait now starts later, so it ends later.
             case h.CallbackOpened() if isinstance(wait, CallbackWait):
                 queue.popleft()
+            case h.AskEnded(ok=False) as end if not end.is_stopped:
+                pass
             case h.ActivityEnded(ok=False, value=failure) if as_error(failure).name == "Cancelled":
                 return queue if getattr(wait, "cancelling", False) else None
             case h.ActivityEnded(ok=True) as event if not self._code.accepts(wait, event):
@@ -351,6 +359,9 @@ class ForkRun:
                 if not (isinstance(outcome, BaseException) and wait.attempt > FAILURES_MAX):
                     self.add(attempt_event(wait, outcome, self))
                     return True
+        if isinstance(wait, AskWait) and (name := wait.effect.name or wait.effect.verb) in mocks:
+            self.resolve(wait, self._code.mock_outcome(wait, mocks[name]))
+            return True
         if isinstance(wait, ChildWait):
             last = self.children[wait.path]._newest._last if wait.path in self.children else None  # noqa: SLF001
             if isinstance(last, h.RunEnded):
@@ -566,7 +577,7 @@ def _is_same_request(recorded: Wait | None, wait: Wait) -> bool:
 def _request_key(wait: Wait | None) -> Any:
     """Return a key that is equal for two steps if the result of one is valid for the other."""
     match wait:
-        case ComputeWait():
+        case ComputeWait() | AskWait():
             return wait.call
         case ChildWait():
             return wait.effect.name, wait.effect.given

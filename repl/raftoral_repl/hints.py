@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay.waits import (
+    AskWait,
     CallbackWait,
     ChildWait,
     ComputeWait,
@@ -43,7 +44,7 @@ class PendingStep(NamedTuple):
     @property
     def needs_result(self) -> bool:
         """Whether the command `answer` applies. A child that runs locally needs none."""
-        is_call = isinstance(self.wait, ComputeWait | ChildWait | CallbackWait)
+        is_call = isinstance(self.wait, ComputeWait | ChildWait | CallbackWait | AskWait)
         return is_call and self.wait.path not in self.history.children
 
 

@@ -32,13 +32,21 @@ from raftoral.registry.definition import python_definition
 from raftoral.registry.mail import Mailboxes
 from raftoral.registry.python import caller_input, check_started, screen_input
 from raftoral.registry.screening import Screening
-from raftoral.replay.effects import Activity, Cell, Compute, HistoryIsLong, Workflow, workflow
+from raftoral.replay.effects import (
+    Activity,
+    Cell,
+    Compute,
+    HistoryIsLong,
+    Workflow,
+    workflow,
+)
 from raftoral.replay.frames import is_installed_with
 from raftoral.replay.notation import PYTHON
 from raftoral.replay.packing import pack_result
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.text import text_of
 from raftoral.replay.waits import (
+    AskWait,
     CallbackWait,
     ChildWait,
     ComputeWait,
@@ -235,7 +243,7 @@ class PythonCode(Code):
         """Evaluate an expression as the mocked result of the activity or workflow ``name``."""
         return self.evaluate(text, scope).value
 
-    def mock_outcome(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+    def mock_outcome(self, wait: Wait, mock: Any) -> Value | BaseException:
         """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
         if isinstance(mock, BaseException):
             return mock
@@ -301,7 +309,9 @@ class PythonCode(Code):
         plain = cast("Value", to_plain(value))
         if isinstance(wait, SignalWait) and (mismatch := find_mismatch(wait.effect.kind, plain)):
             raise UsageError(mismatch)
-        if isinstance(wait, ValueWait) and (mismatch := find_mismatch(_result_type(wait), plain)):
+        if isinstance(wait, ValueWait | AskWait) and (
+            mismatch := find_mismatch(_result_type(wait), plain)
+        ):
             raise UsageError(mismatch)
         return plain
 
@@ -362,6 +372,8 @@ def _result_type(wait: Wait) -> Any:
         return hints_of(wait.effect.call.function).get("return", Any)
     if isinstance(wait, ChildWait) and wait.effect.target is not None:
         return flow_result(wait.effect.target)
+    if isinstance(wait, AskWait):
+        return wait.effect.kind
     if isinstance(wait, ValueWait) and isinstance(wait.effect, HistoryIsLong):
         return bool
     return wait.kind if isinstance(wait, CallbackWait) else Any

@@ -27,13 +27,14 @@ from raftoral.registry.files import import_loader
 from raftoral.replay import history as h
 from raftoral.replay.effects import Workflow
 from raftoral.replay.failures import as_error
-from raftoral.replay.waits import ChildWait, ComputeWait
-from raftoral.testing import InTurn, Request, Signal, Takes, run_trial
+from raftoral.replay.waits import AskWait, ChildWait, ComputeWait
+from raftoral.testing import InTurn, MockRun, Request, Signal, Takes, run_trial
 from raftoral.testing import calls as asserted
 from raftoral.testing.coverage import Coverage
 from raftoral.testing.running import build_plan
 from raftoral.testing.world import START_TIME
 from raftoral.values import format_span, instant_of, millis_of, span_of
+from raftoral_repl.asks import mock_runs
 from raftoral_repl.history import CANCEL_REASON, NEXT, strip_restarts
 from raftoral_repl.python import PythonCode, define_workflow
 from raftoral_repl.rwf import RwfCode, read_source
@@ -204,10 +205,12 @@ class _Tree:
         return calls
 
     def recorded_calls(self) -> list[asserted.Call]:
-        """Return the activity calls and the starts of children in the history."""
-        waits = (wait for run in self.runs for _, wait in run.trace.steps.values())
+        """Return the activity calls, the starts of children and the steps on other runs in the history."""
+        waits = [wait for run in self.runs for _, wait in run.trace.steps.values()]
+        asks: list[Any] = [h.decode(w.request) for w in waits if isinstance(w, AskWait)]
         events = (event for _, event in self.settled)
         return [
+            *map(asserted.Call.of_ask, asks),
             *(
                 asserted.Call.of_activity(w.effect.call)
                 for w in waits
@@ -602,7 +605,7 @@ class _PytestWriter:
         "load_file(": "from raftoral.registry.apps import load_file",
         **{
             f"{n}(": f"from raftoral.testing import {n}"
-            for n in ("Call", "InTurn", "Request", "Signal", "Takes", "run")
+            for n in ("Call", "InTurn", "MockRun", "Request", "Signal", "Takes", "run")
         },
     }
 
@@ -673,7 +676,7 @@ class _PytestWriter:
         """Return the source of the latest attempt, with assertions for its calls."""
         assert self._tested is not None
         lines, recorded = [*self._lines], self._tree.recorded_calls()
-        for attribute in ("activities", "children"):
+        for attribute in ("activities", "children", "asks"):
             if calls := getattr(self._tested, attribute):
                 lines.append(f"assert tested.{attribute} == [")
                 lines += [*(f"    {_expected_call(each, recorded)!r}," for each in calls), "]"]
@@ -692,6 +695,7 @@ class _PytestWriter:
             "updates": [],
             "callbacks": {},
             "children": self._children,
+            "runs": mock_runs(self._tree.runs, NEVER_MS),
         }
         for name, calls in mocks.items():
             outcomes = [
@@ -815,6 +819,13 @@ def _python_source(value: Any) -> str:
             return f"[{', '.join(each.function.__name__ for each in value)}]"
         case [Signal() | Request(), *_]:
             return f"[{', '.join(map(_message_source, value))}]"
+        case MockRun():
+            named = [
+                f"{name}={_python_source(getattr(value, name))}"
+                for name in ("result", "cancel")
+                if getattr(value, name) is not getattr(MockRun(), name)
+            ]
+            return f"MockRun({', '.join([_python_source(value.messages), *named])})"
         case InTurn():
             return _call_source("InTurn", *value.outcomes)
         case Takes():

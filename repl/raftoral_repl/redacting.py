@@ -20,7 +20,7 @@ from raftoral.owner.decisions import Settle, decide
 from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.recorded_calls import Attempt, as_called
-from raftoral.replay.waits import ComputeWait, UpdateWait
+from raftoral.replay.waits import AskWait, UpdateWait, WorkWait
 from raftoral_repl.choices import Choices
 from raftoral_repl.masking import Masker
 from raftoral_repl.trace import path_of
@@ -151,7 +151,11 @@ def _regenerate(event: h.Event, replay: Replay, masker: Masker) -> bytes:
         if isinstance(event, h.Logged):
             event = event._replace(text="")  # The recorded text may be derived from a secret.
     elif isinstance(event, h.ActivityEnded | Attempt):
-        event = as_called(event, wait.call if isinstance(wait, ComputeWait) else b"\x90")
+        event = as_called(event, wait.call if isinstance(wait, WorkWait) else b"\x90")
+    elif isinstance(event, h.RunAsked):
+        if not isinstance(wait, AskWait):
+            raise _diverged(replay, replay.position)
+        event = cast("h.RunAsked", h.decode(wait.request))._replace(id=event.id)
     elif isinstance(event, h.UpdateAnswered) and isinstance(wait, UpdateWait):
         event = _respond_again(event, wait, masker)
     return h.encode(event, floats=True)

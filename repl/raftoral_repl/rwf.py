@@ -180,7 +180,7 @@ class RwfCode(Code):
         results |= {activity: each.result for activity, each in workflow.activities.items()}
         return self.inspector.evaluate(text, scope, results[name]).value
 
-    def mock_outcome(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+    def mock_outcome(self, wait: Wait, mock: Any) -> Value | BaseException:
         """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
         if isinstance(wait, ComputeWait) and not isinstance(mock, BaseException):
             try:

@@ -22,7 +22,7 @@ from raftoral.replay.failures import as_error, to_stored_failure
 from raftoral.replay.history import ChildRequested, RunEnded, decode_untrusted
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waiting import Awaited, awaited_of
-from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
+from raftoral.replay.waits import AskWait, ChildWait, ComputeWait, SignalWait, UpdateWait
 from raftoral_repl.code import VALUE_WIDTH, Frame
 
 if TYPE_CHECKING:
@@ -154,6 +154,8 @@ class Trace:
         wait = self.steps[path][1] if path in self.steps else None
         if isinstance(wait, ComputeWait):
             return wait.effect.call.activity
+        if isinstance(wait, AskWait):
+            return wait.effect.name or wait.effect.verb
         return wait.effect.name if isinstance(wait, ChildWait | SignalWait | UpdateWait) else ""
 
     def stack(self, at: int) -> list[int]:

@@ -221,7 +221,8 @@ def test_waiting_says_that_a_run_is_paused(
 
 
 def _kinds(root: type[errors.RaftoralError]) -> list[type[errors.RaftoralError]]:
-    return [root, *(each for child in root.__subclasses__() for each in _kinds(child))]
+    children = [child for child in root.__subclasses__() if child.__module__ == errors.__name__]
+    return [root, *(each for child in children for each in _kinds(child))]
 
 
 def test_what_went_wrong_is_in_the_exit_code(

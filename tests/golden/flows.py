@@ -32,10 +32,12 @@ from raftoral import (
     Random,
     ReceiveSignal,
     Registry,
+    RunRef,
     Saga,
     Sleep,
     SleepUntil,
     StartWorkflow,
+    ThisRun,
     Update,
     Uuid,
     WorkflowFailed,
@@ -312,9 +314,23 @@ def responding() -> Flow[None]:
     yield from Race("open", _responding(), Sleep("150m"))
 
 
+@workflow("golden.asking", version=1)
+def asking() -> Flow[str]:
+    """Update, cancel and await another run, and compensate the update."""
+    me, other = (yield from ThisRun()), RunRef("other")
+    yield from other.update("add", 1, returns=int, start="golden.responding")
+    held = other.update("add", 2).compensate(other.cancel("undone"))
+    yield from Race("brief", held, Sleep("1m"))
+    try:
+        yield from other.result()
+    except WorkflowFailed as error:
+        return f"{me.id}: {error}"
+    return me.id
+
+
 registry = Registry(
     workflows=[
         values, failing, undoing, waiting, child, branches, restarting, leaving, long, remembering,
-        types, responding,
+        types, responding, asking,
     ],
 )  # fmt: skip

@@ -175,6 +175,7 @@ SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "restarted": partial(recorded, "golden.restarting", [0], generation=0),
     "generation": partial(recorded, "golden.restarting", [0]),
     "long": _long,
+    "asking": partial(recorded, "golden.asking", []),
     "leaving": partial(recorded, "golden.leaving", ["x"]),
     "remembering": partial(recorded, "golden.remembering", ["x"]),
     "responding": partial(recorded, "golden.responding", [], plan=_updated),

@@ -115,4 +115,4 @@ def test_the_lint_knows_every_effect() -> None:
         for name in effects.__all__
         if isinstance(kind := getattr(effects, name), type) and issubclass(kind, effects.Effect)
     }
-    assert kinds - {"Effect", "Group"} == EFFECTS
+    assert kinds - {"Effect", "Group", "Work"} == EFFECTS

@@ -10,6 +10,7 @@ from raftoral import (
     Compute,
     ContinueAsNew,
     Flow,
+    ForEach,
     Race,
     ReceiveSignal,
     Registry,
@@ -21,6 +22,7 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
+    undo_now,
     workflow,
 )
 from raftoral.machines import outbox
@@ -45,6 +47,12 @@ async def record(what: str) -> str:
         raise WorkflowFailed("Broken")
     LEDGER.append(what)
     return f"{what}{LEDGER.count(what)}"
+
+
+@activity("arrive")
+async def arrive(name: str) -> None:
+    """Take a time that reverses the order of the names once nothing is broken."""
+    await asyncio.sleep(int(name) if BROKEN else 4 - int(name))
 
 
 @workflow("desk", version=1, signals={"note": Note, "give": str, "end": str}, updates={"take": str})
@@ -133,7 +141,34 @@ def asker(target: str, verbs: list[str]):
     return (yield from Saga(_steps(target, verbs)))
 
 
-REGISTRY = Registry(workflows=[desk, asker], activities=[record])
+@workflow("lock", version=1)
+def lock():
+    """Have one holder at a time."""
+    while True:
+        yield from Update("take", str)
+        yield from ReceiveSignal("give")
+
+
+def _member(name):
+    yield from Compute(None, arrive, name).compensate(arrive, "0")
+    yield from RunRef("d").update("take", name).compensate(RunRef("d").signal("give"))
+    yield from Compute(None, record, name)
+    yield from undo_now()
+
+
+def _team():
+    yield from ask_of("d", "undone")
+    yield from ForEach(None, ["1", "2", "3"], lambda name: Saga(_member(name)))
+    yield from ask_of("d", "work")
+
+
+@workflow("team", version=1)
+def team():
+    """Take the lock in three branches."""
+    yield from Saga(_team())
+
+
+REGISTRY = Registry(workflows=[desk, asker, lock, team], activities=[record, arrive])
 
 
 @asynccontextmanager

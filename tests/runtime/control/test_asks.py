@@ -7,7 +7,7 @@ import pytest
 
 from raftoral import UsageError
 from raftoral.machines.runs import mail
-from tests.runtime.control.ask_flows import BROKEN, LEDGER, Note, asker, cluster, desk
+from tests.runtime.control.ask_flows import BROKEN, LEDGER, Note, asker, cluster, desk, lock, team
 from tests.virtual import run
 
 
@@ -272,6 +272,27 @@ async def test_a_retry_reads_a_result_again():
         await node.retry("d")
         await node.signal("d", "end", "bye")
         assert "bye1" in (await retried(node)).result
+
+
+@virtual
+async def test_a_repeated_update_holds_no_parallel_branch_back():
+    """The branches now get a lock in another order, and the holder must be able to release it."""
+    async with cluster("work") as node:
+        await node.start(lock, id="d")
+        await node.start(team, id="r")
+        await node.reaches("r", "failed")
+        await retried(node)
+    assert LEDGER == ["book", "1", "2", "3", "-book", "book", "work"]
+
+
+@virtual
+async def test_a_repeated_update_keeps_its_time_limit():
+    """It won its race before the retry, but the lock is taken now."""
+    async with cluster("work") as node:
+        await node.start(lock, id="d")
+        await ask(node, "briefly hold", "work", until="failed")
+        await node.update("d", "take", "other")
+        assert (await retried(node)).result == "['late', 'work1']"
 
 
 # ------------------------------------------------------------------ fork

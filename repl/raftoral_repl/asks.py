@@ -1,0 +1,74 @@
+"""Steps on other runs in a fork, which reaches no other run: their outcomes are recorded, mocked or typed."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.owner.decisions import STOPPED, Begin, Settle
+from raftoral.replay.asks import mocked_outcome
+from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.history import AskEnded, AttemptOutcome
+from raftoral.replay.waits import AskWait
+from raftoral.testing import InTurn, MockRun, Takes
+from raftoral.testing.running import DEFAULT_RUN_ID
+from raftoral.values import format_span, span_of
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Sequence
+
+    from raftoral_repl.history import History, Outcome
+
+
+def end_of(wait: AskWait, outcome: Outcome) -> AskEnded:
+    """Return the event that gives an ask a result or an error."""
+    if not isinstance(outcome, BaseException):
+        return AskEnded(wait.path, wait.call, True, outcome, 0, wait.cleanup)
+    failure = failure_of(outcome)
+    return AskEnded(
+        wait.path, wait.call, False, failure, 0, wait.cleanup, outcome=mocked_outcome(failure)
+    )
+
+
+def decide(wait: AskWait, mocked: Container[str]) -> Begin | Settle:
+    """End an ask that is cancelled or has no result. Any other one needs a mock or the user, like an attempt."""
+    ask = wait.effect
+    if wait.cancelling:
+        outcome = AttemptOutcome.NOT_STARTED.value
+        return Settle(
+            AskEnded(wait.path, wait.call, False, STOPPED, 0, wait.cleanup, True, outcome)
+        )
+    if ask.verb in ("update", "result") or (ask.name or ask.verb) in mocked:
+        return Begin()
+    return Settle(end_of(wait, None))
+
+
+def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
+    """Return the mocks that repeat the asks of a run, the first of ``runs``, and of its descendants."""
+    own_children = f"{runs[0].trace.run_id}/{runs[0].started.generation}/"
+    outcomes: dict[str, dict[tuple[str, str], list[Any]]] = {}
+    for run in runs:
+        ends = {each.path: each for each in run.trace.events if isinstance(each, AskEnded)}
+        spans = run.spans()
+        for path, (_, wait) in run.trace.steps.items():
+            if not isinstance(wait, AskWait):
+                continue
+            ask, end, target = wait.effect, ends.get(path), wait.effect.target
+            if target.startswith(own_children):
+                target = f"{DEFAULT_RUN_ID}/0/{target.removeprefix(own_children)}"
+            outcome: Any = None
+            millis = never_ms
+            if end is not None and not end.is_stopped:
+                outcome = end.value if end.ok else as_error(end.value)
+                millis = spans[path][1] - spans[path][0]
+            if millis:
+                outcome = Takes(format_span(span_of(millis)), outcome)
+            outcomes.setdefault(target, {}).setdefault((ask.verb, ask.name), []).append(outcome)
+    return {target: _mock_run(each) for target, each in outcomes.items()}
+
+
+def _mock_run(outcomes: dict[tuple[str, str], list[Any]]) -> MockRun:
+    mocks = {key: InTurn(*each) if each[1:] else each[0] for key, each in outcomes.items()}
+    return MockRun(
+        {name: mock for (_, name), mock in mocks.items() if name},
+        **{verb: mock for (verb, name), mock in mocks.items() if not name},
+    )
