@@ -124,6 +124,16 @@ def edited(response=1, check=None, *, later=True):
         (edited(), edited(2), "`respond#0` has a different value"),
         (edited(), edited(KeyError()), "`respond#0` has a different value"),
         (edited(KeyError()), edited(ValueError()), "`respond#0` has a different value"),
+        (
+            edited(),
+            edited(later=False),
+            "`add#0` was an update that responds later and is an update now",
+        ),
+        (
+            edited(later=False),
+            edited(),
+            "`add#0` was an update and is an update that responds later now",
+        ),
     ],
 )
 def test_a_replay_compares_both_events_and_does_not_call_the_check(old, new, words):

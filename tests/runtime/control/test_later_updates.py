@@ -394,6 +394,8 @@ def test_until_an_upgrade_is_finished_the_run_waits_and_says_why(monkeypatch):
         assert (await node.show("cancelled")).status == "cancelled"
         view = await node.show("r")
         assert (view.status, len(view.unread)) == ("running", 2)
+        assert "waits to accept update add" in view.reason
+        assert "upgrade --finish" in view.reason
         await node.finish_upgrade()
         assert await node.update("r", "add", "tea", id="1") == "first"
 
