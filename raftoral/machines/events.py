@@ -74,7 +74,7 @@ class CallbackMarked:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """An update has a response, which `raftoral.machines.runs.mail.answer_of` returns."""
+    """An update was accepted or has an outcome, or its response is no longer withheld."""
 
     run_id: RunId
     update_id: str

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftoral.machines import keyspace
+from raftoral.machines.events import Answered
 from raftoral.machines.runs import mail
 from raftoral.replay.history import UpdateAbandoned, UpdateAccepted
 
@@ -40,6 +41,7 @@ def accept(context: CommandContext, run: Run, event: UpdateAccepted) -> None:
     seen = mail.receive_update(context, run, event)
     mail.UPDATE.put(context.txn, run.id, event.update_id, seen._replace(accepted=event.path))
     _open(context.txn, run.id, event.update_id, event.path)
+    context.events.append(Answered(run.id, event.update_id))
 
 
 def _open(txn: Transaction, run_id: RunId, update_id: str, path: str) -> None:

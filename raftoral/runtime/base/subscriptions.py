@@ -29,7 +29,7 @@ from raftoral.machines.records import runs
 from raftoral.replay.history import Resumed, is_kind
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Iterator
+    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
     from raftoral.runtime.base.routing import Routing
     from raftoral.values import Value
@@ -45,6 +45,9 @@ STEPS: Final = "steps"
 ITEMS: Final = "items"
 """The aspect that changes with a run's stream, and when the run ends or is deleted."""
 
+UPDATE: Final = "update/"
+"""With an update's id appended, the aspect that changes when that update is accepted or gets its outcome."""
+
 RETRY_DELAY_S: Final = 0.1
 """The delay before retrying when no member responds."""
 
@@ -59,7 +62,7 @@ BATCH_MAX: Final = 1_000
 
 
 class Topic(NamedTuple):
-    """One aspect of one run: `STATE`, `STEPS` or `ITEMS`."""
+    """One aspect of one run: `STATE`, `STEPS`, `ITEMS` or an `UPDATE`."""
 
     group: GroupId
     run_id: RunId
@@ -97,6 +100,7 @@ class Subscriptions:
         seconds: float | None = None,
         *,
         needs_contact: bool = False,
+        also: Topic | None = None,
     ) -> T | None:
         """Call ``check`` now and after each change, until it returns a value. Return None on timeout.
 
@@ -105,16 +109,18 @@ class Subscriptions:
         replica after a read barrier.
 
         With ``needs_contact``, raise `Unavailable` instead of waiting while this node is cut off from the group.
+        ``also`` is a second topic of the same group.
         """
         loop = asyncio.get_running_loop()
         deadline = None if seconds is None else loop.time() + seconds
-        with self._register_waiter(topic) as woken:
+        topics = (topic,) if also is None else (topic, also)
+        with self._register_waiter(*topics) as woken:
             while True:
                 remaining = None if deadline is None else deadline - loop.time()
                 woken.clear()
                 try:
                     async with asyncio.timeout(remaining):
-                        result = await self._check_or_subscribe(topic, check, needs_contact)
+                        result = await self._check_or_subscribe(topics, check, needs_contact)
                         if result is not None:
                             return result
                         if needs_contact:
@@ -126,16 +132,17 @@ class Subscriptions:
                     raise NodeStopped("this node was stopped")
 
     async def _check_or_subscribe(
-        self, topic: Topic, check: Callable[[], Awaitable[T | None]], needs_contact: bool
+        self, topics: Sequence[Topic], check: Callable[[], Awaitable[T | None]], needs_contact: bool
     ) -> T | None:
         """Check once. If there is no result and the group is remote, subscribe and check again."""
         clock = asyncio.get_running_loop().time
-        give_up_at = clock() + CUT_OFF_S
+        give_up_at, topic = clock() + CUT_OFF_S, topics[0]
         while True:
             try:
                 result = await check()
                 if result is None and not self._routing.is_here(topic.group):
-                    await self._subscribe(topic)
+                    for each in topics:
+                        await self._subscribe(each)
                     result = await check()
                 return result
             except NodeStopped:
@@ -164,16 +171,18 @@ class Subscriptions:
             ).quoting("")
 
     @contextmanager
-    def _register_waiter(self, topic: Topic) -> Iterator[asyncio.Event]:
+    def _register_waiter(self, *topics: Topic) -> Iterator[asyncio.Event]:
         woken = asyncio.Event()
-        self._waiting.setdefault(topic, {})[woken] = None
+        for topic in topics:
+            self._waiting.setdefault(topic, {})[woken] = None
         try:
             yield woken
         finally:
-            waiting = self._waiting[topic]
-            del waiting[woken]
-            if not waiting:
-                del self._waiting[topic]
+            for topic in topics:
+                waiting = self._waiting[topic]
+                del waiting[woken]
+                if not waiting:
+                    del self._waiting[topic]
 
     async def _subscribe(self, topic: Topic) -> None:
         """Wait until a member of the group has agreed to report the next change. Raises `Unavailable` if none does."""
@@ -324,6 +333,8 @@ def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
             return run.id, (STATE,)
         case execution.Forgotten(run_id):
             return run_id, (STEPS, STATE, ITEMS)
+        case execution.Answered(run_id, update_id):
+            return run_id, (UPDATE + update_id,)
         case execution.Emitted(run_id):
             return run_id, (ITEMS,)
         case _:

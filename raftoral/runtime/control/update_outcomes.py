@@ -13,7 +13,7 @@ from raftoral.machines.runs import mail
 from raftoral.owner.updates import ACCEPTED
 from raftoral.replay.failures import as_error
 from raftoral.runtime.base.backpressure import release_early
-from raftoral.runtime.base.subscriptions import STEPS, Topic
+from raftoral.runtime.base.subscriptions import STATE, STEPS, UPDATE, Topic
 from raftoral.runtime.control.reactions import Reactions, wait_limit
 from raftoral.runtime.peer_records import read_response, to_row
 
@@ -63,10 +63,12 @@ class UpdateOutcomes:
         deadline = math.inf if timeout is None else clock() + timeout
         # A refusal may have followed an acceptance.
         if outcome is None or (until_accepted and not outcome.ok):
+            topic, also = self._topics(group, run_id, update_id)
             outcome = await self._subscriptions.until(
-                Topic(group, run_id, STEPS),
+                topic,
                 lambda: self._read(group, run_id, update_id, until_accepted),
                 timeout,
+                also=also,
             )
         if outcome is None:
             verb = "accepted" if until_accepted else "responded to"
@@ -80,6 +82,13 @@ class UpdateOutcomes:
         seconds = max(0, min(wait_limit(timeout), deadline - clock()))
         await self._reactions.wait_for_update(run_id, update_id, seconds)
         return None if until_accepted else await self._routing.encryption.open(outcome.value)
+
+    def _topics(self, group: GroupId, run_id: RunId, update_id: str) -> tuple[Topic, Topic | None]:
+        """Return what a sender waits on. At a member, the steps for other updates do not wake it."""
+        # If the replica closes, a peer gets these topics, and must know them.
+        if self._routing.is_here(group) and self._routing.supports(ACCEPTED):
+            return Topic(group, run_id, UPDATE + update_id), Topic(group, run_id, STATE)
+        return Topic(group, run_id, STEPS), None  # All senders share one subscription.
 
     async def _read(
         self, group: GroupId, run_id: RunId, update_id: str, until_accepted: bool

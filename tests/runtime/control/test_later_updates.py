@@ -1,6 +1,7 @@
 """Updates that respond after steps, and updates with start, through a whole node."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -28,6 +29,7 @@ from raftoral import (
 )
 from raftoral.replay import history as h
 from raftoral.runtime.cluster import registration
+from raftoral.runtime.control import update_outcomes
 from raftoral.security.keys import create_ring
 from tests import virtual
 from tests.harness.runs.cluster_stage import ClusterStage
@@ -375,6 +377,17 @@ async def test_deletion_takes_the_outcomes(node):
         await node.update("r", "add", "tea", start=cart)
     await node.delete("r")
     assert await node.update("r", "add", "tea", id="1", start=cart) == 3
+
+
+@on_node
+async def test_a_sender_is_not_woken_by_the_steps_for_other_updates(node):
+    """It reads at first, at its acceptance and at its response."""
+    await node.start(cart, 99, id="r")
+    with patch.object(
+        update_outcomes, "stored_outcome", wraps=update_outcomes.stored_outcome
+    ) as read:
+        await asyncio.gather(*(node.update("r", "add", "tea") for _ in range(20)))
+    assert read.call_count <= 3 * 20
 
 
 def test_until_an_upgrade_is_finished_the_run_waits_and_says_why(monkeypatch):
