@@ -113,7 +113,7 @@ def edited(response=1, check=None, *, later=True):
             yield from add.refuse(response) if is_refusal else add.respond(response)
         yield from ReceiveSignal("end")
 
-    return Workflow("edited", 1, flow)
+    return Workflow("edited", 1, flow, since=1)
 
 
 @pytest.mark.parametrize(
