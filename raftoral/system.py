@@ -79,11 +79,11 @@ def sync_folder(path: str | Path) -> None:
             os.close(folder)
 
 
-def lock_file(file: int) -> None:
+def lock_file(file: int, *, shared: bool = False) -> None:
     """Lock a file until it is closed. Raises `BlockingIOError` if it is already locked. Unix only."""
     import fcntl
 
-    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
 @contextmanager

@@ -133,12 +133,10 @@ def _remove(path: Path) -> None:
 
 def _is_sibling_stopping(data: str) -> bool:
     """Only a sibling counts: a process that an activity has started would wait for its own end."""
-    import fcntl
-
     with suppress(OSError), Path(data, STOPPING).open("rb") as file:
         if file.read() == b"%d" % os.getppid():
             try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                lock_file(file.fileno(), shared=True)
             except BlockingIOError:
                 return True
     return False
