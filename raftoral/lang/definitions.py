@@ -52,8 +52,9 @@ ERRORS: Final = frozenset(
 
 RUN_ERRORS: Final = frozenset(
     {
-        "InvalidInput", "NotOwnChild", "ResultExpired", "RunCancelled", "RunConflict", "RunEnded",
-        "SelfWait", "Terminated", "Unanswered", "UnknownDefinition", "UnknownRun",
+        "InvalidInput", "LimitExceeded", "NotOwnChild", "ResultExpired", "RunCancelled",
+        "RunConflict", "RunEnded", "SelfWait", "Terminated", "Unanswered", "UnknownDefinition",
+        "UnknownRun",
     }
 )  # fmt: skip
 """The errors of steps on other runs. They need no definition either, but a program may define these names."""

@@ -317,9 +317,12 @@ class Inspector:
         yield closing
 
     def callee_name(self, written: str) -> str:
-        """Return the name of an activity or a child without the import alias that this file gives it."""
+        """Return the name of an activity, a workflow or a message without the import alias that this file gives it."""
         children = self._definitions.find("children", written) or [None]
         callee = self._definitions.find("activities", written) or children[0]
+        workflow, _, message = written.rpartition(".")
+        if callee is None and (addressees := self._definitions.find("children", workflow)):
+            return f"{addressees[0].name.text}.{message}"
         return written if callee is None else str(callee.name.text)
 
     def qualified_name(self, table: str, name: str) -> str:

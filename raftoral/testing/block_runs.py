@@ -15,6 +15,7 @@ from raftoral.replay.history import RunAsked, RunEnded, RunStarted
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from raftoral.replay.effects.asks import Ask
     from raftoral.replay.history import Event
     from raftoral.testing.world import World
 
@@ -71,7 +72,7 @@ class OtherRuns:
         )
 
 
-def arguments_of(effect: DeclaredAsk) -> dict[str, Any]:
+def arguments_of(effect: Ask[Any]) -> dict[str, Any]:
     """Return the fields of a step's message. The empty name has the whole payload, or else the target's id."""
     fields = effect.payload if isinstance(effect.payload, dict) else {}
     return {**fields, "": effect.payload if effect.name else effect.target}

@@ -15,7 +15,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import WorkflowFailed
-from raftoral.lang.definitions import ERRORS
+from raftoral.lang.definitions import ERRORS, RUN_ERRORS
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.ir import decode_value
 from raftoral.replay.failures import as_error
@@ -59,10 +59,11 @@ def fault_trial(
         for unit in units
         if (unit.name, unit.version) == (trial.workflow, trial.version)
     )
+    built_in = ERRORS | (RUN_ERRORS - {name for unit in units for name, _ in unit.errors})
     for number, name in enumerate(whole.attempts):
         for failure in failures.get(name, ()):
             verdict = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)
-            problem = _undeclared_failure(verdict, {*declared, *ERRORS})
+            problem = _undeclared_failure(verdict, {*declared, *built_in})
             where = f"when attempt {number + 1} ({name}) fails with {failure.name}"
             yield f"{where}\n  {problem}" if problem else ""
 

@@ -37,7 +37,7 @@ def decide(wait: AskWait, mocked: Container[str]) -> Begin | Settle:
         return Settle(
             AskEnded(wait.path, wait.call, False, STOPPED, 0, wait.cleanup, True, outcome)
         )
-    if ask.verb in ("update", "result") or (ask.name or ask.verb) in mocked:
+    if ask.verb in ("update", "result") or ask.subject in mocked:
         return Begin()
     return Settle(end_of(wait, None))
 

@@ -359,7 +359,7 @@ class ForkRun:
                 if not (isinstance(outcome, BaseException) and wait.attempt > FAILURES_MAX):
                     self.add(attempt_event(wait, outcome, self))
                     return True
-        if isinstance(wait, AskWait) and (name := wait.effect.name or wait.effect.verb) in mocks:
+        if isinstance(wait, AskWait) and (name := wait.effect.subject) in mocks:
             self.resolve(wait, self._code.mock_outcome(wait, mocks[name]))
             return True
         if isinstance(wait, ChildWait):

@@ -18,7 +18,7 @@ from raftoral import system
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.branches import describe_branch
 from raftoral.lang.compile import Source, compile_source
-from raftoral.lang.definitions import ERRORS
+from raftoral.lang.definitions import ERRORS, RUN_ERRORS
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import format_source
 from raftoral.lang.inspecting import Inspector, Typed
@@ -38,6 +38,7 @@ from raftoral_repl.asks import mock_runs
 from raftoral_repl.history import CANCEL_REASON, NEXT, strip_restarts
 from raftoral_repl.python import PythonCode, define_workflow
 from raftoral_repl.rwf import RwfCode, read_source
+from raftoral_repl.rwf_asks import AskLines
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -336,6 +337,7 @@ class _TestBlockWriter:
                 Inspector(read_source(str(file)), import_loader(file), name, version)
             )
         self._inspector = self._code.inspector
+        self._asks = AskLines(tree.runs, self._inspector, NEVER_MS)
         self._lines: list[str] = []
         """The lines of the latest attempt, without the closing brace."""
         self._calls: Sequence[tuple[str, Any]] = ()
@@ -415,6 +417,7 @@ class _TestBlockWriter:
         self._lines = [
             f"test {self._text(Typed(title))} for {unit.name}{version} {{",
             self._given_line(),
+            *self._asks.mocks(self._outcome_clause),
             *self._mock_lines(mocks, by_arguments=by_arguments),
             *(self._event_line(each, selects=selects) for each in events_to_send),
             *self._expect_lines(),
@@ -425,7 +428,9 @@ class _TestBlockWriter:
 
     def finish(self) -> str:
         """Return the source of the latest attempt, with expectations for its calls."""
-        text, verdict = self._run([*self._lines, *self._call_lines()])
+        text, verdict = self._run(
+            [*self._lines, *self._call_lines(), *self._asks.expectations(self._calls)]
+        )
         if not verdict.passed:
             raise UsageError(f"the test would not pass: {verdict.wrong[0][1]}")
         return text
@@ -493,7 +498,8 @@ class _TestBlockWriter:
     def _error(self, error: WorkflowFailed) -> WorkflowFailed:
         """Return an error that a test block can name. A Python exception becomes `Failed`."""
         is_known = (
-            error.name in ERRORS or error.name in self._inspector.workflow.definitions.known.errors
+            error.name in ERRORS | RUN_ERRORS
+            or error.name in self._inspector.workflow.definitions.known.errors
         )
         return error if is_known else WorkflowFailed("Failed", str(error))
 

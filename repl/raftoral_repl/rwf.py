@@ -24,8 +24,8 @@ from raftoral.lang.source import Source
 from raftoral.registry.definition import Definition
 from raftoral.registry.files import read_file
 from raftoral.replay.effects import HistoryIsLong
-from raftoral.replay.history import ActivityEnded, SignalReceived, UpdateAnswered
-from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait, ValueWait
+from raftoral.replay.history import ActivityEnded, MailReceived
+from raftoral.replay.waits import AskWait, ChildWait, ComputeWait, SignalWait, UpdateWait, ValueWait
 from raftoral_repl.code import Code
 from raftoral_repl.samples import sample_of_rwf
 
@@ -178,7 +178,7 @@ class RwfCode(Code):
         workflow = self.inspector.workflow
         results = {child: each.result for (child, _), each in workflow.children.items()}
         results |= {activity: each.result for activity, each in workflow.activities.items()}
-        return self.inspector.evaluate(text, scope, results[name]).value
+        return self.inspector.evaluate(text, scope, (workflow.asked | results)[name]).value
 
     def mock_outcome(self, wait: Wait, mock: Any) -> Value | BaseException:
         """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
@@ -197,7 +197,7 @@ class RwfCode(Code):
             if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
                 if not wait.path.startswith("undo/"):
                     boundary.decode_result(unit, wait.effect.call.activity, event.value)
-            elif isinstance(event, SignalReceived | UpdateAnswered):
+            elif isinstance(event, MailReceived):
                 noun = "signal" if isinstance(wait, SignalWait) else "update"
                 boundary.decode_mail(unit, noun, getattr(wait, "effect").name, event.value)  # noqa: B009
         except RaftoralError:
@@ -220,7 +220,8 @@ class RwfCode(Code):
     def mockable(self) -> list[str]:
         """Return the activities and workflows that this workflow may call."""
         workflow = self.inspector.workflow
-        return [*workflow.activities, *(name for name, _ in workflow.children)]
+        children = (name for name, _ in workflow.children)
+        return [*dict.fromkeys([*workflow.activities, *children, *workflow.asked])]
 
     def variables(self, scope: Any) -> dict[str, Typed]:
         """Return the variables in scope. A checkpoint is represented by its value."""
@@ -245,6 +246,8 @@ class RwfCode(Code):
                 return workflow.activities[wait.effect.call.activity].result
             case ChildWait():
                 return workflow.children[wait.effect.name, wait.effect.version].result
+            case AskWait():
+                return workflow.asked[wait.effect.subject]
             case SignalWait() | UpdateWait():
                 word = "signal" if isinstance(wait, SignalWait) else "update"
                 return types.RecordType(f"{word} {wait.effect.name}")

@@ -155,7 +155,7 @@ class Trace:
         if isinstance(wait, ComputeWait):
             return wait.effect.call.activity
         if isinstance(wait, AskWait):
-            return wait.effect.name or wait.effect.verb
+            return wait.effect.subject
         return wait.effect.name if isinstance(wait, ChildWait | SignalWait | UpdateWait) else ""
 
     def stack(self, at: int) -> list[int]:

@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from raftoral.lang.ast import Ident
     from raftoral.lang.check.nodes import Checked, Node
     from raftoral.lang.definitions import Activity, Child, Definitions, Field
+    from raftoral.lang.messages import Message
     from raftoral.lang.scope import Role
 
 BLOCK_DEPTH_MAX: Final = 32
@@ -134,7 +135,9 @@ class Body(Expressions):
         """The activities that were already reported for having no timeout."""
         self.children: dict[tuple[str, int], Child] = {}
         self.asked: dict[str, Type] = {}
-        """The result type of each awaited ``workflow``, and of each ``workflow.message`` that is sent."""
+        """The result type of each step on another run, by its name in mocks."""
+        self.sent: dict[str, Message] = {}
+        """The declaration of each ``workflow.message`` that is sent."""
         self.blocks: list[ast.Block] = []
         """The blocks around the current statement."""
         self.taken: dict[int, answers.Taken] = {}

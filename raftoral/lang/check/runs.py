@@ -67,6 +67,7 @@ def compensation(checker: Body, node: ast.Send | ast.Cancel) -> Node:
 
 def _cancel_request(checker: Body, node: ast.Cancel) -> Node:
     run_id = checker.value(node.id, STRING, "the id of a run")
+    checker.asked["cancel"] = NOTHING
     return ["cancel", "", run_id, "", const(None), to_ir(NOTHING), None]
 
 
@@ -91,7 +92,8 @@ def _message_request(checker: Body, node: ast.Send) -> Typed:
         checker.error("RWF0132", f"`{origin.path}` has errors", where, "fix that file first")
     result = message.result
     checker.decoded.append(result)
-    checker.asked[f"{workflow.name.text}.{name}"] = result
+    subject = f"{workflow.name.text}.{name}"
+    checker.asked[subject], checker.sent[subject] = result, message
     return result, [verb, workflow.name.text, run_id, name, payload, to_ir(result), start]
 
 

@@ -56,6 +56,11 @@ class Ask(Work[T]):
         self.call = Invocation(CALL_PREFIX + verb, args, kwargs, None)
         self.options = Options()
 
+    @property
+    def subject(self) -> str:
+        """The step's name in the debugger."""
+        return self.name or self.verb
+
     def compensate(
         self, fn: Ask[Any] | Callable[..., Any] | str, /, *args: Any, **kwargs: Any
     ) -> Ask[T]:

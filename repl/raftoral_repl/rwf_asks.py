@@ -1,0 +1,100 @@
+"""The lines of a recorded `.rwf` test that mock and count a run's steps on other runs."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftoral.lang.inspecting import Typed
+from raftoral.lang.primitives import same
+from raftoral.replay.failures import as_error
+from raftoral.replay.history import AskEnded
+from raftoral.replay.waits import AskWait
+from raftoral.testing.block_runs import arguments_of
+from raftoral.values import format_span, span_of
+from raftoral_repl.rwf import RwfCode
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from raftoral.lang.inspecting import Inspector
+    from raftoral_repl.history import History
+
+
+class _Asked(NamedTuple):
+    """A step on another run. ``end`` is None if it was cancelled or never ended."""
+
+    run: History
+    code: RwfCode
+    wait: AskWait
+    end: AskEnded | None
+    millis: int
+
+
+class AskLines:
+    """Writes those lines for a run and its descendants, with the names of the file that ``inspector`` reads."""
+
+    def __init__(self, runs: Sequence[History], inspector: Inspector, never_ms: int) -> None:
+        self._inspector = inspector
+        self._by_subject: dict[str, list[_Asked]] = {}
+        for run in runs:
+            code, spans = run.trace.code, run.spans()
+            events = (each for each in run.trace.events if isinstance(each, AskEnded))
+            ends = {each.path: each for each in events if not each.is_stopped}
+            for path, (_, wait) in run.trace.steps.items():
+                if isinstance(wait, AskWait) and isinstance(code, RwfCode):
+                    millis = spans[path][1] - spans[path][0] if path in ends else never_ms
+                    step = _Asked(run, code, wait, ends.get(path), millis)
+                    self._by_subject.setdefault(wait.effect.subject, []).append(step)
+
+    def mocks(self, clause_of: Callable[[History, AskWait, Any], str]) -> Iterator[str]:
+        """Yield the `mock` lines. ``clause_of`` formats a result or an error as `returns ...` or `fails ...`."""
+
+        def clause(step: _Asked) -> str:
+            if (end := step.end) is None:
+                return 'fails "it never ended"'
+            return clause_of(step.run, step.wait, end.value if end.ok else as_error(end.value))
+
+        for steps in self._by_subject.values():
+            name = self._name(steps[0])
+            *earlier, (last, _) = [(text, len([*run])) for text, run in groupby(map(clause, steps))]
+            yield from (f"mock {name} {text} times {count}" for text, count in earlier)
+            yield f"mock {name} {last}"
+            if millis := min(step.millis for step in steps):
+                yield f"mock {name} takes {format_span(span_of(millis))}"
+
+    def expectations(self, calls: Sequence[tuple[str, Any]]) -> Iterator[str]:
+        """Yield an expectation for each recorded message that is among the test's ``calls``, and for each total."""
+        for subject, steps in self._by_subject.items():
+            if steps[0].wait.effect.verb == "result":
+                continue
+            name, sent = self._name(steps[0]), [given for each, given in calls if each == subject]
+            counts = {}
+            for step in steps:
+                recorded = arguments_of(step.wait.effect)
+                if count := sum(same(each, recorded) for each in sent):
+                    counts[name + _selector(step, recorded)] = count
+            counts[name] = len(sent)
+            yield from (f"expect calls({call}) == {count}" for call, count in counts.items())
+
+    def _name(self, step: _Asked) -> str:
+        ask = step.wait.effect
+        message = f".{ask.name}" if ask.name else ""
+        return (
+            self._inspector.qualified_name("children", ask.subject.removesuffix(message)) + message
+        )
+
+
+def _selector(step: _Asked, arguments: dict[str, Any]) -> str:
+    """Format the arguments of a step in parentheses; empty if there are none."""
+    inspector = step.code.inspector
+    message = inspector.workflow.sent.get(step.wait.effect.subject)
+    if message is None:
+        values = {"id": Typed(arguments[""])}
+    else:
+        values = {
+            name: Typed(arguments.get("" if message.is_bare else name), param.type)
+            for name, param in message.params.items()
+        }
+    pairs = [f"{name}: {''.join(inspector.literal(value))}" for name, value in values.items()]
+    return f"({', '.join(pairs)})" if pairs else ""
