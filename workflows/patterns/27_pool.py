@@ -75,7 +75,8 @@ def measure(sample: str, pool: RunRef) -> Flow[str]:
     me = yield from ThisRun()
     acquire = pool.update("acquire", Acquire(me.id), returns=Grant, start=seat_pool, input=[3])
     mine = yield from acquire.undone_by(lambda grant: pool.signal("release", Release(grant.ticket)))
-    reading: str = yield from Compute("reading", "lab.measure", sample, mine.seat).timeout("1h")
+    work = Compute("reading", "lab.measure", sample, mine.seat).timeout("1h")
+    reading: str = yield from work.idempotency_key(f"measure-{sample}")
     yield from pool.signal("release", Release(mine.ticket))
     return reading
 

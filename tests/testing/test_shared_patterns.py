@@ -1,0 +1,132 @@
+"""The cart and the pool with many users: through cancellations, retries and new generations."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import count
+from random import Random
+
+import pytest
+
+from raftoral import current_attempt
+from raftoral.machines import commands
+from raftoral.machines.records import runs
+from raftoral.registry.definition import rwf_definition
+from raftoral.replay.history import ActivityEnded, CellSet, UpdateAnswered
+from raftoral.tagged import flatten
+from raftoral.testing import Takes, World
+from tests.testing.test_patterns import compiled, in_python
+
+pytestmark = pytest.mark.parametrize("language", ["python", "rwf"])
+
+
+@pytest.fixture
+def short_histories(monkeypatch):
+    """Make a history long after a few messages."""
+    monkeypatch.setattr("raftoral.owner.capacity.is_long", lambda length, *_: length > 40)
+
+
+def world_of(name, language, mocks):
+    """Return a world with a pattern in one language."""
+    if language == "python":
+        return World(in_python(name), mocks=mocks)
+    return World(definitions=[*map(rwf_definition, compiled(name).units)], mocks=mocks)
+
+
+class Lab:
+    """A pool whose activity checks that its job holds its seat, from the start of an attempt to its end."""
+
+    def __init__(self, language, fails=lambda: False):
+        self.world = world_of("27_pool", language, {"lab.measure": self.measure})
+        self.world.settled = self.on_settled
+        self.fails, self.held, self.working, self.most = fails, {}, {}, 0
+        self.violations, self.keys = [], set()
+
+    def measure(self, sample, seat):
+        """Occupy a seat for a minute."""
+        self.working[current_attempt().run_id] = seat
+        self.keys.add(current_attempt().idempotency_key)
+        self.check()
+        return Takes("1m", ValueError() if self.fails() else sample)
+
+    def on_settled(self, run, event):
+        """Track the grants and the work."""
+        if isinstance(event, CellSet):
+            self.held = {each["seat"]: each["who"] for each in flatten(event.value)}
+            self.most = max(self.most, len(event.value))
+        elif isinstance(event, UpdateAnswered):
+            grant = flatten(event.answer)
+            self.held[grant["seat"]] = grant["who"]
+        elif type(event) is ActivityEnded:
+            self.working.pop(run, None)
+        self.check()
+
+    def check(self):
+        """Note each job that works at a seat which it does not hold."""
+        self.violations += [run for run, seat in self.working.items() if self.held.get(seat) != run]
+
+    def cancel(self, job):
+        """Cancel a job if it runs."""
+        if self.world.status(job) == "running":
+            self.world.cancel(job)
+
+    def retry(self, job):
+        """Retry a job if it has failed or was cancelled."""
+        if self.world.status(job) in ("failed", "cancelled", "terminated"):
+            generation = runs.find(self.world.reader, job).generation
+            self.world.propose(commands.RetryRun(job, generation, thorough=True))
+
+    def finish(self, jobs):
+        """Retry all jobs, and check that they complete and leave every seat free."""
+        self.world.run()
+        assert self.held == {}
+        self.fails = lambda: False
+        for job in jobs:
+            self.retry(job)
+        self.world.run()
+        assert [self.world.result(job) for job in jobs] == jobs
+        assert (self.violations, self.held) == ([], {})
+        assert self.keys == {f"measure-{job}" for job in jobs}
+
+
+@pytest.mark.long
+def test_a_job_that_is_cancelled_at_any_moment_loses_no_seat(language):
+    """Another job takes that seat before the retry."""
+    for moment in count():
+        lab, steps = Lab(language), count()
+        lab.world.start("patterns.pool_job", ["a"], run_id="a")
+        lab.world.run(until=lambda: next(steps) >= moment)  # noqa: B023
+        if lab.world.status("a") == "completed":
+            break
+        lab.cancel("a")
+        lab.world.run()
+        lab.world.start("patterns.pool_job", ["b"], run_id="b")
+        lab.world.at("1s", partial(lab.retry, "a"))
+        lab.finish(["a", "b"])
+    assert moment > 5
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("short_histories")
+def test_a_pool_never_has_too_many_holders(language):
+    """Its jobs fail, and are cancelled and retried, while it continues as new."""
+    random, jobs = Random(1), [f"job-{n}" for n in range(30)]
+    lab = Lab(language, fails=lambda: random.random() < 0.2)
+    for job in jobs:
+        lab.world.start("patterns.pool_job", [job], run_id=job)
+        for act in (lab.cancel, lab.retry) * 2:
+            lab.world.at(f"{random.randrange(20) * 30}s", partial(act, job))
+    lab.finish(jobs)
+    assert lab.most == 3
+    assert lab.world.events("lab")[0].generation > 2
+
+
+@pytest.mark.usefixtures("short_histories")
+def test_a_cart_prices_each_addition_once_across_generations(language):
+    """Each sender gets the total with its own item."""
+    world = world_of("26_cart", language, {"shop.quote": Takes("1s", 5)})
+    sent = [world.update("c", "add", {"sku": "tea"}, start="patterns.cart") for _ in range(20)]
+    world.run()
+    assert [world.answer("c", each) for each in sent] == [*range(5, 105, 5)]
+    assert len(world.attempts_made) == 20
+    assert world.events("c")[0].generation > 1
