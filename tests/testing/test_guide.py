@@ -26,7 +26,7 @@ pytestmark = pytest.mark.long
 
 PAGES = (
     "python", "errors", "messages", "parallel", "sagas", "outcomes", "children", "long-running",
-    "python-code",
+    "other-runs", "python-code",
 )  # fmt: skip
 STARTED_S = 5.0
 
