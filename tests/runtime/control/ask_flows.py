@@ -138,6 +138,7 @@ def _steps(target, verbs):
 @workflow("asker", version=1)
 def asker(target: str, verbs: list[str]):
     """Take the named steps in a saga."""
+    # raftoral: allow RPY29 because no test continues as new with a compensation
     return (yield from Saga(_steps(target, verbs)))
 
 
