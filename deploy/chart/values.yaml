@@ -37,6 +37,17 @@ envFrom: []
 volumes: []
 volumeMounts: []
 
+# A Deployment of `raftoral worker`. It uses the values above, except replicas, storage, startupSeconds and zoneLabel.
+# Repeat a key here to replace its value for the workers, such as image, resources or nodeSelector.
+workers:
+  enabled: false
+  # A Secret whose key `token` holds a token with the scope work.
+  tokenSecretName: ""
+  # How many steps each pod runs at once.
+  slots: 64
+  # Without a number there is one pod, and an upgrade keeps the number that an autoscaler has set.
+  replicas: null
+
 tls:
   # Each pod needs a Secret named POD-tls, with ca.crt, tls.crt and tls.key.
   enabled: false

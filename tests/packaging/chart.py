@@ -50,6 +50,7 @@ volumes: [{name: scratch, emptyDir: {}}]
 volumeMounts: [{name: scratch, mountPath: /scratch}]
 tls: {enabled: true, issuerRef: {name: orders-ca}}
 encryption: {secretName: orders-keys}
+workers: {enabled: true, tokenSecretName: work, image: 'gpu:1', nodeSelector: {gpu: large}, tolerations: []}
 monitoring: {enabled: true, tokenSecretName: metrics, labels: {release: prometheus}}
 """)
 VALUES = {
@@ -59,6 +60,7 @@ VALUES = {
         "replicas": 1,
         "resources": None,
         "zoneLabel": "",
+        "workers": {"enabled": True, "tokenSecretName": "work", "replicas": 0},
         "networkPolicy": {"enabled": False},
     },
     "stopped": {
@@ -214,6 +216,28 @@ def test_the_server_accepts_a_release_its_pod_and_an_upgrade(name, tmp_path):
     assert stateful_set(namespace)["spec"]["replicas"] == 4
 
 
+def test_workers_are_clients_without_the_nodes_secrets():
+    """Their own values replace the nodes', and an autoscaler can own their number."""
+    objects = by_name(render(EVERYTHING))
+    workers, nodes = (
+        objects["Deployment", "orders-workers"]["spec"],
+        objects["StatefulSet", "orders"]["spec"],
+    )
+    pod, labels = workers["template"]["spec"], workers["template"]["metadata"]["labels"]
+    create("v1", "Pod", {"name": "worker", "namespace": new_namespace()}, spec=pod)
+    assert labels == {"app": "orders-workers", "orders-client": "true"}
+    assert (pod["nodeSelector"], pod.get("tolerations")) == ({"gpu": "large"}, None)
+    assert nodes["template"]["spec"]["nodeSelector"] == {"pool": "stateful"}
+    assert pod["containers"][0]["envFrom"] == EVERYTHING["envFrom"]
+    assert {"name": "RAFTORAL_NODE", "value": "https://orders-api:7480"} in pod["containers"][0][
+        "env"
+    ]
+    mounted = [each["secret"]["items"] for each in pod["volumes"] if "secret" in each]
+    assert mounted == [[{"key": "ca.crt", "path": "ca.crt"}]]
+    assert "replicas" not in workers
+    assert by_name(render(VALUES["least"]))["Deployment", "orders-workers"]["spec"]["replicas"] == 0
+
+
 @pytest.mark.parametrize("options", [[], ["--server-side"]])
 def test_the_manifest_applies_over_that_of_the_last_release(options):
     """The result equals a new installation."""
@@ -244,6 +268,8 @@ def test_helm_adopts_the_objects_of_the_manifest():
         ("orders", {"tls": {"enabled": None}}, "enabled"),
         ("orders", {"tls": {"issuerRef": {"name": "ca"}}}, "needs tls.enabled"),
         ("orders", {"monitoring": {"enabled": True}}, "needs monitoring.tokenSecretName"),
+        ("orders", {"workers": {"enabled": True}}, "need workers.tokenSecretName"),
+        ("orders", {"workers": {"slot": 4}}, "slot"),
         ("my.orders", {}, "use a letter"),
     ],
 )

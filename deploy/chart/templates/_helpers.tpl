@@ -50,13 +50,7 @@ timeoutSeconds: 5
 - name: RAFTORAL_ZONE
   valueFrom: {fieldRef: {fieldPath: "metadata.labels['{{ . }}']"}}
 {{- end }}
-{{- $resources := default dict .Values.resources }}
-{{- if .Values.activityProcesses }}
-- {name: RAFTORAL_ACTIVITY_PROCESSES, value: "{{ int .Values.activityProcesses }}"}
-{{- else if or ($resources.limits).cpu ($resources.requests).cpu }}
-- name: RAFTORAL_ACTIVITY_PROCESSES
-  valueFrom: {resourceFieldRef: {resource: {{ if ($resources.limits).cpu }}limits{{ else }}requests{{ end }}.cpu, divisor: "1"}}
-{{- end }}
+{{- include "raftoral.processes" . }}
 {{- if .Values.tls.enabled }}
 - {name: RAFTORAL_CA, value: "/etc/raftoral/tls/$(RAFTORAL_NAME)/ca.crt"}
 - {name: RAFTORAL_CERT, value: "/etc/raftoral/tls/$(RAFTORAL_NAME)/tls.crt"}
@@ -69,17 +63,46 @@ timeoutSeconds: 5
 {{- end }}
 {{- end }}
 
+{{/* The settings of a worker. */}}
+{{- define "raftoral.workerSettings" -}}
+- name: RAFTORAL_NAME
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+- {name: RAFTORAL_NODE, value: "http{{ if include "raftoral.https" . }}s{{ end }}://{{ .Release.Name }}-api:7480"}
+- name: RAFTORAL_TOKEN
+  valueFrom:
+    secretKeyRef:
+      name: {{ required "workers need workers.tokenSecretName: a Secret with a token that has the scope work" .Values.tokenSecretName | quote }}
+      key: token
+- {name: RAFTORAL_SLOTS, value: "{{ int .Values.slots }}"}
+- {name: RAFTORAL_STOP_GRACE, value: "{{ int .Values.stopGraceSeconds }}"}
+{{- include "raftoral.processes" . }}
+{{- if include "raftoral.https" . }}
+- {name: RAFTORAL_CLIENT_TLS, value: /etc/raftoral/tls}
+{{- end }}
+{{- end }}
+
+{{/* The setting for the number of activity processes. */}}
+{{- define "raftoral.processes" }}
+{{- $resources := default dict .Values.resources }}
+{{- if .Values.activityProcesses }}
+- {name: RAFTORAL_ACTIVITY_PROCESSES, value: "{{ int .Values.activityProcesses }}"}
+{{- else if or ($resources.limits).cpu ($resources.requests).cpu }}
+- name: RAFTORAL_ACTIVITY_PROCESSES
+  valueFrom: {resourceFieldRef: {resource: {{ if ($resources.limits).cpu }}limits{{ else }}requests{{ end }}.cpu, divisor: "1"}}
+{{- end }}
+{{- end }}
+
 {{/* The settings, then the user's variables. One with the name of a setting replaces it. */}}
 {{- define "raftoral.env" -}}
 {{- $given := dict }}
-{{- range .Values.env }}
+{{- range .given }}
 {{- $_ := set $given .name true }}
 {{- end }}
 {{- $settings := list }}
-{{- range include "raftoral.settings" . | fromYamlArray }}
+{{- range fromYamlArray .settings }}
 {{- if not (hasKey $given .name) }}
 {{- $settings = append $settings . }}
 {{- end }}
 {{- end }}
-{{- concat $settings (default list .Values.env) | toYaml }}
+{{- concat $settings (default list .given) | toYaml }}
 {{- end }}

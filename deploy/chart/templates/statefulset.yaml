@@ -47,7 +47,7 @@ spec:
         - name: node
           image: {{ quote .Values.image }}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
-          env: {{- include "raftoral.env" . | nindent 12 }}
+          env: {{- include "raftoral.env" (dict "settings" (include "raftoral.settings" .) "given" .Values.env) | nindent 12 }}
           {{- with .Values.envFrom }}
           envFrom: {{- toYaml . | nindent 12 }}
           {{- end }}
