@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 
 from tests.harness.bench.processes import Cluster
-from tests.harness.chaos import mixed
+from tests.harness.chaos import mixed, workers
 from tests.harness.chaos.checks import Findings, verify
 from tests.harness.chaos.clients import Caller, Ids, asking, finish
 from tests.harness.chaos.netns import refusal
@@ -116,7 +116,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.harness.chaos", description=__doc__)
     parser.add_argument("--minutes", type=float, default=5.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--layer", choices=("consensus", "workflows"), default="consensus")
+    parser.add_argument(
+        "--layer", choices=("consensus", "workflows", *workers.LAYERS), default="consensus"
+    )
     parser.add_argument(
         "--sweep",
         action="store_true",
@@ -142,6 +144,10 @@ def main() -> int:
         return 0
     folder = Path(tempfile.mkdtemp(prefix="raftoral-chaos-"))
     try:
+        if chosen.layer in workers.LAYERS:
+            wrong = workers.LAYERS[chosen.layer](chosen.minutes * 60, chosen.seed, folder)
+            print("\n".join(f"FAILED: {each}" for each in wrong) or "every promise holds")
+            return 1 if wrong else 0
         if chosen.scale:
             return 0 if grow_and_shrink(chosen.seed, folder) else 1
         if chosen.netns:
