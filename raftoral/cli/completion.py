@@ -226,6 +226,10 @@ def _complete_queues(client: Client, *_: object) -> Candidates:
     return {view.name: "" for view in client.queues()}
 
 
+def _complete_activities(client: Client, *_: object) -> Candidates:
+    return {view.name: "" for view in client.workers().activities if view.offered}
+
+
 def _complete_nodes(client: Client, *_: object) -> Candidates:
     return {str(view.id): view.address for view in client.nodes()}
 
@@ -237,6 +241,7 @@ _BY_METAVAR: Final[dict[str, Callable[[Client, Line, str], Candidates]]] = {
     "NAME[@VERSION]": _complete_workflows,
     "SCHEDULE": _complete_schedules,
     "QUEUE": _complete_queues,
+    "ACTIVITY": _complete_activities,
     "NODE": _complete_nodes,
 }
 _BY_PARAMETER: Final[dict[tuple[str, str], Callable[[Client, Line, str], Candidates]]] = {

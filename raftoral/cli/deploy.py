@@ -182,10 +182,11 @@ def deploy(
             )
             for each in zip(new, current, missing, strict=True)
         ]
+        warnings = _check_workers(http, [each.definition for each in candidates], reports)
         for line in () if as_json else chain.from_iterable(map(_report_lines, reports)):
             print(line)
         fixed = [view for view in deployed.values() if view.name not in editable]
-        warnings = [*_deployed_warnings(http, fixed, candidates, new), *_crash_warnings(reports)]
+        warnings += [*_deployed_warnings(http, fixed, candidates, new), *_crash_warnings(reports)]
         for line in () if as_json else warnings:
             print(f"warning: {line}")
         models = _model_changes(http, deployed, candidates)
@@ -481,6 +482,23 @@ def node_problems(definition: Definition, missing: Mapping[int, str]) -> Iterato
         yield f"its declarations do not match the functions of node {nodes}"
     elif definition.kind == "rwf" and missing and all(missing.values()):
         yield f"no node can run it: {next(iter(missing.values()))}"
+
+
+def _check_workers(
+    http: Client, definitions: Sequence[Definition], reports: Sequence[Report]
+) -> list[str]:
+    """Add the workers' mismatches to the ``reports`` of new versions. Return all else as warnings."""
+    from raftoral.lang.compile import activities
+
+    declaring = [each for each in definitions if each.kind == "rwf" and activities(each.ir)]
+    if not declaring or not supports(http.status().format, "addoffers"):
+        return []
+    warnings: list[str] = []
+    refusals = {(each.name, each.version): each.wrong for each in reports}
+    for definition, check in zip(declaring, http.check_workers(declaring), strict=True):
+        refusals.get((definition.name, definition.version), warnings).extend(check.mismatches)
+        warnings += check.warnings
+    return warnings
 
 
 def _deployed_warnings(

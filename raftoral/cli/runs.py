@@ -194,14 +194,18 @@ def _status_line(view: RunView, notation: Notation) -> str:
 
 def _attempt_line(view: AttemptView, notation: Notation) -> str:
     """Describe a step's current attempt in one line."""
+    from raftoral.runtime.explanations import whereabouts
+
     # Parallel branches may call the same activity.
     place = f" ({view.path})" if "/" in view.path else ""
     words = [f"{view.activity}{place}: attempt {view.attempt}"]
     if view.error:
         words.append(view.error)
     since = f"waiting in queue {view.queue} for" if view.queue else "running for"
-    if view.waits_for:
-        since = f"waiting for a {view.waits_for} for"
+    if view.taker:  # Its time includes the wait for the taker.
+        since = f"{whereabouts(view)}, pending for"
+    elif view.waits_for:
+        since = f"{whereabouts(view)} for"
     for ms, when in ((view.running_ms, since), (view.next_ms, "next attempt in")):
         if ms:
             words.append(f"{when} {-(-ms // 1000):,} s")

@@ -221,13 +221,14 @@ async def cluster(read: Read, _name: str, query: Query) -> Variables:
 
     The query parameter ``dead`` lists nodes whose loss the page simulates.
     """
-    view: ClusterView = await read("status", max_age_s=2)
+    view, workers = await asyncio.gather(read("status", max_age_s=2), read("workers", max_age_s=2))
     dead = {each.id for each in view.nodes if str(each.id) in query.get("dead", "").split(",")}
     rows: dict[object, list[GroupView]] = defaultdict(list)
     for group in view.groups:
         rows[group.id == 0, group.leader, *group.members, None, *group.learners].append(group)
     return {
         "cluster": view,
+        "workers": workers,
         "dead": dead,
         "verdict": verdict(view, dead),
         "rows": [(groups, _max_lag(groups)) for groups in rows.values()],

@@ -74,7 +74,15 @@ class Breach:
     help: str
 
 
-def breaches(unit: Unit, registry: Registry) -> list[Breach]:
+class Declarations(typing.NamedTuple):
+    """The tables of a `Unit` that the comparison reads."""
+
+    activities: list[Any]
+    records: list[Any]
+    enums: list[Any]
+
+
+def breaches(unit: Unit | Declarations, registry: Registry) -> list[Breach]:
     """Return all mismatches between a workflow's declared activities and the application's functions."""
     mismatches: list[Breach] = []
     fields = {name: {field[0]: field for field in rows} for name, rows in unit.records}
@@ -94,7 +102,7 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
     return mismatches
 
 
-def mismatch(unit: Unit, registry: Registry) -> str:
+def mismatch(unit: Unit | Declarations, registry: Registry) -> str:
     """Summarize, in one line, up to three signature errors of the activities that the application registers."""
     found = [breach for breach in breaches(unit, registry) if breach.code in _MISMATCHES]
     return "; ".join(f"{breach.message}: {breach.help} [{breach.code}]" for breach in found[:3])
@@ -146,7 +154,7 @@ def _declaration_spans(source: Source, imported: Mapping[str, Source]) -> dict[s
 
 # ------------------------------------------------------------------ parameters
 def _parameter_breaches(
-    unit: Unit, name: str, params: list[Any], activity: Activity[Any, Any]
+    unit: Unit | Declarations, name: str, params: list[Any], activity: Activity[Any, Any]
 ) -> Iterator[Breach]:
     """Yield the mismatches between the declared ``params`` of the activity ``name`` and its function."""
     function = activity.function
@@ -251,7 +259,7 @@ def _accepts(kind: list[Any], annotation: Any) -> bool:
 
 
 def _why_not_convertible(
-    unit: Unit, kind: list[Any], annotation: Any, seen: tuple[Any, ...] = ()
+    unit: Unit | Declarations, kind: list[Any], annotation: Any, seen: tuple[Any, ...] = ()
 ) -> str:
     """Explain why some value of a record or enum in ``kind`` cannot become the class that ``annotation`` names.
 
@@ -304,7 +312,9 @@ def _why_cases_differ(cases: list[Any], annotation: Any) -> str:
     return ""
 
 
-def _why_fields_differ(unit: Unit, rows: list[Any], record: type, seen: tuple[Any, ...]) -> str:
+def _why_fields_differ(
+    unit: Unit | Declarations, rows: list[Any], record: type, seen: tuple[Any, ...]
+) -> str:
     """Explain which field of the class ``record`` a `.rwf` record with these ``rows`` cannot fill, or return ""."""
     layout = layout_of(record)
     if layout is None:

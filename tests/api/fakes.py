@@ -38,6 +38,7 @@ from raftoral.runtime.views import (
     Steps,
     WarningView,
 )
+from raftoral.runtime.worker_views import WorkersView
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -61,6 +62,7 @@ ANSWERS: dict[str, Any] = {
     "schedule": SCHEDULE,
     "schedules": [SCHEDULE],
     "queues": [QUEUE],
+    "workers": WorkersView([], [], []),
     "schemas": [],
     "trigger_schedule": "nightly@1",
     "backfill_schedule": ["nightly@1", "nightly@2"],

@@ -82,6 +82,8 @@ COMMANDS = [
     "queues",
     "queues set",
     "nodes",
+    "workers",
+    "workers forget",
     "nodes remove",
     "nodes leave",
     "upgrade",

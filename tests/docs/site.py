@@ -17,7 +17,7 @@ import raftoral
 from raftoral import testing
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import root
-from raftoral.runtime import canary_views, views
+from raftoral.runtime import canary_views, views, worker_views
 from raftoral.runtime.operations import responses
 from raftoral.runtime.settings import SETTINGS
 from tests.docs.check import ROOT
@@ -75,7 +75,7 @@ def types() -> Iterator[str]:
     yield "# Requests and responses"
     kinds = [
         kind
-        for module in (views, canary_views, responses)
+        for module in (views, canary_views, worker_views, responses)
         for _, kind in inspect.getmembers(module, is_dataclass)
         if kind.__module__ == module.__name__
     ]

@@ -161,6 +161,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "schedule.list": _each(_map(spec=_map())),
     "schedule.runs": _ROWS,
     "queue.list": _ROWS,
+    "work.census": _row(None, None, _each(_row(None, _ROWS))),
     "version.tally": _each(_each(_row(None, None, _ROWS))),
     "check.batch": _row(),
     "check.states": _ROWS,
@@ -264,6 +265,7 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             served = {*member._engine.transport.rpc._methods}
             assert served == {*EXTEND, *WITHOUT_FIELDS.split()}, "classify each new peer method"
 
+            assert (await outsider.workers()).silent_nodes == []
             await outsider.start("job", 1, id="failed")
             await outsider.start("job", 5, id="retrying")
             await outsider.start("echo", id="echo")

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.counters import Counters
     from raftoral.runtime.execution.driver.cache_budget import CacheBudget
     from raftoral.runtime.execution.driver.executor import Executor
+    from raftoral.runtime.execution.remote.service import RemoteSteps
     from raftoral.runtime.execution.replays.guard import SlowCode
     from raftoral.runtime.monitoring.readiness import FirstReadiness
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
@@ -58,6 +59,7 @@ class Observed(Protocol):
     loader: Loader
     transport: Network
     executors: dict[GroupId, Executor]
+    remote: RemoteSteps
     counters: Counters
     cache_budget: CacheBudget
     lanes: dict[str, Lane]

@@ -15,6 +15,7 @@ from raftoral.runtime.operations import arguments, responses
 from raftoral.runtime.operations.arguments import Author, Kind, Name, Version, Wire, list_of
 from raftoral.runtime.operations.base import Operation
 from raftoral.runtime.views import DefinitionView, HistoryBatch, WorkflowView
+from raftoral.runtime.worker_views import WorkerCheckView
 
 if TYPE_CHECKING:
     from raftoral.registry import definition as stored
@@ -151,6 +152,17 @@ class Missing(
 
     def result_of(self, response: responses.Missing) -> list[dict[int, str]]:
         return [{int(n): reason for n, reason in each.items()} for each in response.missing]
+
+
+class CheckWorkers(
+    Operation[list[WorkerCheckView]],
+    route="POST /v1/workers/check",
+    scope="operate",
+    response=responses.WorkerChecks,
+):
+    """Compare the given workflows (in base64) with the functions of the workers, before deploying them."""
+
+    definitions: Annotated[Any, list_of(_DEFINITION)]
 
 
 class Definitions(

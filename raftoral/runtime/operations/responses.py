@@ -19,6 +19,7 @@ from raftoral.runtime.views import (
     ScheduleView,
     TokenView,
 )
+from raftoral.runtime.worker_views import WorkerCheckView
 
 K = TypeVar("K")
 
@@ -279,3 +280,10 @@ class Worked(SimpleNamespace):
 
     data: Public[bytes]
     node: Public[int]
+
+
+@_response
+class WorkerChecks(SimpleNamespace):
+    """The result for each definition."""
+
+    checks: Public[list[WorkerCheckView]]

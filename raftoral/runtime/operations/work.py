@@ -1,11 +1,12 @@
-"""The one operation of workers."""
+"""The one operation of workers, and those that manage them."""
 
 from base64 import b64decode
 from typing import Annotated, Final
 
 from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Kind, Timeout
+from raftoral.runtime.operations.arguments import Kind, Name, Timeout
 from raftoral.runtime.operations.base import Operation
+from raftoral.runtime.worker_views import WorkersView
 
 _ROUTINE: Final = ("nodes", "wait", "exchange", "outbox")
 _KINDS: Final = ("offer", "open", *_ROUTINE)
@@ -55,3 +56,15 @@ class Work(
 
     def result_of(self, response: responses.Worked) -> tuple[bytes, int]:
         return response.data, response.node
+
+
+class Workers(Operation[WorkersView], route="GET /v1/workers", scope="read"):
+    """List the workers, and the activities whose steps go to workers or other nodes."""
+
+
+class ForgetActivity(
+    Operation[None], route="DELETE /v1/workers/activities/{name}", scope="operate"
+):
+    """Forget that workers have offered an activity, so that its runs park instead of waiting."""
+
+    name: Name

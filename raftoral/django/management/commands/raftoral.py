@@ -27,7 +27,7 @@ _DEFAULTS: Final[dict[str, dict[str, object]]] = {
     "amend": {"file": REGISTRY},
     "deploy": {"files": [REGISTRY]},
     "lint": {"targets": [REGISTRY]},
-    **{name: {"app": REGISTRY} for name in ("check", "dap", "debug", "repl", "replay")},
+    **{name: {"app": REGISTRY} for name in ("check", "dap", "debug", "repl", "replay", "worker")},
 }
 
 

@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from raftoral.runtime.execution.driver.step_counts import attempt_states
+from raftoral.runtime.execution.remote.sessions import RemoteJob
 from raftoral.runtime.execution.remote.turns import Turn
 
 if TYPE_CHECKING:
@@ -42,6 +43,23 @@ def waits_for(executor: Executor, run_id: RunId, path: str) -> str:
         return "worker"
     attempt = None if cached is None else cached.attempts.get(path)
     return "" if attempt is None else attempt.waits_for
+
+
+def taker_of(executor: Executor, run_id: RunId, path: str) -> str:
+    """Return the name of the worker or node that runs a remote step, or an empty string."""
+    cached = executor.cached.get(run_id)
+    attempt = None if cached is None else cached.attempts.get(path)
+    job = None if attempt is None else attempt.job
+    return job.session.name if isinstance(job, RemoteJob) and job.session else ""
+
+
+def wait_reason(executor: Executor, run_id: RunId, path: str) -> str:
+    """Return why a step waits for a worker, or an empty string if it does not."""
+    if waits_for(executor, run_id, path) != "worker":
+        return ""
+    cached = executor.cached[run_id]
+    turn = cached.permits.get(path) or cached.attempts[path].permit
+    return turn.backlog.wait_reason() if isinstance(turn, Turn) else ""
 
 
 def waiting_for(executor: Executor, run_id: RunId) -> str:

@@ -273,7 +273,7 @@ class Dispatcher(Runner):
             raise protocol.invalid(
                 f"exchange {request.number} is out of order; the next is {expected}"
             )
-        reports = validation.checked_reports(request, session.jobs)
+        reports = validation.checked_reports(request, session.jobs, session.checks)
         session.last, session.last_orders, session.is_slow = request, None, False
         for report in reports:
             if isinstance(report, protocol.Refused):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import pack_record
 from raftoral.errors import RaftoralError
 from raftoral.formats import first_format, upgrade_required_message
-from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote import contract_checks, protocol
 from raftoral.runtime.execution.remote.link import REFUSALS
 
 if TYPE_CHECKING:
@@ -72,4 +72,7 @@ class Enrolment:
                 protocol.Directory, await taker.call(0, "offer", pack_record(request), 0)
             )
             self._digest = directory.digest
+        for workflow, declarations in directory.declarations:
+            if found := contract_checks.mismatch(declarations, taker.registry):
+                log.warning("%s does not match the activities of this worker: %s", workflow, found)
         return directory.nodes

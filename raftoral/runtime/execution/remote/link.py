@@ -22,7 +22,7 @@ from raftoral.errors import (
     SessionEnded,
     Unauthenticated,
 )
-from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote import contract_checks, protocol
 from raftoral.runtime.execution.remote.protocol import POOLS
 from raftoral.runtime.execution.remote.taken import TakenJob
 
@@ -108,7 +108,7 @@ class Link:
         """Check whether an exchange is needed."""
         self._due.set()
 
-    def send(self, report: protocol.Report, delay_s: float = 0.0) -> None:
+    def send(self, report: protocol.Report | protocol.Checked, delay_s: float = 0.0) -> None:
         """Queue a report, and start an exchange within ``delay_s``."""
         self._outbox.add(report)
         if delay_s:
@@ -185,7 +185,10 @@ class Link:
                 job.permitted_until = max(job.permitted_until, until)
         for data in news.orders:
             order: protocol.Order = protocol.decode(protocol.ORDERS, data)
-            if (job := self.jobs.get(order.job)) is not None:
+            if isinstance(order, protocol.Check):
+                found = contract_checks.mismatch(order.declarations, self.taker.registry)
+                self.send(protocol.Checked(order.job, found))
+            elif (job := self.jobs.get(order.job)) is not None:
                 job.handle(order)
             elif isinstance(order, protocol.Known):
                 self._known[order.job][order.part] = order.event

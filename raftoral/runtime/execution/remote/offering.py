@@ -118,7 +118,7 @@ class Offering:
     def directory(self) -> protocol.Directory:
         """Return the nodes with which a worker needs sessions."""
         return protocol.Directory(
-            [each.id for each in management.nodes(self._routing.topology)], self._digest
+            [each.id for each in management.nodes(self._routing.topology)], self._digest, []
         )
 
     async def announce(self, request: protocol.Announcement) -> None:

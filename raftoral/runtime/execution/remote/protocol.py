@@ -49,6 +49,8 @@ class Directory(NamedTuple):
 
     nodes: list[int]
     digest: bytes
+    declarations: list[tuple[str, bytes]]
+    """For a starting worker, what each deployed workflow declares of its activities."""
 
 
 class Open(NamedTuple):
@@ -169,7 +171,14 @@ class Converted(NamedTuple):
     data: bytes
 
 
-Order: TypeAlias = Known | Run | Stop | Abandon | Unwanted | Settled | EndAt | Converted
+class Check(NamedTuple):
+    """Compare a workflow's declarations with the functions. ``job`` numbers the checks of a session."""
+
+    job: int
+    declarations: bytes
+
+
+Order: TypeAlias = Known | Run | Stop | Abandon | Unwanted | Settled | EndAt | Converted | Check
 
 
 # ------------------------------------------------------------------ reports
@@ -247,10 +256,17 @@ class Exit(NamedTuple):
     job: int
 
 
+class Checked(NamedTuple):
+    """The response to `Check`; None if the comparison has failed."""
+
+    check: int
+    mismatch: str | None
+
+
 Report: TypeAlias = Started | Beat | Item | Part | Convert | Done | Refused | Interrupted | Exit
 
 ORDERS: Final = get_args(Order)
-REPORTS: Final = get_args(Report)
+REPORTS: Final = (*get_args(Report), Checked)
 _TAGS: Final = {kind: bytes([tag]) for each in (ORDERS, REPORTS) for tag, kind in enumerate(each)}
 
 _reader = cache(record_reader)
@@ -269,7 +285,7 @@ def read(kind: type[T], data: bytes) -> T:
         raise invalid(f"its `{kind.__name__}` is malformed") from None
 
 
-def encode(message: Order | Report) -> bytes:
+def encode(message: Order | Report | Checked) -> bytes:
     """Return an order or a report with its tag."""
     return _TAGS[type(message)] + pack_record(message)
 
@@ -288,7 +304,7 @@ class Outbox:
         self._messages: deque[bytes] = deque()
         self.size = 0
 
-    def add(self, message: Order | Report) -> None:
+    def add(self, message: Order | Report | Checked) -> None:
         """Append a message."""
         self._messages.append(data := encode(message))
         self.size += len(data)

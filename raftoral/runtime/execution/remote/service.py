@@ -13,7 +13,7 @@ from raftoral.ids import NodeId
 from raftoral.machines.cluster import management
 from raftoral.replay.text import visible
 from raftoral.runtime.base.tasks import poll_until
-from raftoral.runtime.execution.remote import protocol
+from raftoral.runtime.execution.remote import contract_checks, protocol
 from raftoral.runtime.execution.remote.dispatcher import Dispatcher
 from raftoral.runtime.execution.remote.enrolment import NEEDS_UPGRADE
 from raftoral.runtime.execution.remote.offering import Offering
@@ -26,11 +26,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from raftoral.registry.app import Registry
+    from raftoral.registry.definition import Definition
     from raftoral.registry.offers import Shape
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.config import NodeConfig
     from raftoral.runtime.execution.activities.attempts import Attempts
     from raftoral.runtime.queues.declarations import Declarations
+    from raftoral.runtime.worker_views import WorkerCheckView
     from raftoral.transport.base import Transport
 
 IDLE_S: Final = 60.0
@@ -136,10 +138,26 @@ class RemoteSteps:
         if not self._attempts.offers.is_enabled:
             raise Unavailable(NEEDS_UPGRADE).quoting("")
         if kind == "offer":
-            await self.offering.announce(protocol.read(protocol.Announcement, data))
-        if kind in ("offer", "nodes"):
+            return pack_record(await self._enrol(protocol.read(protocol.Announcement, data)))
+        if kind == "nodes":
             return pack_record(self.offering.directory())
         return await self._send(NodeId(owner), kind, data, wait_s, f"worker {caller}", 0)
+
+    async def _enrol(self, request: protocol.Announcement) -> protocol.Directory:
+        await self.offering.announce(request)
+        directory = self.offering.directory()
+        if request.is_start:
+            names = {each.name for each in request.offers}
+            directory.declarations.extend(
+                await contract_checks.deployed_declarations(self._routing.topology, names)
+            )
+        return directory
+
+    async def check(self, definition: Definition) -> WorkerCheckView:
+        """Compare a workflow with the functions of the workers, all of which have sessions with this node."""
+        return await contract_checks.check_workers(
+            definition, self.dispatcher.sessions.values(), self._attempts.offers
+        )
 
     async def _send(
         self, owner: NodeId, kind: str, data: bytes, wait_s: float, caller: str, node: int
@@ -191,11 +209,7 @@ class RemoteSteps:
         """Invite the nodes that can run a shape and have no session. Return whether there were any."""
         routing, now = self._routing, self._attempts.loop.time()
         # A session that has missed a wait may be that of a process that has been replaced.
-        present = {
-            each.node
-            for each in self.dispatcher.sessions.values()
-            if now - each.heard_at < 2 * protocol.WAIT_S
-        }
+        present = {each.node for each in self.dispatcher.sessions.values() if not each.is_silent}
         nodes = [
             node
             for node, recorded in self._attempts.offers.by_node.items()

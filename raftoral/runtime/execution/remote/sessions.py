@@ -116,6 +116,7 @@ class Session:
         self.reserved: tuple[OrderedDict[RemoteJob, None], ...] = OrderedDict(), OrderedDict()
         """For each pool, the jobs that only this session may take for now."""
         self.backlogs: dict[Backlog, None] = {}
+        self.checks: dict[int, asyncio.Future[str | None]] = {}
         self.outbox = protocol.Outbox()
         self.heard_at = sink.loop.time()
         self.is_draining = False
@@ -129,6 +130,11 @@ class Session:
         self._serial = 0
         self._sink = sink
         self._conversions: set[asyncio.Task[None]] = set()
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the taker has missed a wait, although its lease has not ended."""
+        return self._sink.loop.time() - self.heard_at >= 2 * protocol.WAIT_S
 
     def accepts(self, shape: Shape) -> bool:
         """Return whether it takes new jobs of a shape."""
@@ -148,6 +154,13 @@ class Session:
         """Queue an order, and end the taker's wait."""
         self.outbox.add(order)
         self.has_news.set()
+
+    def request_check(self, declarations: bytes) -> asyncio.Future[str | None]:
+        """Send a `Check`, and return the future of its result."""
+        number = max(self.checks, default=0) + 1
+        self.checks[number] = self._sink.loop.create_future()
+        self.send(protocol.Check(number, declarations))
+        return self.checks[number]
 
     def announce(self, shape: Shape) -> None:
         """Notify the taker of a job that it may take, unless it knows of some."""
@@ -210,8 +223,11 @@ class Session:
             self.send(protocol.Unwanted(job.number))
 
     # -------------------------------------------------------------- reports
-    def apply(self, report: protocol.Report) -> None:
+    def apply(self, report: protocol.Report | protocol.Checked) -> None:
         """Act on a report that has been validated. `Attempts` ignores those on an attempt that is over."""
+        if isinstance(report, protocol.Checked):
+            self.checks.pop(report.check).set_result(report.mismatch and visible(report.mismatch))
+            return
         job = self.jobs[report.job]
         attempt, context = job.attempt, job.attempt.context
         match report:

@@ -47,7 +47,7 @@ class Taker:
     ) -> None:
         """Of the ``slots``, at most ``processes`` are for activity processes. A session ends after ``idle_s``."""
         self.attempts, self.call, self.name, self.idle_s = attempts, call, name, idle_s
-        self.activities = dict(registry.activities)
+        self.registry, self.activities = registry, dict(registry.activities)
         self.offers = [*offers_of(registry).values()]
         self.slots = slots, min(slots, processes)
         self.links: dict[int, Link] = {}

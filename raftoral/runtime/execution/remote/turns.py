@@ -46,6 +46,15 @@ class Backlog:
         """Whether any step or probe waits for a taker, or runs at one."""
         return bool(self.waiting or self.granted or self.jobs or self.probes)
 
+    def wait_reason(self) -> str:
+        """Say why its steps have no taker."""
+        slots = sum(
+            each.slots[each.pool_of(self.shape)] for each in self.sessions if not each.is_silent
+        )
+        if not slots:
+            return "none responding" if self.sessions else "none connected"
+        return f"all {slots:,} slots busy" if slots > 1 else "the only slot is busy"
+
     def set_sessions(self, sessions: list[Session], now: float) -> None:
         """Replace the sessions that can take its jobs."""
         if sessions or self.sessions:

@@ -29,7 +29,7 @@ from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.protocol import SLOTS_MAX, invalid
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from raftoral.registry.offers import Offer
     from raftoral.runtime.execution.remote.sessions import RemoteJob
@@ -65,18 +65,24 @@ def is_name(text: object) -> bool:
 
 
 def checked_reports(
-    request: protocol.Exchange, jobs: Mapping[int, RemoteJob]
-) -> list[protocol.Report]:
+    request: protocol.Exchange, jobs: Mapping[int, RemoteJob], checks: Iterable[int] = ()
+) -> list[protocol.Report | protocol.Checked]:
     """Return the reports of an exchange on a session's ``jobs``. Raises `InvalidInput` or `LimitExceeded`."""
     _require(all(0 <= each <= SLOTS_MAX for each in request.take), "its slots are out of range")
     _require(len(request.reports) <= protocol.BATCH_MAX, "it has too many reports")
-    reports: list[protocol.Report] = [
+    reports: list[protocol.Report | protocol.Checked] = [
         protocol.decode(protocol.REPORTS, each) for each in request.reports
     ]
     ended: set[int] = set()
     exited: set[int] = set()
     parts: set[tuple[int, str]] = set()
+    unanswered = {*checks}
     for report in reports:
+        if isinstance(report, protocol.Checked):
+            _require(report.check in unanswered, f"this session has no check {report.check}")
+            _require(len(report.mismatch or "") <= REASON_LENGTH_MAX, "a reason is too long")
+            unanswered.remove(report.check)
+            continue
         number = report.job
         _require(number in jobs and number not in exited, f"this session has no job {number}")
         job = jobs[number]

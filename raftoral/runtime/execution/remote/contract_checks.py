@@ -1,0 +1,105 @@
+"""Compares the activities that `.rwf` workflows declare with the functions of workers.
+
+Only a worker has its annotations, so it does the comparison. It gets the declarations, and not a workflow's code. Nodes
+check their own functions; see `Loader.breaches`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from raftoral import lang
+from raftoral.codec import pack_record, unpack_record
+from raftoral.registry import catalog
+from raftoral.replay.text import visible
+from raftoral.runtime.execution.remote.protocol import REQUEST_BYTES_MAX
+from raftoral.runtime.execution.remote.validation import REASON_LENGTH_MAX
+from raftoral.runtime.worker_views import WorkerCheckView
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Container, Iterable
+
+    from raftoral.kv import Reader
+    from raftoral.registry.app import Registry
+    from raftoral.registry.definition import Definition
+    from raftoral.registry.offers import Offers
+    from raftoral.runtime.execution.remote.sessions import Session
+
+log = logging.getLogger("raftoral.remote")
+
+TIMEOUT_S: Final = 4.0
+
+
+def _declarations(definition: Definition, names: Container[str]) -> bytes:
+    """Return what a workflow declares of some activities; nothing if it calls none of them."""
+    if definition.kind != "rwf":
+        return b""
+    unit = lang.compile.load(definition.ir).unit
+    rows = [row for row in unit.activities if row[0] in names]
+    return pack_record([rows, unit.records, unit.enums]) if rows else b""
+
+
+def mismatch(declarations: bytes, registry: Registry) -> str | None:
+    """On a worker, describe how its functions conflict with some declarations. None if the comparison fails."""
+    from raftoral.registry import contracts
+
+    try:
+        found = contracts.mismatch(contracts.Declarations(*unpack_record(declarations)), registry)
+    except Exception:  # Annotations are the application's code, and must not end a session.
+        log.exception("this worker cannot compare its functions with a workflow's declarations")
+        return None
+    return visible(found)[:REASON_LENGTH_MAX]
+
+
+async def deployed_declarations(topology: Reader, names: Container[str]) -> list[tuple[str, bytes]]:
+    """Return the declarations that a starting worker compares, by workflow, as far as they fit into a response."""
+    found, room = [], REQUEST_BYTES_MAX
+    for definition in catalog.in_use(topology):
+        if 0 < len(data := _declarations(definition, names)) <= room:
+            found.append((str(definition), data))
+            room -= len(data)
+        await asyncio.sleep(0)
+    return found
+
+
+async def check_workers(
+    definition: Definition, sessions: Iterable[Session], offers: Offers
+) -> WorkerCheckView:
+    """Have one worker for each signature compare its functions with a workflow: the one that connected last."""
+    view = WorkerCheckView([], [])
+    names = lang.compile.activities(definition.ir) if definition.kind == "rwf" else ()
+    chosen = {
+        (name, each.offers[name].signature): each
+        for each in sessions
+        if not (each.node or each.is_draining or each.is_silent)
+        for name in names
+        if name in each.offers
+    }
+    assigned: dict[Session, list[str]] = {}
+    for (name, _), session in chosen.items():
+        assigned.setdefault(session, []).append(name)
+    results = await asyncio.gather(*(_ask(definition, *each) for each in assigned.items()))
+    for session, result in zip(assigned, results, strict=True):
+        if result is None:
+            view.warnings.append(f"{definition} could not be compared with worker {session.name}")
+        elif result:
+            view.mismatches.append(
+                f"{definition} does not match the activities of worker {session.name}: {result}"
+            )
+    checked = {name for name, _ in chosen}.union(
+        *(each.activities for each in offers.by_node.values())
+    )
+    if absent := [name for name in names if name in offers.elsewhere and name not in checked]:
+        view.warnings.append(
+            f"no worker is connected for {', '.join(absent)}, so the declarations of {definition} are not checked"
+        )
+    return view
+
+
+async def _ask(definition: Definition, session: Session, names: Collection[str]) -> str | None:
+    if len(data := _declarations(definition, names)) > REQUEST_BYTES_MAX:
+        return None
+    done, _ = await asyncio.wait([session.request_check(data)], timeout=TIMEOUT_S)
+    return done.pop().result() if done else None

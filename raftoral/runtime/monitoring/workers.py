@@ -1,0 +1,142 @@
+"""Reports workers and remote steps: for `raftoral workers`, `doctor`, `attention` and the metrics.
+
+Only its owner knows a remote step, so the cluster's numbers are sums over the nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections import Counter, defaultdict
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import InvalidInput
+from raftoral.machines.cluster import management
+from raftoral.runtime.explanations import with_verb
+from raftoral.runtime.views import WarningView
+from raftoral.runtime.worker_views import RemoteActivityView, TakerView, WorkersView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftoral.ids import NodeId
+    from raftoral.runtime.execution.remote.sessions import Session
+    from raftoral.runtime.monitoring.observed import Observed
+    from raftoral.runtime.monitoring.symptoms import Symptoms
+
+UNSERVED_S: Final = 60.0
+"""How long steps may lack a taker without a warning, as while a pool scales up from zero."""
+
+REPORTED_MAX: Final = 10
+
+READY, STOPPING, SILENT = "ready", "stopping", "not responding"
+
+
+def remote_activities(engine: Observed) -> set[str]:
+    """Return the activities that workers offer, or that a node offers with ``remote=True``."""
+    offers = engine.loader.offers.by_name
+    always = {name for name, each in offers.items() if any(offer.remote for offer in each)}
+    return always | {each.name for each in engine.remote.offering.of_workers}
+
+
+# ------------------------------------------------------------------ the list
+def _state(session: Session) -> str:
+    return SILENT if session.is_silent else STOPPING if session.is_draining else READY
+
+
+async def serve_census(engine: Observed) -> list[Any]:
+    """Handle ``work.census``: return this node's steps by activity, and its sessions by their activities."""
+    dispatcher, running = engine.remote.dispatcher, Counter[str]()
+    pools: defaultdict[tuple[tuple[str, int], ...], list[Any]] = defaultdict(list)
+    for each in dispatcher.sessions.values():
+        steps = [job.shape.activity for job in each.jobs.values() if not job.attempt.is_probe]
+        running.update(steps)
+        slots = tuple((name, each.slots[offer.process]) for name, offer in each.offers.items())
+        pools[slots].append([each.name, each.node, _state(each), each.slots[0], len(steps)])
+    waiting = dispatcher.demand() - running
+    return [dict(running), dict(waiting), [[dict(slots), rows] for slots, rows in pools.items()]]
+
+
+async def workers_view(engine: Observed) -> WorkersView:
+    """Query all nodes, and add up their steps."""
+    routing, offers = engine.services.routing, engine.loader.offers
+    if not offers.is_enabled:
+        return WorkersView([], [], [])
+    responses = await routing.call_all("work.census", partial(serve_census, engine), [])
+    running, waiting = (
+        sum((Counter(each[field]) for each in responses.values()), Counter[str]())
+        for field in (0, 1)
+    )
+    takers = [*_merge_sessions([each[2] for each in responses.values()])]
+    offered = {each.name for each in engine.remote.offering.of_workers}
+    ready: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
+    for taker, slots in takers:
+        for name in slots if taker.state == READY else ():
+            ready[name].append((taker.name, slots[name]))
+    activities = [
+        RemoteActivityView(
+            name,
+            takers=[taker for taker, _ in ready[name]],
+            nodes=[node for node, each in offers.by_node.items() if name in each.activities],
+            slots=sum(count for _, count in ready[name]),
+            running=running[name],
+            waiting=waiting[name],
+            offered=name in offered,
+        )
+        for name in sorted({*remote_activities(engine), *running, *waiting})
+    ]
+    silent: list[int] = [
+        each.id for each in management.nodes(routing.topology) if each.id not in responses
+    ]
+    return WorkersView(activities, [taker for taker, _ in takers], silent)
+
+
+def _merge_sessions(by_owner: list[Any]) -> Iterator[tuple[TakerView, dict[str, int]]]:
+    """Yield each taker once, with its slots by activity. Equal ones of one name are paired by their order."""
+    sessions: defaultdict[tuple[Any, ...], list[tuple[str, int]]] = defaultdict(list)
+    for pools in by_owner:
+        for slots, rows, *_ in pools:
+            pool, seen = (*sorted(slots.items()),), Counter[str]()
+            for name, node, state, total, running, *_ in rows:
+                sessions[name, node, total, pool, seen[name]].append((state, running))
+                seen[name] += 1
+    for (name, node, total, pool, _), reports in sorted(sessions.items()):
+        states, counts = zip(*reports, strict=True)
+        state = next((each for each in (STOPPING, READY) if each in states), SILENT)
+        yield TakerView(name, node, state, total, sum(counts)), dict(pool)
+
+
+async def forget_activity(engine: Observed, name: str) -> None:
+    """Delete the workers' offers of an activity. Raises `InvalidInput` if a worker would offer it again."""
+    for each in engine.remote.dispatcher.sessions.values():
+        if name in each.offers and not each.node and _state(each) == READY:
+            raise InvalidInput(
+                f"worker {each.name} still has the activity {name}; first stop all workers that have it"
+            ).quoting("")
+    await engine.remote.offering.forget(name)
+
+
+# ------------------------------------------------------------------ warnings
+def unserved_rows(engine: Observed) -> list[list[Any]]:
+    """Return ``[activity, steps]`` for this node's steps that have had no taker for `UNSERVED_S`."""
+    now, steps = asyncio.get_running_loop().time(), Counter[str]()
+    for shape, each in engine.remote.dispatcher.backlogs.items():
+        if each.without_taker_since is not None and now - each.without_taker_since >= UNSERVED_S:
+            steps[shape.activity] += each.waiting + len(each.jobs) + len(each.probes)
+    return [[name, count] for name, count in steps.most_common(REPORTED_MAX) if count]
+
+
+def worker_warnings(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
+    """Yield a warning for each activity whose steps have no taker."""
+    steps = Counter[str]()
+    for reported in symptoms.values():
+        steps.update({name: count for name, count, *_ in reported.unserved})
+    for name, count in sorted(steps.items()):
+        yield WarningView(
+            "no_worker",
+            "warning",
+            f"{name} has had no worker for over a minute, and {with_verb(count, 'step', 'is', 'are')} waiting",
+            "Start a worker or a node that has it, or check its log; see `raftoral workers`. If workers will not "
+            f"have it again, `raftoral workers forget {shlex.quote(name)}` parks its runs",
+        )
