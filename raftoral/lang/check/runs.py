@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
-from raftoral.lang.check import certain, children, steps
+from raftoral.lang.check import certain, children, steps, waits
 from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import did_you_mean
+from raftoral.lang.diagnostics import did_you_mean, replace_fix
 from raftoral.lang.messages import messages_of
 from raftoral.lang.types import NOTHING, STRING, UNKNOWN, is_assignable, optional, show, to_ir
 
@@ -45,6 +45,8 @@ def cancel(checker: Body, node: ast.Cancel) -> Node:
 
 def await_run(checker: Body, node: ast.AwaitRun) -> Node:
     """Return the IR of an `await` of a run's result."""
+    if (meant := _as_signal_wait(checker, node)) is not None:
+        return waits.wait(checker, meant)
     workflow, run_id = _target(checker, node.target)
     _reject_own_id(checker, node.target, run_id, "result")
     timeout = _timeout(checker, node.timeout)
@@ -55,6 +57,21 @@ def await_run(checker: Body, node: ast.AwaitRun) -> Node:
     binding = _bind(checker, node.name, result if exits else optional(result), f"workflow `{name}`")
     request = ["result", name, run_id, "", const(None), to_ir(result), None]
     return ["ask", *binding, request, timeout, None, block]
+
+
+def _as_signal_wait(checker: Body, node: ast.AwaitRun) -> ast.Await | None:
+    """Report ``await signal(name)``, and return the wait that it means. Returns None for anything else."""
+    source, value = node.target.workflow, node.target.id
+    is_signal = f"signal {source.text}" in checker.shapes
+    if not (is_signal and isinstance(value, ast.Name)) or node.name is not None:
+        return None
+    if checker.definitions.find("children", source.text):
+        return None
+    head = node.span._replace(end=node.target.span.end)
+    fixes = replace_fix(head, f"await {source.text} as {value.name}")
+    checker.diagnostics.error("RWF0005", "name a signal's payload with `as`", head, fixes=fixes)
+    name = ast.Ident(value.span, value.name)
+    return ast.Await(node.span, source, name, None, node.timeout, node.otherwise)
 
 
 def compensation(checker: Body, node: ast.Send | ast.Cancel) -> Node:

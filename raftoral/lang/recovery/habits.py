@@ -644,7 +644,6 @@ SYNTAX: Final = (
         _COMPUTE,
         "compute ",
     ),
-    Habit(_S + r"await +(\w+)\((\w+)\)", "name a signal's payload with `as`", r"await \1 as \2"),
     Habit(
         _S + r"(?:assert|ensure|check|require) +(?!.* else\b)(.+?)(?:, *(\"_*\"))?" + _E,
         "`require` needs `else` and the error to fail with",
@@ -819,7 +818,6 @@ MEANING: Final = (
     Habit(_BIND + r"(?=[\w.]+\()", _COMPUTE, r"compute \1 = "),
     Habit(_BIND + r"(?=[\w.]+\()", "this is a workflow; use `call`", r"call \1 = "),
     Habit(_BIND + r"(\w+)\(\)", r"`\2` is a signal; wait for it with `await`", r"await \2 as \1"),
-    Habit(_S + r"await +(\w+)\((\w+)\)", "name a signal's payload with `as`", r"await \1 as \2"),
     Habit(
         _S + r"await +sleep\((.*)\)", "`sleep` already waits, so it needs no `await`", r"sleep \1"
     ),
