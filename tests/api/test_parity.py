@@ -23,6 +23,7 @@ from raftoral.runtime.facade import Calls
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.operations import OPERATIONS
 from raftoral.runtime.operations.runs import WaitForAny
+from raftoral.runtime.operations.work import Work
 from tests.api.paths import SOURCE, Parcel, mirror, paths
 
 NOON = datetime(2040, 1, 1, 12, tzinfo=UTC)
@@ -225,5 +226,6 @@ def test_every_path_gives_the_same(tmp_path, monkeypatch, seed, examples):
                 if not arguments and len(inspect.signature(getattr(Calls, method)).parameters) == 1:
                     break
     assert not differences, "\n".join(differences)
-    assert executed == {*OPERATIONS} - {WaitForAny}  # No method sends it; see test_many_waits.py.
+    # No method sends these; see test_many_waits.py and tests/runtime/remote.
+    assert executed == {*OPERATIONS} - {WaitForAny, Work}
     assert min(kinds["returns"], kinds["raises"]) > kinds.total() / 4, kinds

@@ -82,9 +82,10 @@ def in_virtual_time(test):
 
 
 class VirtualWorker:
-    """A worker whose requests go to the first running node. ``loses(kind, is_response)`` drops messages."""
+    """A worker whose requests go to the pod ``entry``, or to any. ``loses(kind, is_response)`` drops messages."""
 
-    def __init__(self, site, registry, slots):
+    def __init__(self, site, registry, slots, entry=None):
+        self.entry = entry
         self.site, self.loses = site, lambda _kind, _is_response: False
         attempts = Attempts(registry, asyncio.get_running_loop(), slots)
         self.taker = Taker(
@@ -98,6 +99,7 @@ class VirtualWorker:
         engine = next(
             (each for each in self.site.engines.values() if hasattr(each, "remote")), None
         )
+        engine = self.site.engines.get(self.entry, engine)
         if engine is None or self.loses(kind, False):
             raise Unavailable("the request was lost")
         response = await engine.remote.work(PROTOCOL, owner, kind, data, wait_s, "token")
@@ -145,9 +147,11 @@ class Site(Pods):
 
         return activity(name, **options)(work)
 
-    async def worker(self, *activities, slots=4):
+    async def worker(self, *activities, slots=4, entry=None):
         """Start a worker, and return it once it has its sessions."""
-        self.workers.append(made := VirtualWorker(self, Registry(activities=activities), slots))
+        self.workers.append(
+            made := VirtualWorker(self, Registry(activities=activities), slots, entry)
+        )
         await made.enrolment.is_ready.wait()
         await asyncio.sleep(0.1)
         return made

@@ -5,10 +5,12 @@ from collections import Counter
 
 import pytest
 
-from raftoral import Compute, Flow, Registry, activity, workflow
+from raftoral import Compute, Flow, Parallel, Registry, activity, workflow
 from raftoral.machines.records import runs
+from raftoral.runtime.cluster import registration
+from tests.runtime.definitions.editing import Hotel
 from tests.runtime.pods import eventually
-from tests.runtime.remote.rig import app, cluster, in_virtual_time
+from tests.runtime.remote.rig import VirtualWorker, app, cluster, in_virtual_time
 
 WRITE_AND_READ = """
 activity write() -> string timeout 10s idempotent
@@ -204,3 +206,55 @@ async def test_growing_to_seven_nodes_parks_no_run(tmp_path, caplog):
         assert {each.owner for each in views} > {1}
         assert len(site.started) == len(started)
     assert "parked" not in caplog.text
+
+
+@workflow("beside", version=1)
+def beside() -> Flow[object]:
+    """Call two activities at once."""
+    return (yield from Parallel(Compute("absent", "absent"), Compute("work", "work")))
+
+
+@in_virtual_time
+async def test_a_step_without_a_worker_does_not_keep_its_run_from_moving(tmp_path):
+    """Its sibling runs on the member that has it."""
+
+    def registry(site, pod):
+        return app(*[site.work("b")] * pod, workflows=[beside])
+
+    async with cluster(tmp_path, 2, registry) as site:
+        await site.offer(site.work("w", "absent"))
+        runs = [await site.client.start("beside") for _ in range(6)]
+        await eventually(lambda: len(site.started) == 6, 2)
+        await site.worker(site.work("w", "absent"))
+        assert [[*await each.result()] for each in runs] == [["w", "b"]] * 6
+
+
+@in_virtual_time
+async def test_nothing_is_remote_until_the_upgrade_is_finished(tmp_path, monkeypatch):
+    """A worker waits, and says why."""
+    monkeypatch.setattr(registration, "NEWEST", 4)
+    async with cluster(tmp_path, 1, lambda site, _: app(site.work("a", remote=True))) as site:
+        site.workers.append(
+            worker := VirtualWorker(site, Registry(activities=[site.work("w", "other")]), 1)
+        )
+        await site.client.start("one", "other", [], id="r")
+        assert await site.client.run("one", "work", [1]) == "a"
+        assert "raftoral upgrade --finish" in worker.enrolment.waiting
+        assert (site.sessions(), [*site.engines[0].services.routing.topology.scan(b"offers/")]) == (
+            [],
+            [],
+        )
+        await site.client.finish_upgrade()
+        assert (await site.client.reaches("r", "completed")).result == "w"
+        assert await site.client.run("one", "work", []) == "a"
+        assert {each.node for each in site.sessions()} == {0, 1}
+
+
+@in_virtual_time
+async def test_code_that_the_release_check_refuses_offers_nothing(tmp_path):
+    """The node's earlier offers stay."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(3, runs={"quoted": 1})
+        assert await hotel.restart(hotel.code({'@activity("quote")': '@activity("price")'}), 2)
+        offers = hotel.engines[0].loader.offers
+        assert ("price" in offers.by_name, "quote" in offers.by_node[3].activities) == (False, True)

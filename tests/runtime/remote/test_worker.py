@@ -16,12 +16,14 @@ from raftoral import (
     Unauthenticated,
     UsageError,
     Worker,
+    WorkflowFailed,
     activity,
     remember,
 )
 from raftoral.codec import pack_record
 from raftoral.runtime.execution.remote import enrolment, protocol
 from raftoral.runtime.operations.work import Work
+from raftoral.security.keys import create_ring
 from tests.runtime.remote.rig import app
 
 
@@ -138,3 +140,22 @@ def test_an_invalid_option_is_named(options):
     """Before anything starts."""
     with pytest.raises(UsageError, match=next(iter(options))):
         Worker(ACTIVITIES, **options)
+
+
+@pytest.mark.long
+def test_a_worker_of_an_encrypted_cluster_logs_no_values(tmp_path, caplog):
+    """The node's own filter is removed here, since they share the process."""
+    create_ring(tmp_path / "keys")
+
+    async def main():
+        async with (
+            asyncio.timeout(120),
+            real_node(encryption=tmp_path / "keys", trust="user") as node,
+        ):
+            node._engine.services.routing.encryption.close()
+            async with Worker(ACTIVITIES, node.url):
+                with pytest.raises(WorkflowFailed, match="confidential"):
+                    await node.run("one", "on_loop", ["confidential"])
+
+    asyncio.run(main())
+    assert ("in on_loop" in caplog.text, "confidential" in caplog.text) == (True, False)

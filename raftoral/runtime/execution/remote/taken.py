@@ -23,6 +23,7 @@ from raftoral.replay.streams import ITEM_OVERHEAD, STREAM_BYTES_MAX
 from raftoral.runtime.execution.activities.results import THE_ACTIVITY
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.validation import REASON_LENGTH_MAX
+from raftoral.runtime.execution.threads import is_exiting
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -60,7 +61,7 @@ class TakenJob:
         self._function_name = getattr(activity.function, "__qualname__", None)
         self._started_at = link.loop.time()
         self._is_awaited = True
-        self._has_ended = self._has_exited = self._is_closed = False
+        self._has_ended = self.has_exited = self._is_closed = False
         self._blocked_parts: list[str] = []
         self._lock = threading.Lock()
         """Guards the items and the conversions."""
@@ -180,6 +181,9 @@ class TakenJob:
             is_partial = outcome.ok and attempt.observed is AttemptOutcome.PARTIAL
             is_unstarted = not outcome.ok and attempt.observed is AttemptOutcome.NOT_STARTED
             self._end(protocol.Done(self.number, outcome.ok, data, is_partial, is_unstarted))
+        elif attempt.refusal is not None and attempt.refusal.ran and is_exiting():
+            self._link.taker.stop_taking()  # Another taker can run it, so its run must not park.
+            self._end(protocol.Interrupted(self.number, "stopped"))
         elif (refusal := attempt.refusal) is not None:
             reason = refusal.reason[:REASON_LENGTH_MAX].encode(errors="replace").decode()
             self._end(protocol.Refused(self.number, reason, refusal.ran))
@@ -196,11 +200,11 @@ class TakenJob:
         self._report_heartbeat()
         self._has_ended = True
         self._link.send(report, EXIT_DELAY_S)
-        if self._has_exited:
+        if self.has_exited:
             self._on_exit()
 
     def _on_exit(self) -> None:
-        self._has_exited = True
+        self.has_exited = True
         if self._has_ended:
             self.close()
             self._link.on_exit(self)
