@@ -173,7 +173,9 @@ class Memory:
             raise Cancelled("this attempt ends here")
         self._raise_if_parked()
         if self.settle is None:
-            raise UsageError("an activity with `process=True` cannot remember parts of its work")
+            raise UsageError(
+                "only the process that runs an activity can remember parts of its work"
+            )
         if self.refusal is not None:
             raise self.refusal
         return None
@@ -215,6 +217,10 @@ class Memory:
         while part and part not in self._used:
             part = part.rpartition("/")[0]
         return part != ""
+
+    def has_used_newest(self) -> bool:
+        """Return whether this attempt has reached the point at which the one before it stopped."""
+        return self.has_resumed or self.has_used(self.newest)
 
     def count_used(self) -> int:
         """Return the number of parts that this attempt has used, including nested ones and excluding forgotten ones."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import signal
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 
+from raftoral import UsageError
 from raftoral.replay.context import current
 from raftoral.replay.effects import activity
 from raftoral.runtime.remembering import remember
@@ -38,8 +40,17 @@ def where(_turn: int) -> list[object]:
 
 @activity("computing.part", process=True)
 def part() -> object:
-    """Try to remember a part."""
-    return remember("part", os.getpid)
+    """Return the attempts that ran two parts. The first attempt forgets one of them, and fails."""
+    me = current_attempt()
+    found = [remember(name, lambda: me.attempt) for name in ("kept", "forgotten")]
+    if me.attempt == 1:
+        me.forget("forgotten")
+        raise ValueError
+    if not (fork := os.fork()):
+        with suppress(UsageError):
+            remember("in a fork", os._exit, 1)
+        os._exit(0)
+    return [*found, os.waitpid(fork, 0)[1]]
 
 
 @activity("computing.spin", process=True)

@@ -200,18 +200,14 @@ def test_what_no_other_process_can_import_is_refused_at_once() -> None:
             """Wait."""
 
 
-def test_a_process_cannot_remember_parts() -> None:
-    """It says so before it does the part, instead of doing it anew each time."""
+def test_a_process_remembers_parts() -> None:
+    """A fork of it is refused before it does a part."""
 
     @workflow("w", version=1)
     def w() -> Flow[object]:
-        return (yield from Compute("part", part))
+        return (yield from Compute("part", part).retry(2, first="1ms"))
 
-    value: Any = run_alone(w).value
-    assert value[:2] == [
-        "UsageError",
-        "an activity with `process=True` cannot remember parts of its work",
-    ]
+    assert run_alone(w).value == [1, 2, 0]
 
 
 def test_a_process_ends_with_a_node_that_was_killed_before_it_read_all() -> None:

@@ -10,6 +10,7 @@ import pytest
 from raftoral import Queue, activity, current_attempt, remember
 from raftoral.owner import interruptions
 from raftoral.replay.history import ActivityEnded, AttemptClaimed
+from tests.harness.runs.virtual_stage import LockstepThreads
 from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, now
 
@@ -112,6 +113,30 @@ async def test_a_step_that_waits_for_its_turn_survives_a_crash(tmp_path):
         assert (await site.client.wait("running")).error.name == "Interrupted"
         assert (await site.client.wait("waiting")).result == "w"
         assert [*map(type, await site.events("waiting"))][:2] == [AttemptClaimed, ActivityEnded]
+
+
+@in_virtual_time
+async def test_a_thread_outlives_its_owner_and_keeps_its_slot(tmp_path):
+    """It sees `cancelled`, and its result is discarded."""
+    threads, seen = LockstepThreads(asyncio.get_running_loop()), []
+
+    def block() -> int:
+        me = current_attempt()
+        seen.append(me.attempt)
+        threads.sleep(10)
+        seen.append((me.attempt, me.cancelled))
+        return me.attempt
+
+    async with cluster(tmp_path) as site:
+        worker = await site.worker(activity("block")(block), site.work("w"), slots=2)
+        worker.taker.attempts.threads.pools = threads
+        await site.client.start("one", "block", [], id="r")
+        await eventually(lambda: seen)
+        await site.stop(0)
+        await site.add(0, registry=app())
+        await site.client.run("one", "work", [])
+        assert seen == [1, 2, (1, True)]
+        assert (await site.client.wait("r")).result == 2
 
 
 def in_parts(done, seconds):

@@ -12,7 +12,6 @@ from raftoral import (
     Flow,
     LimitExceeded,
     Queue,
-    Registry,
     WorkflowFailed,
     activity,
     current_attempt,
@@ -24,7 +23,7 @@ from raftoral.owner import capacity
 from raftoral.replay.history import Remembered
 from raftoral.runtime.execution.remote import taken
 from raftoral.security.keys import create_ring
-from raftoral.testing import World
+from raftoral.testing import run
 from raftoral.transport.frame import encode
 from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, now
@@ -75,9 +74,9 @@ async def test_a_run_has_the_same_events_locally_and_remotely(tmp_path):
             ]
             errors = [getattr((await site.client.wait(each)).error, "name", "") for each in ids]
             assert errors[-4:] == ["Timeout", "HeartbeatTimeout", "DeadlineExceeded", ""]
-            times = dict.fromkeys(("at", "due", "not_before", "retry_at"))
+            times = dict.fromkeys(("due", "next_at"))
             histories.append(
-                [each._asdict() | times for run in ids for each in await site.events(run)]
+                [each._asdict() | times for one in ids for each in await site.events(one)]
             )
             await eventually(lambda: not site.demand(), 1)
     assert histories[0] == histories[1]
@@ -344,6 +343,5 @@ def test_the_test_world_passes_remote_arguments_through_their_stored_form(remote
         shared = [1]
         return (yield from Compute("s", same, shared, shared))
 
-    registry = Registry(workflows=[w], activities=[same], lint=False)
-    assert World(registry).run(w) is not remote
-    assert World(registry, mocks={"same": lambda *_: remote}).run(w) is remote
+    assert run(w).result is not remote
+    assert run(w, mocks={"same": lambda *_: remote}).result is remote

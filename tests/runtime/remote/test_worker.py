@@ -5,6 +5,8 @@ import logging
 import os
 import threading
 from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -18,12 +20,14 @@ from raftoral import (
     Worker,
     WorkflowFailed,
     activity,
+    current_attempt,
     remember,
 )
 from raftoral.codec import pack_record
 from raftoral.runtime.execution.remote import enrolment, protocol
 from raftoral.runtime.operations.work import Work
 from raftoral.security.keys import create_ring
+from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import app
 
 
@@ -54,7 +58,19 @@ async def on_loop(secret: str = "") -> str:
     return threading.current_thread().name
 
 
-ACTIVITIES = Registry(activities=[in_process, in_thread, on_loop])
+@activity("pages", process=True)
+def pages(ledger: str) -> int:
+    """Record parts until the first attempt is ended. The next one adds none that is in the ledger."""
+
+    def write(number):
+        with Path(ledger).open("a") as file:
+            file.write(f"{number}\n")
+        return current_attempt().attempt
+
+    return next(number for number in count() if remember(str(number), write, number) > 1)
+
+
+ACTIVITIES = Registry(activities=[pages, in_process, in_thread, on_loop])
 
 
 def real_node(**settings):
@@ -76,6 +92,32 @@ def test_a_worker_runs_tasks_threads_and_processes():
                 assert (number, pid != os.getpid()) == (7, True)
             assert not node._engine.remote.dispatcher.sessions
         assert "raftoral-worker" not in {each.name for each in threading.enumerate()}
+
+    asyncio.run(main())
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_process_on_a_worker_ends_after_its_part_when_its_owner_stops(tmp_path):
+    """The stop does not need its grace, and no part is repeated."""
+
+    async def main():
+        ledger, url = tmp_path / "ledger", f"unix:{tmp_path}/api"
+        node = Node(
+            app(),
+            data=tmp_path / "data",
+            listen="127.0.0.1:0",
+            http=url,
+            groups=1,
+            stop_grace=3_600,
+        )
+        async with asyncio.timeout(120), node, Worker(ACTIVITIES, url):
+            await node.start("one", "pages", [str(ledger)], id="r")
+            await eventually(ledger.exists)
+            await node.stop()
+            await node.start()
+            last = (await node.wait("r")).result
+        assert ledger.read_text().split() == [*map(str, range(last + 1))]
 
     asyncio.run(main())
 

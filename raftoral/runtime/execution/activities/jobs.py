@@ -8,9 +8,11 @@ from raftoral import wire
 from raftoral.codec import pack, unpack, unpack_trusted
 from raftoral.convert import EXACT_VALUES, fast, holds_objects, result_as
 from raftoral.convert.arguments import binds, converted_parameters, map_arguments, read_argument
+from raftoral.errors import RaftoralError, from_fields, to_fields
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.interceptors import Attempting
 from raftoral.replay.context import ActivityContext
+from raftoral.replay.remembered import Memory
 from raftoral.replay.rules import for_language, rules_of
 from raftoral.replay.transactional import StepInfo  # noqa: TC001 - the decoder reads the annotation
 
@@ -21,7 +23,6 @@ if TYPE_CHECKING:
     from raftoral.convert.arguments import Arguments
     from raftoral.replay.context import Pulse
     from raftoral.replay.effects import Invocation
-    from raftoral.replay.remembered import Memory
     from raftoral.replay.rules import Rules
 
 
@@ -45,6 +46,9 @@ class JobRequest(NamedTuple):
     rules: int
     is_exact: bool
     info: StepInfo | None
+    progress: tuple[int, int]
+    newest_part: str
+    part_refusal: bytes
 
     @classmethod
     def of(
@@ -71,6 +75,9 @@ class JobRequest(NamedTuple):
             context.rules.number,
             context.rules.values.is_exact,
             None if results is None else results.info,
+            context.memory.progress,
+            context.memory.newest,
+            pack_error(context.memory.refusal),
         )
 
     def labels(self) -> Attempting:
@@ -78,6 +85,12 @@ class JobRequest(NamedTuple):
         return Attempting(
             self.run_id, self.workflow, self.generation, self.path, self.activity, self.attempt
         )
+
+    def memory(self, known: Mapping[str, bytes]) -> Memory:
+        """Return the attempt's `Memory` in the receiving process. The ``known`` parts are sent separately."""
+        memory = Memory(known, unpack_error(self.part_refusal), *self.progress)
+        memory.newest = self.newest_part
+        return memory
 
     def context(self, pulse: Pulse, memory: Memory) -> ActivityContext:
         """Return the attempt's context in the receiving process."""
@@ -94,6 +107,16 @@ class JobRequest(NamedTuple):
             memory=memory,
             rules=rules if self.is_exact else for_language(rules),
         )
+
+
+def pack_error(error: BaseException | None) -> bytes:
+    """Serialize the error that refuses a part; empty bytes for none."""
+    return pack(to_fields(error)) if isinstance(error, RaftoralError) else b""
+
+
+def unpack_error(data: bytes) -> RaftoralError | None:
+    """Reverse `pack_error`."""
+    return from_fields(cast("Any", unpack(data))) if data else None
 
 
 def pack_arguments(call: Invocation, values: Values) -> bytes:

@@ -26,12 +26,11 @@ from raftoral.codec import pack, record_reader, unpack_record
 from raftoral.errors import Cancelled
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.registry.interceptors import attempting
-from raftoral.replay.context import ActivityContext, Pulse, attempt_context
+from raftoral.replay.context import ActivityContext, Pulse, attempt_context, for_next_attempt
 from raftoral.replay.effects import Activity
 from raftoral.replay.failures import attempt_failure
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
-from raftoral.replay.remembered import Memory
 from raftoral.replay.text import visible
 from raftoral.runtime.base.logs import json_handler
 from raftoral.runtime.execution.activities import django_support
@@ -41,6 +40,7 @@ from raftoral.runtime.execution.activities.process_group import (
     exit_with_group,
     has_other_members,
 )
+from raftoral.runtime.execution.activities.process_parts import ProcessParts
 from raftoral.runtime.execution.activities.processes import LENGTH, MAIN, encode_frame
 from raftoral.runtime.execution.activities.results import RemoteResults
 from raftoral.system import after_fork
@@ -97,6 +97,14 @@ class JobServer:
         self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._pulse: RemotePulse | None = None
         self._results: RemoteResults | None = None
+        self._parts: ProcessParts | None = None
+        self._known: dict[str, bytes] = {}
+        after_fork(self._forbid_parts)
+
+    def _forbid_parts(self) -> None:
+        """Make `remember` raise in a fork, which reads no responses."""
+        if self._parts is not None:
+            self._parts.memory.settle = None
 
     def serve(self) -> None:
         """Run jobs until the node closes the connection, which exits the process."""
@@ -112,7 +120,7 @@ class JobServer:
             exit_with_group()  # The node has stopped or was killed, so the result is no longer needed.
 
     def _handle(self, kind: str, *fields: Any) -> None:
-        """Handle `sys.path`, an import, a cancellation, a `RemoteResults` response or a job from the node."""
+        """Handle a message from the node."""
         if kind == "path":
             sys.path[:] = fields[0]
             self._send(encode_frame("ready"))
@@ -125,7 +133,13 @@ class JobServer:
         elif kind == "result":
             if self._results is not None:
                 self._results.receive(*fields)
-        else:
+        elif kind == "known":
+            self._known[fields[0]] = fields[1]
+        elif kind == "settled" and self._parts is not None:
+            self._parts.on_settled(*fields)
+        elif kind == "end at" and self._parts is not None:
+            self._parts.end_if_blocked(*fields)
+        elif kind == "run":
             location, data, plain = fields
             job: JobRequest = _read_request(data)
             self._jobs_started += 1
@@ -134,7 +148,11 @@ class JobServer:
             if job.info is not None:
                 request = partial(self._request, self._pulse)
                 self._pulse.results = self._results = RemoteResults(job.info, request)
-            self._work.put(partial(self._run_job, self._pulse, location, job, plain=plain))
+            memory, self._known = job.memory(self._known), {}
+            self._parts = ProcessParts(memory, partial(self._send_for_job, self._pulse))
+            self._work.put(
+                partial(self._run_job, self._pulse, self._parts, location, job, plain=plain)
+            )
 
     def _request(self, pulse: RemotePulse, data: bytes, function: str | None) -> None:
         """Ask the node to convert a result to or from its stored form, for `RemoteResults`."""
@@ -170,7 +188,7 @@ class JobServer:
         return True
 
     def _send_item(self, context: ActivityContext, data: bytes) -> None:
-        self._send_for_job(cast("RemotePulse", context.pulse), "item", data)
+        self._send_for_job(cast("RemotePulse", context.pulse), "item", data, context.part)
 
     def _import(self, location: Sequence[str]) -> None:
         """Import a function for the jobs that follow, and tell the node whether that worked."""
@@ -190,17 +208,23 @@ class JobServer:
         self._send(encode_frame("trace", trace[-TRACE_BYTES_MAX:]))
 
     def _run_job(
-        self, pulse: Pulse, location: Sequence[str], job: JobRequest, *, plain: bool
+        self,
+        pulse: Pulse,
+        parts: ProcessParts,
+        location: Sequence[str],
+        job: JobRequest,
+        *,
+        plain: bool,
     ) -> None:
         """Call one activity, and send its result, failure or refusal to the node.
 
         ``location`` is the function's module, file and qualified name. With ``plain``, it takes plain data.
         """
-        context = job.context(pulse, Memory())
+        context = job.context(pulse, parts.memory)
         rules = context.rules
         token, labelled = attempt_context.set(context), attempting.set(job.labels())
         try:
-            function = _find(*location)
+            function = context.memory.activity = _find(*location)
             args, kwargs = split_arguments(job.arguments)
             _check_binds(function, args, kwargs)
             args, kwargs = read_arguments(
@@ -220,11 +244,13 @@ class JobServer:
         except BaseException as error:
             self._send_traceback(error)
             failure: Any = attempt_failure(error, dict(job.errors or ()), rules)
+            failure = for_next_attempt(failure, b"", context, error)
             ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:
             _flush_output()
             is_heeded = pulse.is_heeded
             pulse.sink, pulse.cancelled = None, True
+            parts.cancel()
             attempt_context.reset(token)
             attempting.reset(labelled)
         if context.memory.unreadable and pulse.results and not pulse.results.info.once:

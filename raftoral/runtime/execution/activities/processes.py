@@ -24,6 +24,7 @@ import socket
 import sys
 from collections import deque
 from contextlib import suppress
+from dataclasses import replace
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -41,12 +42,14 @@ from raftoral.errors import CorruptionError
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.runtime.execution.activities import django_support, django_tests
+from raftoral.runtime.execution.activities.jobs import pack_error
 from raftoral.runtime.execution.activities.process_group import ProcessGroup
 from raftoral.runtime.execution.activities.results import respond
 from raftoral.system import import_paths
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from concurrent.futures import Future
 
     from raftoral.replay.context import ActivityContext
     from raftoral.values import Value
@@ -81,7 +84,7 @@ class Job:
     If the process cannot call the function, ``refused`` is called instead, with the reason. ``trace`` is the
     formatted traceback if the activity raised, and ``is_terminated`` is set if its process ended by ``SIGTERM``.
 
-    ``request`` is the message that starts it. ``context`` receives its heartbeats and items. ``on_start`` is
+    ``request`` is the message that starts it. ``context`` receives its heartbeats, items and parts. ``on_start`` is
     called when the function is about to be called. ``done`` receives a success flag, and the result or failure.
     ``on_exit`` is called last, also for a cancelled job, once its code has stopped running or will never run.
     """
@@ -293,6 +296,8 @@ class _Process(asyncio.Protocol):
             job.has_started = True
             self._jobs_started += 1
             job.on_start()
+            for part, event in job.context.memory.earlier_events().items():
+                self.send(encode_frame("known", part, event))
             self.send(job.request)
         else:
             self._timer = self._loop.call_later(IMPORT_TIMEOUT_S, self._on_import_timeout)
@@ -408,7 +413,14 @@ class _Process(asyncio.Protocol):
                 job.context.pulse.beat(fields[0])
             case "item" if job is not None:
                 if (sink := job.context.pulse.sink) is not None:
-                    sink(job.context, fields[0])
+                    sink(
+                        replace(job.context, part=fields[1]) if fields[1] else job.context,
+                        fields[0],
+                    )
+            case "part" if job is not None:
+                self._settle(job, *fields)
+            case "ending" if job is not None:
+                job.context.memory.is_ending = True
             case "result" if job is not None:
                 self._pool.spawn(self._respond(job, *fields))
             case "trace" if job is not None:
@@ -449,6 +461,19 @@ class _Process(asyncio.Protocol):
             case _:
                 pass  # It is about a job that was abandoned, or from a fork that has outlived its job.
         return None
+
+    def _settle(self, job: Job, part: str, data: bytes, has_resumed: bool) -> None:
+        """Settle a part, and then let the job continue if it still runs."""
+        memory = job.context.memory
+        assert memory.settle is not None, "`Attempts` sets it for every job"
+
+        def on_settled(settling: Future[None]) -> None:
+            if self._job is job and not settling.cancelled():
+                errors = map(pack_error, (settling.exception(), memory.refusal))
+                self.send(encode_frame("settled", part, *errors))
+
+        memory.has_resumed |= has_resumed
+        memory.settle(part, unpack(data, VALUE_DEPTH_MAX)).add_done_callback(on_settled)
 
     async def _respond(self, job: Job, data: bytes, function: str | None) -> None:
         """Convert a result to or from its stored form for the process, and send it back if the job still runs."""

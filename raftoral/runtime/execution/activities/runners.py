@@ -321,3 +321,8 @@ class ProcessRunner(Runner):
     def is_terminated(self, attempt: Attempt) -> bool:
         """Return whether the process has ended by ``SIGTERM``."""
         return bool(attempt.job.is_terminated)
+
+    def end_if_blocked(self, attempt: Attempt, parts: Collection[str]) -> None:
+        """Leave the decision to the process, which knows the parts in progress."""
+        if attempt.job.process is not None:
+            attempt.job.process.send(encode_frame("end at", [*parts]))

@@ -11,15 +11,15 @@ from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
-from raftoral.codec import pack, pack_value, unpack, unpack_trusted
-from raftoral.errors import Unavailable, from_fields
+from raftoral.codec import pack, pack_value, unpack_trusted
+from raftoral.errors import Unavailable
 from raftoral.replay.context import Pulse
 from raftoral.replay.effects import Compute, Invocation, RetryPolicy
 from raftoral.replay.effects.compute import Options
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome
-from raftoral.replay.remembered import Memory
 from raftoral.replay.streams import ITEM_OVERHEAD, STREAM_BYTES_MAX
+from raftoral.runtime.execution.activities.jobs import unpack_error
 from raftoral.runtime.execution.activities.results import THE_ACTIVITY
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.validation import REASON_LENGTH_MAX
@@ -28,7 +28,6 @@ from raftoral.runtime.execution.threads import is_exiting
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftoral.errors import RaftoralError
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.effects import Activity
     from raftoral.runtime.execution.activities.attempt import Attempt, Outcome
@@ -57,7 +56,7 @@ class TakenJob:
         self.info = request.info
         self.number, self.pool = order.job, bool(activity.process)
         self.permitted_until = math.inf
-        self._link, self._order, self._sink = link, order, attempts.sink
+        self._link, self._sink = link, attempts.sink
         self._function_name = getattr(activity.function, "__qualname__", None)
         self._started_at = link.loop.time()
         self._is_awaited = True
@@ -71,10 +70,9 @@ class TakenJob:
         self._calls = count()
         pulse = Pulse(attempts.clock)
         pulse.sink, pulse.results = self._add_item, self
-        memory = Memory(known, _error_of(order.part_refusal), *order.progress)
         self.attempt = attempts.start(
             _effect_of(order, activity),
-            request.context(pulse, memory),
+            request.context(pulse, request.memory(known)),
             self._on_done,
             None,
             self._on_parts,
@@ -94,8 +92,8 @@ class TakenJob:
             case protocol.Unwanted():
                 self._is_awaited = False
             case protocol.Settled(_, part, error, refusal):
-                self.attempt.context.memory.refusal = _error_of(refusal)
-                self.attempt.on_part_settled(part, _error_of(error))
+                self.attempt.context.memory.refusal = unpack_error(refusal)
+                self.attempt.on_part_settled(part, unpack_error(error))
                 self._blocked_parts = [each for each in self._blocked_parts if each != part]
             case protocol.EndAt(_, part):
                 self._blocked_parts.append(part)
@@ -169,7 +167,7 @@ class TakenJob:
 
     def _on_parts(self, parts: Sequence[tuple[Attempt, str, Value]]) -> None:
         self.flush_items()
-        has_resumed = self.attempt.context.memory.has_used(self._order.newest_part)
+        has_resumed = self.attempt.context.memory.has_used_newest()
         for _, part, value in parts:
             self._link.send(protocol.Part(self.number, part, pack_value(value), has_resumed))
 
@@ -253,11 +251,6 @@ class TakenJob:
 
 def _no_owner_error() -> Unavailable:
     return Unavailable("this attempt has ended, or has lost contact with the owner of its run")
-
-
-def _error_of(data: bytes) -> RaftoralError | None:
-    fields: Any = unpack(data) if data else None
-    return None if fields is None else from_fields(fields)
 
 
 def _effect_of(order: protocol.Run, activity: Activity[Any, Any]) -> Compute[Any]:

@@ -1,0 +1,64 @@
+"""`remember` in an activity process: its parts go to the node, which settles them."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import Future
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack_value
+from raftoral.runtime.execution.activities.jobs import unpack_error
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from raftoral.replay.remembered import Memory
+    from raftoral.values import Value
+
+
+class ProcessParts:
+    """The parts of one job. Any thread may use it."""
+
+    def __init__(self, memory: Memory, send: Callable[..., bool]) -> None:
+        """``send`` returns False once the job has ended."""
+        self.memory = memory
+        memory.settle = self._settle
+        self._send = send
+        self._lock = threading.Lock()
+        self._pending: dict[str, Future[None]] = {}
+
+    def _settle(self, part: str, value: Value) -> Future[None]:
+        future: Future[None] = Future()
+        with self._lock:
+            self._pending[part] = future
+        if self.memory.is_ending or not self._send(
+            "part", part, pack_value(value), self.memory.has_used_newest()
+        ):
+            future.cancel()
+        return future
+
+    def on_settled(self, part: str, error: bytes, refusal: bytes) -> None:
+        """Continue after a part; see `Attempt.on_part_settled`."""
+        self.memory.refusal = unpack_error(refusal)
+        with self._lock:
+            future = self._pending.pop(part, None)
+        if future is None or not future.set_running_or_notify_cancel():
+            return
+        if error:
+            future.set_exception(unpack_error(error))
+        else:
+            future.set_result(None)
+
+    def end_if_blocked(self, parts: Collection[str]) -> None:
+        """See `Attempt.end_if_blocked`."""
+        if not self.memory.is_ending and self.memory.is_waiting_for(parts):
+            self.memory.is_ending = True
+            self._send("ending")
+            self.cancel()
+
+    def cancel(self) -> None:
+        """Stop the threads that wait for a part to be settled."""
+        with self._lock:
+            pending, self._pending = self._pending, {}
+        for future in pending.values():
+            future.cancel()
