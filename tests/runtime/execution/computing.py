@@ -41,7 +41,7 @@ def where(_turn: int) -> list[object]:
 @activity("computing.part", process=True)
 def part() -> object:
     """Return the attempts that ran two parts. The first attempt forgets one of them, and fails."""
-    me = current_attempt()
+    me = current()
     found = [remember(name, lambda: me.attempt) for name in ("kept", "forgotten")]
     if me.attempt == 1:
         me.forget("forgotten")

@@ -211,7 +211,7 @@ async def test_growing_to_seven_nodes_parks_no_run(tmp_path, caplog):
 @workflow("beside", version=1)
 def beside() -> Flow[object]:
     """Call two activities at once."""
-    return (yield from Parallel(Compute("absent", "absent"), Compute("work", "work")))
+    return (yield from Parallel("both", Compute("absent", "absent"), Compute("work", "work")))
 
 
 @in_virtual_time

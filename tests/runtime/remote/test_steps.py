@@ -343,5 +343,5 @@ def test_the_test_world_passes_remote_arguments_through_their_stored_form(remote
         shared = [1]
         return (yield from Compute("s", same, shared, shared))
 
-    assert run(w).result is not remote
+    assert run(w, real=True).result is not remote
     assert run(w, mocks={"same": lambda *_: remote}).result is remote
