@@ -17,7 +17,7 @@ storage:
 
 resources:
   requests: {cpu: 500m, memory: 512Mi}
-# Worker processes for activities with process=True. 0 means the CPU limit, or else the request, rounded up.
+# Processes for activities with process=True. 0 means the CPU limit, or else the request, rounded up.
 activityProcesses: 0
 
 # How long the application's import may take.

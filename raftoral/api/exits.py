@@ -1,8 +1,8 @@
 """Stop a node gracefully, however its server ends the web processes.
 
-- Before Python 3.13, a process that `multiprocessing` has forked skips `atexit`. Granian's workers are such processes.
+- Before Python 3.13, a process that `multiprocessing` has forked skips `atexit`. Granian starts such processes.
 - The processes of Celery's pool skip it too, but send a signal of their own.
-- Hypercorn terminates all its workers as soon as one has exited. So a worker that only forwards calls waits for a
+- Hypercorn terminates all its processes as soon as one has exited. So one that only forwards calls waits for a
   sibling whose node is stopping.
 
 This module imports no server. `raftoral.api.gunicorn` handles gunicorn's deadline.
@@ -34,7 +34,7 @@ POLL_INTERVAL_S: Final = 0.05
 CLOSE_S: Final = 2.0
 """How long a node may need to close after its ``stop_grace``."""
 SIGNAL_SKEW_S: Final = 0.25
-"""How much later than its siblings a worker may notice that their server is stopping."""
+"""How much later than its siblings a web process may notice that their server is stopping."""
 
 
 def main_thread_locals(function: object) -> Mapping[str, Any]:
@@ -100,14 +100,14 @@ class _LastThread(threading.Thread):
         super().run()
 
 
-# ------------------------------------------------------------------ the workers of one server
+# ------------------------------------------------------------------ the processes of one server
 def server_drain_s() -> float | None:
-    """If this process's server is known to be stopping all its workers, return how long their requests may take."""
+    """If this process's server is known to be stopping all its processes, return how long their requests may take."""
     module = sys.modules.get("hypercorn.asyncio.run")
     for name in ("asyncio_worker", "uvloop_worker"):
-        worker = main_thread_locals(getattr(module, name, None))
-        if (event := worker.get("shutdown_event")) is not None and event.is_set():
-            return float(worker["config"].graceful_timeout)
+        variables = main_thread_locals(getattr(module, name, None))
+        if (event := variables.get("shutdown_event")) is not None and event.is_set():
+            return float(variables["config"].graceful_timeout)
     return None
 
 
@@ -143,7 +143,7 @@ def _is_sibling_stopping(data: str) -> bool:
 
 
 async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
-    """If another worker of this process's server is stopping the node of ``data``, wait until it has finished."""
+    """If another child of this process's server is stopping the node of ``data``, wait until it has finished."""
     if (drain_s := server_drain_s()) is not None:
         start_s = drain_s + CLOSE_S
     else:

@@ -104,7 +104,7 @@ class Pulse:
         """``clock`` returns monotonic seconds. ``last_heartbeat`` is kept until the attempt reports new details."""
         self.clock = clock
         self.beaten_at = clock()
-        self.details = b"" if last_heartbeat is None else pack(last_heartbeat)
+        self.details = b"" if last_heartbeat is None else pack(last_heartbeat, floats=True)
         self.cancelled = False
         self.is_heeded = False
         """Whether the activity's own code has seen the cancellation, and may therefore have stopped early."""

@@ -22,6 +22,7 @@ def always(*_message):
     return True
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_silent_worker_stops_its_steps_before_they_start_elsewhere(tmp_path):
     """That takes at most 16 s and uses no retry. An `at_most_once` step fails instead."""
@@ -40,6 +41,7 @@ async def test_a_silent_worker_stops_its_steps_before_they_start_elsewhere(tmp_p
         assert len(site.started) == 3
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_five_lost_workers_in_a_row_park_a_run(tmp_path):
     """Workers that stop between them neither count nor reset the count."""
@@ -88,6 +90,7 @@ async def test_a_job_that_arrives_after_its_lease_does_not_start(tmp_path):
         assert site.started == []
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_killed_owners_port_ends_its_session(tmp_path):
     """The worker does not wait for the lease."""
@@ -198,6 +201,19 @@ async def test_a_draining_worker_takes_nothing_and_finishes_what_fits_its_grace(
 
 
 @in_virtual_time
+async def test_the_steps_of_a_draining_worker_occupy_no_slot_of_its_successor(tmp_path):
+    """So a rolling deploy does not pause the work."""
+    async with cluster(tmp_path) as site:
+        first = await site.worker(site.work("v"), slots=1)
+        await site.start_work("old", 5)
+        first.taker.stop_taking()
+        await site.worker(site.work("w"), slots=1)
+        await site.start_work("new", 5)
+        assert site.running == ["v", "w"]
+
+
+@pytest.mark.long
+@in_virtual_time
 async def test_a_stopping_node_finishes_the_steps_that_it_has_taken(tmp_path):
     """Although it does not own their runs."""
 
@@ -229,6 +245,7 @@ async def test_a_permit_outlasts_the_lease_of_a_silent_worker(tmp_path, restarts
         assert site.most == 1
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_lease_never_outlasts_its_permit(tmp_path):
     """The owner is cut off from its group, and later from its worker. The next owner gets the permit."""

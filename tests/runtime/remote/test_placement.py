@@ -49,6 +49,7 @@ async def test_two_steps_that_share_a_file_move_with_their_run(tmp_path):
         assert await site.owner("r") == 2
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_an_rwf_run_moves_to_the_member_with_all_its_activities_before_its_first_step(
     tmp_path,
@@ -170,6 +171,7 @@ async def test_a_call_goes_to_a_signature_that_takes_its_arguments(tmp_path):
         assert {*await site.client.run("fan", 8)} == {"old"}
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_nodes_offers_are_replaced_at_its_start_and_leave_with_it(tmp_path):
     """It is not ready before they are recorded."""
@@ -250,6 +252,7 @@ async def test_nothing_is_remote_until_the_upgrade_is_finished(tmp_path, monkeyp
         assert {each.node for each in site.sessions()} == {0, 1}
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_code_that_the_release_check_refuses_offers_nothing(tmp_path):
     """The node's earlier offers stay."""

@@ -102,9 +102,10 @@ async def test_a_malformed_or_oversized_report_voids_its_whole_exchange(tmp_path
             Done(job, True, b"\x91" * 100_000), Done(job, True, b"\xcb\x7f\xf8" + bytes(6)),
             Done(job, True, pack({"a": [Sealed(bytes(16), b"x")]})), Done(job, True, one, is_unstarted=True),
             Done(job, False, one), failed(job, "E", "m"), failed(job, "E", "m", {}, "", {}),
-            failed(job, "raftoral.Barred", "", {}), failed(job, "E", "m", {"last_heartbeat": 0.5}),
+            failed(job, "raftoral.Barred", "", {}),
             failed(job, "E", "m", {"raftoral.retry_after": 2**62}), Beat(job, pack(0.5, floats=True)),
-            Item(job, "a\n", one, 0), Item(job, "", one, -1), Part(job, "a//b", one, False), Part(job, "p", one, False),
+            Item(job, "a" * 70_000, one, 0), Item(job, "", one, -1),
+            Part(job, "a//b", one, False), Part(job, "p", one, False),
             Convert(job, 0, b"\xc1", ""), Refused(job, "", False), Interrupted(job, "bored"), Exit(job),
         ]  # fmt: skip
         large = [pack(bytes(size * 1024), bytes_max=2**20) for size in (16, 64, 256, 600)]

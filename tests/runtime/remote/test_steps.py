@@ -39,6 +39,8 @@ async def moody(mood: str) -> object:
         for _ in range(10):
             await asyncio.sleep(0.3)
             me.heartbeat()
+    elif mood == "stale":
+        raise WorkflowFailed("Stale", "its field has a reserved name", {"last_heartbeat": 0.5})
     elif mood == "unstorable":
         return object()
     elif mood in ("resumes", "strays", "forgets"):
@@ -52,6 +54,7 @@ async def moody(mood: str) -> object:
 
 
 CASES = [
+    ("stale", "retry"),
     ("plain", ""), ("plain", "once"), ("unstorable", ""), ("resumes", ""), ("resumes", "retry"), ("strays", "retry"),
     ("forgets", "retry"), ("hangs", "timeout"), ("hangs", "heartbeat"), ("hangs", "deadline"), ("beats", "heartbeat"),
 ]  # fmt: skip
@@ -140,6 +143,7 @@ async def test_cancel_and_pause_withdraw_a_waiting_step_and_cancel_stops_a_runni
         assert (await site.client.wait("paused")).result == "w"
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_waiting_runs_are_evicted_and_still_counted(tmp_path):
     """Those that a queue holds back are not counted."""
@@ -170,6 +174,7 @@ async def test_a_rate_counts_from_the_start_on_the_worker(tmp_path):
         assert all(later[2] - earlier[2] >= 1 for earlier, later in pairwise(site.started))
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_earlier_parts_may_exceed_a_call_and_items_precede_their_result(tmp_path):
     """They pass between two nodes, whose calls are limited."""
@@ -309,6 +314,7 @@ def packing() -> Flow[int]:
     return (yield from Compute("pack", pack, Parcel(10))).grams
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_the_taker_converts_arguments_and_the_owner_checks_results(tmp_path):
     """Records and errors of `.rwf`, and objects of Python."""

@@ -66,7 +66,7 @@ class Dispatcher(Runner):
         self._attempts, self._loop = attempts, attempts.loop
         self._unique, self._invite = unique, invite
         self._numbers = count(1)
-        self._changed: dict[Backlog, None] = {}
+        self._will_grant = False
 
     def demand(self) -> Counter[str]:
         """Count, by activity, the steps and probes that wait for a taker or run at one."""
@@ -158,9 +158,13 @@ class Dispatcher(Runner):
             backlog = self.backlogs[shape] = Backlog(shape, self._loop.time(), self._grant_soon)
             self._match(backlog)
             if self._invite(shape) and not backlog.sessions:
-                backlog.starts_at = self._loop.time() + INVITATION_S
-                self._loop.call_later(INVITATION_S, backlog.grant)
+                backlog.is_inviting = True
+                self._loop.call_later(INVITATION_S, self._end_invitation, backlog)
         return backlog
+
+    def _end_invitation(self, backlog: Backlog) -> None:
+        backlog.is_inviting = False
+        self._grant_soon()
 
     def _match(self, backlog: Backlog) -> None:
         sessions = [each for each in self.sessions.values() if each.accepts(backlog.shape)]
@@ -168,17 +172,20 @@ class Dispatcher(Runner):
         for each in sessions:
             each.backlogs[backlog] = None
 
-    def _grant_soon(self, backlog: Backlog) -> None:
-        if not self._changed:
+    def _grant_soon(self) -> None:
+        if not self._will_grant:
+            self._will_grant = True
             self._loop.call_soon(self._grant)
-        self._changed[backlog] = None
 
     def _grant(self) -> None:
-        changed, self._changed = self._changed, {}
+        """Give the free slots to the oldest steps of all activities."""
+        self._will_grant = False
+        ready = [each for each in self.backlogs.values() if each.waiting and not each.is_inviting]
         with self._attempts.phases:
-            for backlog in changed:
-                if self._loop.time() >= backlog.starts_at:
-                    backlog.grant()
+            while ready:
+                backlog = min(ready, key=Backlog.oldest)
+                if not (backlog.grant_next() and backlog.waiting):
+                    ready.remove(backlog)
 
     def reconsider(self, activities: Collection[str]) -> None:
         """Have the runs that wait for these activities decide again, because their offers have changed."""

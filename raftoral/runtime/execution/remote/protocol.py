@@ -122,9 +122,6 @@ class Run(NamedTuple):
     once: bool
     is_probe: bool
     reports_start: bool
-    progress: tuple[int, int]
-    newest_part: str
-    part_refusal: bytes
 
 
 class Stop(NamedTuple):
@@ -205,7 +202,7 @@ class Item(NamedTuple):
 
 
 class Part(NamedTuple):
-    """The result of a part, and whether the attempt has used `Run.newest_part`."""
+    """The result of a part, and whether the attempt has used `Memory.newest`."""
 
     job: int
     part: str

@@ -8,15 +8,14 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
-from raftoral.codec import SMALL_BYTES_MAX, Encoded, pack, unpack_trusted
-from raftoral.errors import RaftoralError, to_fields
+from raftoral.codec import SMALL_BYTES_MAX, Encoded, unpack_trusted
 from raftoral.owner import interruptions
 from raftoral.owner.protocol import StepRefused
 from raftoral.registry.interceptors import attempting
 from raftoral.replay.history import AttemptOutcome
 from raftoral.replay.text import visible
 from raftoral.runtime.execution.activities.attempt import Outcome
-from raftoral.runtime.execution.activities.jobs import JobRequest
+from raftoral.runtime.execution.activities.jobs import JobRequest, pack_error
 from raftoral.runtime.execution.activities.results import respond
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.turns import Turn
@@ -78,11 +77,7 @@ class RemoteJob:
     def order(self) -> protocol.Run:
         """Return the order that starts it."""
         attempt = self.attempt
-        options, memory, policy = (
-            attempt.effect.options,
-            attempt.context.memory,
-            attempt.effect.options.policy,
-        )
+        options, policy = attempt.effect.options, attempt.effect.options.policy
         return protocol.Run(
             self.number,
             self.request,
@@ -92,14 +87,7 @@ class RemoteJob:
             options.once,
             attempt.is_probe,
             attempt.on_start is not None,
-            memory.progress,
-            memory.newest,
-            _packed_error(memory.refusal),
         )
-
-
-def _packed_error(error: BaseException | None) -> bytes:
-    return pack(to_fields(error)) if isinstance(error, RaftoralError) else b""
 
 
 class Session:
@@ -117,6 +105,8 @@ class Session:
         """For each pool, the jobs that only this session may take for now."""
         self.backlogs: dict[Backlog, None] = {}
         self.checks: dict[int, asyncio.Future[str | None]] = {}
+        self.turns = [0, 0]
+        """For each pool, how many turns occupy its slots."""
         self.outbox = protocol.Outbox()
         self.heard_at = sink.loop.time()
         self.is_draining = False
@@ -144,6 +134,11 @@ class Session:
     def pool_of(self, shape: Shape) -> bool:
         """Return the pool in which the taker runs an activity."""
         return self.offers[shape.activity].process
+
+    def has_slot(self, shape: Shape) -> bool:
+        """Return whether this owner's turns leave it a slot for an activity."""
+        pool = self.pool_of(shape)
+        return sum(self.turns) < self.slots[0] and self.turns[pool] < self.slots[pool]
 
     def load(self, shape: Shape) -> float:
         """Return the share of its slots for an activity that this owner uses."""
@@ -192,6 +187,8 @@ class Session:
     def _start(self, job: RemoteJob) -> None:
         job.move_to(None)
         job.session, self.jobs[job.number] = self, job
+        if isinstance(job.attempt.permit, Turn):
+            job.attempt.permit.count_at(self)
         job.attempt.begun_at = job.attempt.begun_at or self._sink.loop.time()
         for part, event in job.attempt.context.memory.earlier_events().items():
             self.outbox.add(protocol.Known(job.number, part, event))
@@ -274,7 +271,7 @@ class Session:
     def _on_settled(self, job: RemoteJob, part: str, settling: Future[None]) -> None:
         if not settling.cancelled():
             errors = settling.exception(), job.attempt.context.memory.refusal
-            self.send(protocol.Settled(job.number, part, *map(_packed_error, errors)))
+            self.send(protocol.Settled(job.number, part, *map(pack_error, errors)))
 
     async def _convert(self, job: RemoteJob, request: protocol.Convert) -> None:
         results = job.attempt.context.pulse.results

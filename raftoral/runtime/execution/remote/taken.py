@@ -105,7 +105,7 @@ class TakenJob:
                     future.set_result(data)
                 else:
                     future.set_exception(as_error(unpack_trusted(data)))
-            case protocol.Known() | protocol.Run():
+            case protocol.Known() | protocol.Run() | protocol.Check():
                 raise protocol.invalid(f"job {self.number} has already started")
             case _:
                 assert_never(order)

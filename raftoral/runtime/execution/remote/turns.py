@@ -21,14 +21,14 @@ if TYPE_CHECKING:
 class Backlog:
     """The remote steps of one `Shape`, and the sessions that can take them."""
 
-    def __init__(self, shape: Shape, now: float, on_change: Callable[[Backlog], None]) -> None:
+    def __init__(self, shape: Shape, now: float, on_change: Callable[[], None]) -> None:
         self.shape = shape
         self.on_change = on_change
         self.sessions: list[Session] = []
         self.slots = 0
         self.without_taker_since: float | None = now
-        self.starts_at = 0.0
-        """Until then it grants no turn, because invited nodes are opening their sessions."""
+        self.is_inviting = False
+        """Whether it grants no turn yet, because invited nodes are opening their sessions."""
         self.queued: dict[Turn, None] = {}
         """The steps that still wait for the permit of a queue."""
         self.waiting = 0
@@ -61,7 +61,7 @@ class Backlog:
             self.without_taker_since = None if sessions else now
         self.sessions = sessions
         self.slots = sum(each.slots[each.pool_of(self.shape)] for each in sessions)
-        self.on_change(self)
+        self.on_change()
 
     def enter(self, turn: Turn) -> None:
         """Let a step wait for its turn."""
@@ -69,7 +69,7 @@ class Backlog:
         self.waiting += 1
         self._entered += 1
         heapq.heappush(self._heap, (turn.since, self._entered, turn))
-        self.on_change(self)
+        self.on_change()
 
     def leave(self, turn: Turn) -> None:
         """Remove a turn that has been released."""
@@ -77,18 +77,29 @@ class Backlog:
             del self.queued[turn]
         elif turn.held:
             self.granted -= 1
-            self.on_change(self)
+            turn.count_at(None)
         else:
             self.waiting -= 1
             if len(self._heap) > 2 * self.waiting:
                 self._heap = sorted(each for each in self._heap if not each[2].is_released)
 
-    def grant(self) -> None:
-        """Give the free turns to the oldest steps."""
-        while self.waiting and self.granted < self.slots:
-            if not (turn := heapq.heappop(self._heap)[2]).is_released:
-                self.waiting, self.granted, turn.held = self.waiting - 1, self.granted + 1, True
-                turn.on_change(turn, True)
+    def oldest(self) -> int:
+        """Return when the oldest of the steps that are ``waiting`` was requested."""
+        while self._heap[0][2].is_released:
+            heapq.heappop(self._heap)
+        return self._heap[0][0]
+
+    def grant_next(self) -> bool:
+        """Give the oldest step its turn. Return False if no session has a slot for it."""
+        session = next((each for each in self.sessions if each.has_slot(self.shape)), None)
+        if session is None:
+            return False
+        self.oldest()
+        turn = heapq.heappop(self._heap)[2]
+        self.waiting, self.granted, turn.held = self.waiting - 1, self.granted + 1, True
+        turn.count_at(session)
+        turn.on_change(turn, True)
+        return True
 
     def revoke(self) -> None:
         """Return the steps that wait to their runs, which decide again where they go."""
@@ -101,7 +112,16 @@ class Backlog:
 class Turn:
     """One step's request for a turn, with the interface of a `Permit`. A step in a queue gets its ``permit`` first."""
 
-    __slots__ = ("backlog", "held", "is_released", "on_change", "permit", "since", "token")
+    __slots__ = (
+        "backlog",
+        "held",
+        "is_released",
+        "on_change",
+        "permit",
+        "session",
+        "since",
+        "token",
+    )
 
     def __init__(
         self, backlog: Backlog, since: int, on_change: Callable[[Turn, bool], None]
@@ -110,6 +130,7 @@ class Turn:
         self.backlog, self.since, self.on_change = backlog, since, on_change
         self.held = self.is_released = False
         self.permit: Permit | None = None
+        self.session: Session | None = None
         self.token: Any = None
 
     def request(self, permit: Permit | None) -> None:
@@ -117,6 +138,15 @@ class Turn:
         self.permit, self.backlog.queued[self] = permit, None
         if permit is None:
             self.backlog.enter(self)
+
+    def count_at(self, session: Session | None) -> None:
+        """Occupy a slot of ``session``: at first of any that has one, and then of the one that has taken the job."""
+        earlier, self.session = self.session, session
+        for each, change in (earlier, -1), (session, 1):
+            if each is not None:
+                each.turns[each.pool_of(self.backlog.shape)] += change
+        if earlier not in (None, session):
+            self.backlog.on_change()
 
     def on_permit(self, _permit: Permit, held: bool) -> None:
         """Continue after the permit was granted or lost."""

@@ -17,7 +17,6 @@ from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.replay.context import (
     DETAILS_BYTES_MAX,
     DETAILS_DEPTH_MAX,
-    LAST_HEARTBEAT,
     PARTS_USED,
 )
 from raftoral.replay.history import EVENT_BYTES_MAX, PARTS_TO_REDO
@@ -107,7 +106,7 @@ def _check_fields(report: protocol.Report) -> None:
         case protocol.Beat(_, details):
             _check_heartbeat(_value(details, DETAILS_BYTES_MAX))
         case protocol.Item(_, part, data, dropped):
-            _require(not part or is_part_name(part), "the name of a part is invalid")
+            _require(len(part) <= ITEM_BYTES_MAX, "the name of a part is invalid")
             _require(_is_count(dropped), "the number of dropped items is out of range")
             if data:
                 _value(data, ITEM_BYTES_MAX)
@@ -180,7 +179,6 @@ def _check_failure(failure: Any) -> None:
         and _is_count(details.get(RETRY_AFTER, 0), DELAY_MAX_S * 1000),
         "a failure has an invalid detail",
     )
-    _check_heartbeat(details.get(LAST_HEARTBEAT))
     if name == BARRED:
         _check_failure(details.get("failure"))
 
