@@ -26,7 +26,7 @@ PARTS = (
     "debugger",
     "observing",
 )
-SLOW_PARTS = ("stored", "growth", "streams", "long_run", "release_check", "loops")
+SLOW_PARTS = ("stored", "growth", "streams", "long_run", "release_check", "loops", "workers")
 """These are measured only when they are named."""
 FIELDS = ("name", "value", "unit", "ratio", "against")
 

@@ -1,4 +1,4 @@
-"""The application of the chaos over workers. Nodes have its workflows, and only workers have its activities.
+"""The application of the chaos over workers. Nodes have its workflows, and workers its activities.
 
 Each call writes its start and its end to a ledger, with a token that no other call has.
 """
@@ -25,6 +25,8 @@ from raftoral import (
 
 INTERRUPTED = "interrupted"
 QUEUE = Queue("fleet", concurrency=16)
+ON_NODES = os.environ.get("CHAOS_ON_NODES")
+"""``local`` or ``remote`` if the nodes have the activities too. Release 0.5 lacks the option ``remote``."""
 
 
 def _write(*fields):
@@ -46,7 +48,7 @@ async def _sleep(step: str, millis: int, after: str = "") -> str:
     return token
 
 
-@activity("fleet.task")
+@activity("fleet.task", **({"remote": True} if ON_NODES == "remote" else {}))
 async def task(step: str, millis: int) -> str:
     """Sleep on the worker's loop."""
     return await _sleep(step, millis)
@@ -85,6 +87,7 @@ def order(millis: int) -> Flow[dict[str, str]]:
     return {"task": in_task, "thread": in_thread, "first": first, "second": second, "once": once}
 
 
-registry = Registry(workflows=[order], queues=[QUEUE])
+registry = Registry(
+    workflows=[order], activities=[task, thread, parts] if ON_NODES else [], queues=[QUEUE]
+)
 activities = Registry(activities=[task, thread, parts])
-everything = Registry(workflows=[order], activities=[task, thread, parts])
