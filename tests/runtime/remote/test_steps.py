@@ -25,6 +25,7 @@ from raftoral.runtime.execution.remote import taken
 from raftoral.security.keys import create_ring
 from raftoral.testing import run
 from raftoral.transport.frame import encode
+from tests.runtime.execution import computing
 from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, now
 
@@ -122,6 +123,18 @@ async def test_the_oldest_step_of_all_owners_goes_first(tmp_path):
         # An owner announces its next step only when the turn is free, so one other may get in between.
         assert all(abs(order.index(each) - ids.index(each)) <= 3 for each in ids), order
         assert site.most == 1
+
+
+@in_virtual_time
+async def test_a_worker_takes_no_more_steps_for_processes_than_it_has_processes(tmp_path):
+    """Its other slots stay free for other activities."""
+    async with cluster(tmp_path) as site:
+        worker, jobs = await site.worker(computing.part, site.work("w")), []
+        worker.taker.attempts.processes.pool.run = jobs.append
+        for _ in range(5):
+            await site.client.start("one", computing.part.name, [])
+        assert await site.client.run("fan", 6) == ["w"] * 6
+        assert (len(jobs), site.most) == (1, 3)
 
 
 @in_virtual_time

@@ -6,6 +6,7 @@ import pytest
 
 from raftoral import Registry
 from raftoral.machines.cluster import planner
+from raftoral.runtime.cluster import registration
 from tests.harness.sim.stack.service import Service, work
 
 
@@ -32,7 +33,8 @@ class Specialized(Service):
 
 @pytest.mark.long
 def test_the_reason_says_why_each_node_with_the_activity_cannot_run_it(monkeypatch):
-    """On a member and on any other node."""
+    """On a member and on any other node. Once the upgrade is finished, they take the step instead."""
+    monkeypatch.setattr(registration, "NEWEST", 4)
     monkeypatch.setattr(planner, "next_move", lambda *_: SimpleNamespace(move=None))
     cluster = Specialized(nodes=5)
     cluster.begin(1, "r", "work", 1)
