@@ -10,6 +10,8 @@ from raftoral import WorkflowFailed
 from tests.harness.runs.checks import accounting, advice, agreement, deletion, restarts
 from tests.harness.runs.flows import FLOW, V1, V1_AMENDED, V2
 from tests.harness.runs.record import is_within
+from tests.harness.runs.services import SECRET
+from tests.harness.runs.story import ON_DEMAND
 
 EXPIRY_S = 20
 """How long it takes at most until a run that has ended is purged."""
@@ -63,15 +65,18 @@ async def signal(player, action, run):
     await player.ask("signal", run, call, action=action, **fields)
 
 
+def _start_of(player, run):
+    number = int(run[1:]) if run[0] == "r" and run[1:].isdecimal() else 0
+    return {"start": FLOW, "input": player.input(number), **player.place(number)}
+
+
 @performs("signal_with_start", on=lambda view: "/" not in view.id)
 async def signal_with_start(player, action, run):
     """Send the signal ``name`` with a start, perhaps on a ``version``, and perhaps to an ``absent`` run."""
-    run = "w" if action.get("absent") else run
+    run = "w" if action.get("absent") or run == ON_DEMAND else run
     name, payload, before = action.get("name", "a"), player.payload(), await player.show(run)
     message_id = action.get("id", f"m{len(player.record.requests)}")
-    number = int(run[1:]) if run[0] == "r" and run[1:].isdecimal() else 0
-    options = {"start": FLOW, "input": player.input(number), **player.place(number)}
-    options |= _options(action, "by", "version")
+    options = _start_of(player, run) | _options(action, "by", "version")
     call = player.node.signal(run, name, payload, id=message_id, **options)
     fields = {"name": name, "payload": payload, "message_id": message_id}
     request = await player.ask("signal", run, call, action=action, before=before, **fields)
@@ -90,6 +95,38 @@ async def update(player, action, run):
     name, payload = action.get("name", "u"), player.payload() + "!" * ("unwelcome" in action)
     player.spawn(send())
     await asyncio.sleep(0.002)
+
+
+@performs("submit", on=_is_live)
+async def submit(player, action, run):
+    """Like `update`, under an id that is sent again later. It may have a ``start``, and ``wait`` for less."""
+    if "start" in action and (action.get("absent") or "/" in run or run == ON_DEMAND):
+        run = "w"
+    payload = player.payload() + "!" * ("unwelcome" in action)
+    player.spawn(_submit(player, action, run, payload))
+    await asyncio.sleep(0.002)
+
+
+async def _submit(player, action, run, payload):
+    name, message_id = action.get("name", "l"), payload.replace(SECRET, "submit").rstrip("!")
+    options = _options(action, "timeout", "wait")
+    if "start" in action:
+        options |= _start_of(player, run) | _options(action, "version")
+    call = player.node.update(run, name, payload, id=message_id, returns=str, **options)
+    fields = {"name": name, "payload": payload, "message_id": message_id}
+    await player.ask("submit", run, call, action=action, **fields)
+
+
+@performs("resubmit")
+async def resubmit(player, action):
+    """Send each submitted update again. To ``fetch`` its outcome, omit its options."""
+    sent = {each.payload: each for each in player.record.requests if each.do == "submit"}
+    for each in sent.values():
+        if "fetch" in action:
+            await _submit(player, {"name": each.name}, each.run, each.payload)
+        else:
+            player.spawn(_submit(player, each.action, each.run, each.payload))
+            await asyncio.sleep(0.002)
 
 
 @performs("complete", "reject", "beat", on=_waits_for_callback)

@@ -12,10 +12,13 @@ from raftoral.replay.history import CallbackOpened
 from tests.harness.runs import actions
 from tests.harness.runs.checks.liveness import parked_for
 from tests.harness.runs.flows import FLOW
+from tests.harness.runs.story import ON_DEMAND
 
 QUIET_S = 70
 """How long nothing may change before a run is stuck: more than the longest delay between attempts."""
 CALM_MAX_S = 900
+ON_DEMAND_MAX = 10
+"""After so many generations, the run that other runs start counts as restarting forever."""
 MESSAGES_MAX = 40
 """How many messages of one name a run gets during the calm, for each time that it may start."""
 
@@ -41,6 +44,7 @@ async def calm(player):
         if (states, len(player.services.calls)) != last:
             last, changed_at, delay = (states, len(player.services.calls)), now(), 1
         elif not live and fired is None:
+            await actions.resubmit(player, {"fetch": True})
             break
         else:
             delay = min(2 * delay, 16)
@@ -75,7 +79,10 @@ async def _help(player, view, tried):
 async def _restarts_forever(player, view):
     """Return whether the calm's own signals keep restarting a run, for a signal with start that it never reads."""
     record = player.record
-    sent = [each for each in record.accepted(view.id, "signal") if each.started <= record.calm_at]
+    if view.id == ON_DEMAND:
+        return view.generation > ON_DEMAND_MAX
+    messages = record.accepted(view.id, "signal", "submit")
+    sent = [each for each in messages if each.started <= record.calm_at]
     if view.generation <= len(sent) or not any(each.has_start for each in sent):
         return False
     histories = [await player.history(view.id, n) for n in range(view.generation)]
@@ -100,10 +107,10 @@ async def _feed(player, view):
     record = player.record
     for wait in view.standing:
         if wait.kind in ("signal", "update") and not wait.due and wait.name != "t":
-            sent = record.accepted(view.id, wait.kind)
-            starts = 1 + sum(each.has_start for each in record.accepted(view.id, "signal"))
+            do = "submit" if wait.name == "l" else wait.kind
+            sent, starts = record.accepted(view.id, do), 1 + len(record.with_start(view.id))
             if sum(each.started > record.calm_at for each in sent) < MESSAGES_MAX * starts:
-                await getattr(actions, wait.kind)(player, {"name": wait.name}, view.id)
+                await getattr(actions, do)(player, {"name": wait.name}, view.id)
         elif wait.kind == "callback":
             opened = (await player.history(view.id)).of(CallbackOpened)
             limited = any(each.path == wait.path and (each.due or each.beat) for each in opened)

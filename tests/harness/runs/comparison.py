@@ -54,13 +54,16 @@ def _kept(record, values):
 def _steps(record, history):
     for event in history.events:
         match event:
+            case h.AskEnded(path, _, ok, value):
+                kind = "compensation" if "undo/" in path else "ask"
+                yield _step(kind, path, (ok or value[0],), named=False)
             case h.ActivityEnded(path, _, ok, value, attempts) if "undo/" in path:
                 yield _step("compensation", path, (ok or value[0], attempts))
             case h.ActivityEnded(path, _, ok, value, attempts):
                 yield _step("activity", path, (ok or value[0], attempts))
             case h.TimerFired(path):
                 yield _step("timer", path, named=False)
-            case h.SignalReceived(path) | h.UpdateAnswered(path, _, _, True):
+            case h.SignalReceived(path) | h.UpdateAccepted(path) | h.UpdateAnswered(path, _, _, True):
                 yield _step("message", path, named=False)
             case h.CallbackEnded(path, ok, value):
                 yield _step("callback", path, ok or value[0])
@@ -80,7 +83,7 @@ def _steps(record, history):
             case h.RunEnded("completed", value):
                 yield Step("end", outcome=_kept(record, value))
             case h.RunEnded(status, value):
-                yield Step("end", name=status, outcome=value[0])
+                yield Step("end", name=status, outcome=value[0].replace("RunCancelled", "Cancelled"))
             case h.ContinuedAsNew(value):
                 yield Step("continue", outcome=_kept(record, arguments(value)[1]))
 
@@ -239,6 +242,8 @@ class Comparison:
             exists = any(child in record.views for child in children for record, _ in pairs)
             may_exist = exists or "retention" in pairs[0][0].story
             return "a child, which is compared by itself" if may_exist else None
+        if step.kind == "ask" or (step.kind == "compensation" and not step.name):
+            return "an ask that meets its target earlier or later"
         if step.kind == "group":
             return "the order of concurrent branches"
         if step.kind not in ("activity", "compensation"):

@@ -18,7 +18,7 @@ from tests.harness.runs.story import dumps
 
 def _reworded(tree, wording):
     kind, name, options, *parts = tree
-    if kind in ("call", "start"):
+    if kind in ("call", "start", "ask"):
         return tree  # The input of a child cannot be marked.
     # The laws expect a retry to repeat a step whose input it has booked again. A mark would prevent that.
     if kind in ("work", "lease") and not options.get("booked"):

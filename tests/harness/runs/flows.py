@@ -26,10 +26,12 @@ from raftoral import (
     Random,
     ReceiveSignal,
     RetryPolicy,
+    RunRef,
     Saga,
     Sleep,
     SleepUntil,
     StartWorkflow,
+    ThisRun,
     Update,
     Uuid,
     Workflow,
@@ -40,6 +42,10 @@ from raftoral import (
 
 FLOW = "flow"
 FIRST_RETRY_S = 0.3
+ASKED = "secret-asked"
+"""The prefix of the payloads that runs send. Unlike those of callers, they are not unique."""
+UNDOABLE = " undoable"
+"""Marks the payload of an ask that has a compensation."""
 
 
 def follow(tree, version):
@@ -202,6 +208,30 @@ def _update(name, _options, _parts, _version):
     return (yield from _taken(name, (yield from Update("u", str, respond))))
 
 
+def _later(name, options, parts, version):
+    """Accept the update ``l``, execute the parts, and respond with what they keep, which a retry may change.
+
+    The code ``refuses`` instead, ``forgets`` to respond, or responds in its ``cleanup``.
+    """
+    update = yield from Update("l", str, respond).later()
+    kept = yield from _taken(name, update.value)
+
+    def conclude():
+        if options.get("refuses"):
+            yield from update.refuse(WorkflowFailed("Chosen", name))
+        elif not options.get("forgets"):
+            yield from update.respond(f"re {update.value} {kept[-1]}")
+
+    try:
+        kept += yield from _steps(name, options, parts, version)
+    finally:
+        if options.get("cleanup"):
+            yield from conclude()
+    if not options.get("cleanup"):
+        yield from conclude()
+    return kept
+
+
 def _tally(name, _options, _parts, _version):
     """An update whose handler changes the workflow's state. It may be refused, so the wait has a limit."""
     seen = []
@@ -262,6 +292,47 @@ def _start(name, options, parts, version):
     booked = yield from _book_input(name, options, version)
     child = _child(StartWorkflow, name, options, parts, booked)
     yield from (child.on_close(options["close"]) if "close" in options else child)
+    return booked
+
+
+# ------------------------------------------------------------------ other runs
+def ask_payload(name, options, sender):
+    """Return the payload of the messages of an ``ask``."""
+    marks = UNDOABLE * ("undo_verb" in options) + "!" * ("unwelcome" in options)
+    return f"{ASKED} {sender} {name}{marks}"
+
+
+def _ask_step(target, verb, payload, start):
+    match verb:
+        case "cancel":
+            return target.cancel()
+        case "result":
+            return target.result()
+        case "a":
+            return target.signal(verb, payload, **start)
+        case _:
+            return target.update(verb, payload, returns=str, **start)
+
+
+def _ask(name, options, parts, version):
+    """Take a step on the run ``target`` for each of the ``verbs``, and compensate each message by ``undo_verb``.
+
+    The parts are the generations that a message starts. Without a ``target``, they are those of a child.
+    """
+    payload, booked, start = ask_payload(name, options, (yield from ThisRun(f"{name}-me")).id), [], {}
+    if parts and "target" not in options:
+        booked = yield from _book_input(name, options, version)
+        child = _child(StartWorkflow, name, options, parts, booked)
+        target = RunRef((yield from child.on_close(options.get("close", "abandon"))))
+    else:
+        target = RunRef(options.get("target", "nobody"))
+        if parts:
+            start = {"start": FLOW, "input": [[["generation", "g", {}, each] for each in parts], []]}
+    for verb in options.get("verbs", "a"):
+        step = _ask_step(target, verb, payload, start)
+        if "undo_verb" in options and verb not in ("cancel", "result"):
+            step = step.compensate(_ask_step(target, options["undo_verb"], ASKED, start))
+        yield from step
     return booked
 
 
@@ -388,7 +459,7 @@ KINDS = {
     function.__name__.removeprefix("_"): function
     for function in (
         *(_work, _book, _lease, _nap, _until, _value, _long, _log, _cell, _fail, _bug),
-        *(_signal, _update, _tally, _either, _callback, _call, _start),
+        *(_signal, _update, _later, _tally, _either, _callback, _call, _start, _ask),
         *(_steps, _scope, _try, _save, _wrap, _regret),
         *(_race, _parallel, _each, _tolerate, _enough),
     )

@@ -11,6 +11,7 @@ from random import Random
 from typing import get_args
 
 from raftoral.runtime.views import Overlap, Policy
+from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
 
@@ -112,6 +113,8 @@ PACES = (GAPS, GAPS, (0, 0, 0, 0.25))
 INTERRUPTIONS = ("cancel", "terminate", "pause", "migrate", "fork", "amend", "crash", "restart")
 """Actions whose effect depends on the call that is in flight."""
 SERVICES_OF = {"work": ("work",), "book": ("book", "unbook"), "lease": ("open", *["close"] * 3)}
+COORDINATED = 1_000_000_000
+"""From this seed on, two of three stories also have `tests.harness.runs.coordination`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -126,6 +129,8 @@ def generate(seed, without=()):
     _add_items(story, Random(f"items {seed}"))
     _add_slow_losers(story, Random(f"losers {seed}"))
     _add_reuse(story)
+    if seed >= COORDINATED and seed % 3:
+        add_coordination(story, Random(f"coordination {seed}"))
     return story
 
 

@@ -73,7 +73,7 @@ def in_world(story):
     for action in story.get("actions", ()):
         gap += action.get("gap", 0)
         if action["do"] in world_stage.ACTIONS:
-            lacks = {"by", "timeout", "down", "during", "dry_run", "race", "compact"}
+            lacks = {"by", "timeout", "down", "during", "dry_run", "race", "compact", "wait"}
             lacks |= (
                 {"id"} if action["do"] not in ("signal", "signal_with_start", "update") else set()
             )
@@ -90,6 +90,7 @@ def as_rwf(story):
         if kind == "save":
             tree[:2] = "steps", tree[1].replace("save", "steps")
         options.pop("booked", None)
+        options.pop("forgets", None)
         options.pop("priority", None)
         options.get("undo", {}).pop("priority", None)
         if kind == "race":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+ASK_ID = "ask-"
 CLOSED = "its parent ended, or waits for it no longer"
 QUEUED = "it waits in queue "
 STALLED = "it has stalled: "

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from raftoral.replay.history import ContinuedAsNew, RunEnded
+from raftoral.replay.history import ContinuedAsNew, RunAsked, RunEnded
+from tests.harness.runs.story import ON_DEMAND
 
 if TYPE_CHECKING:
     from raftoral.replay.history import Event
@@ -54,8 +55,8 @@ class Request:
 
     @property
     def has_start(self):
-        """Whether it is a signal with start."""
-        return self.action.get("do") == "signal_with_start"
+        """Whether it is a signal or an update with start."""
+        return self.action.get("do") == "signal_with_start" or "start" in self.action
 
 
 class History(NamedTuple):
@@ -145,6 +146,19 @@ class Record:
         """Like `accepted`, for a run and its ancestors."""
         return [each for each in self.accepted(None, *actions) if is_within(run, each.run)]
 
+    def with_start(self, run):
+        """Return the callers' messages with start that may have reached a run."""
+        return [each for each in self.accepted(run, "signal", "submit") if each.has_start]
+
+    def asks(self):
+        """Return the steps on other runs that were sent, in all histories."""
+        histories = (each for generations in self.histories.values() for each in generations)
+        return [ask for history in histories for ask in history.of(RunAsked)]
+
+    def is_cancelled_by_run(self, run):
+        """Return whether a step has requested the cancellation of a run."""
+        return any((ask.verb, ask.target) == ("cancel", run) for ask in self.asks())
+
     def lineage(self, run):
         """Return the generations of a run that no retry or new start has replaced."""
         *earlier, last = self.histories[run]
@@ -155,8 +169,8 @@ class Record:
         ]
 
     def restarts(self, run):
-        """Return the times at which a signal may have started a new generation of a run."""
-        if not any(each.has_start for each in self.accepted(run, "signal")):
+        """Return the times at which a message may have started a new generation of a run."""
+        if run != ON_DEMAND and not self.with_start(run):
             return []
         histories = self.histories.get(run, [])
         return [

@@ -32,7 +32,7 @@ def python_path(path):
 
 
 def _python_event(event):
-    if isinstance(event, h.SignalReceived | h.UpdateAnswered):
+    if isinstance(event, h.MailReceived) or (isinstance(event, h.RunAsked) and event.name):
         event = event._replace(value=event.value["value"])
     return event._replace(path=python_path(event.path)) if hasattr(event, "path") else event
 

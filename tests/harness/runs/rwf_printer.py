@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 
-from tests.harness.runs.flows import FIRST_RETRY_S, FLOW
+from tests.harness.runs.flows import ASKED, FIRST_RETRY_S, FLOW, ask_payload
 from tests.harness.runs.services import SERVICES
 
 UNSAYABLE = {
@@ -18,6 +18,8 @@ UNSAYABLE = {
     "unattended": "it belongs to the declaration of a signal, not to one wait, so it is left out",
     "save": "an error cannot outlive its `catch`, so the parts are printed as plain steps",
     "booked": "a service gets its options as constant text, so no result is added to them",
+    "later": "a wait that responds later has no check, so it accepts unwelcome updates too",
+    "forgets": "the compiler requires an `answer` on each path",
     "priority": "`limit` has no priority",
     "race.limit": "all arms of a `race` start together",
 }
@@ -64,7 +66,7 @@ def printed(story, version, *, amended=False):
     workflow = _block(
         f"workflow {FLOW} version {version} {SIGNATURE}{' search tag' * (version == 2)}",
         *(f"signal {name}(value: string)" for name in "ab"),
-        *(f"update {name}(value: string) -> string" for name in "ut"),
+        *(f"update {name}(value: string) -> string" for name in "utl"),
         "query tagged -> string = tag",
         'checkpoint tag = "t"',
         "var all = kept",
@@ -220,6 +222,17 @@ class _Printer:
     def _update(self, name, _options, _parts, kept):
         return [f"await u as {name} answer respond({name}.value)", *_taken(name, name, kept)]
 
+    def _later(self, name, options, parts, kept):
+        response = f'with "re {{{name}.value}} {{{kept}[len({kept}) - 1]}}"'
+        refusal = f'fails Chosen(message: "{name}")'
+        answer = f"answer {name} {refusal if options.get('refuses') else response}"
+        body = self.all(parts, kept)
+        if options.get("cleanup"):
+            body = [*_block("try", *body), *_block("finally", answer)]
+        else:
+            body.append(answer)
+        return [f"await l as {name}", *_taken(name, name, kept), *body]
+
     def _arm(self, name, source, kept):
         message = f"{name}_{source}"
         response = f" answer respond({message}.value)" * (source in "ut")
@@ -245,16 +258,20 @@ class _Printer:
         ]
 
     # -------------------------------------------------------------- children
-    def _child(self, name, options, parts):
+    def _input(self, name, parts):
+        """Print one generation for each part, and return the arguments that select them."""
         generations, label = (
             [["generation", "g", {}, part] for part in parts],
             f"{self._label}.{name}",
         )
         self.generations(generations, label)
+        given = ", ".join(f'child("{each[1]}")' for each in labelled(generations, label))
+        return f"(generations: [{given}], kept: [])"
+
+    def _child(self, name, options, parts):
         workflow, version = options.get("of", FLOW), options.get("at", self.version)
         self.children.add((workflow, version))
-        given = ", ".join(f'child("{each[1]}")' for each in labelled(generations, label))
-        return f"{name} = {workflow} version {version} (generations: [{given}], kept: [])"
+        return f"{name} = {workflow} version {version} {self._input(name, parts)}"
 
     def _call(self, name, options, parts, _kept):
         return [f"call {self._child(name, options, parts)}{_queue('children', options)}"]
@@ -262,6 +279,25 @@ class _Printer:
     def _start(self, name, options, parts, _kept):
         close = f" close {options['close']}" if "close" in options else ""
         return [f"start {self._child(name, options, parts)}{close}{_queue('children', options)}"]
+
+    # -------------------------------------------------------------- other runs
+    def _ask(self, name, options, parts, kept):
+        lines, target, start = [], f'"{options.get("target", "nobody")}"', ""
+        if parts and "target" not in options:
+            lines, target = self._start(name, options, parts, kept), name
+        elif parts:
+            start = f" with start {self._input(name, parts)}"
+
+        def step(verb, payload):
+            run = f"{FLOW} version {self.version} ({target})"
+            others = {"cancel": f"cancel {target}", "result": f"await {run}"}
+            return others.get(verb, f'send {run}.{verb}(value: "{payload}"){start}')
+
+        for verb in options.get("verbs", "a"):
+            lines.append(step(verb, ask_payload(name, options, "{self.id}")))
+            if "undo_verb" in options and verb not in ("cancel", "result"):
+                lines[-1] += f" compensate {step(options['undo_verb'], ASKED)}"
+        return lines
 
     # -------------------------------------------------------------- structure
     def _steps(self, name, _options, parts, kept):

@@ -34,6 +34,9 @@ Story: TypeAlias = dict[str, Any]
 Tree: TypeAlias = list[Any]
 Action: TypeAlias = dict[str, Any]
 
+ON_DEMAND = "d"
+"""The id of the run that only the messages of other runs start."""
+
 
 def dumps(story):
     """Return a story as one line of JSON."""

@@ -10,13 +10,13 @@ from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 
-from raftoral import RunConflict, RunEnded, UnknownRun, UpdateRefused, UsageError, WorkflowFailed
+from raftoral import RunConflict, UnknownRun, UpdateRefused, UsageError, WorkflowFailed
 from raftoral.machines.commands import Resume, Terminate
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail
 from raftoral.replay.context import current
 from raftoral.replay.history import AttemptFailed, RunStarted
+from raftoral.runtime.control.update_outcomes import stored_outcome
 from raftoral.runtime.execution.driver.step_counts import pending_steps_of
 from raftoral.runtime.remembering import remember
 from raftoral.runtime.visibility.lookup import Lookup
@@ -32,6 +32,8 @@ ACTIONS = (
     "signal",
     "signal_with_start",
     "update",
+    "submit",
+    "resubmit",
     "complete",
     "reject",
     "beat",
@@ -140,11 +142,9 @@ class _Calls:
     async def signal(self, run, name, payload, *, id="", **start):
         self.world().signal(run, name, payload, signal_id=id, **start)
 
-    async def update(self, run, name, payload, *, returns, id=""):
-        id = self.world().update(run, name, payload, update_id=id)
-        while mail.answer_of(self.world().reader, run, id) is None:
-            if (await self.show(run)).ended:
-                raise RunEnded(run)
+    async def update(self, run, name, payload, *, returns, id="", **start):
+        id = self.world().update(run, name, payload, update_id=id, **start)
+        while stored_outcome(self.world().reader, run, id) is None:
             await asyncio.sleep(0.05)
         try:
             return self._world.answer(run, id, returns)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from tests.harness.runs.checks import (
     accounting,
     agreement,
+    coordination,
     errors,
     limits,
     liveness,
@@ -40,6 +41,7 @@ def check_record(player):
     for family in (
         liveness,
         accounting,
+        coordination,
         restarts,
         retries,
         work,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftoral.replay import history as h
 from tests.harness.runs.reading import outcome_unknown
 from tests.harness.runs.record import NEVER, is_within
+from tests.harness.runs.story import ON_DEMAND
 
 CLEANUP = ("unbook", "close")
 
@@ -42,9 +43,9 @@ def _restarts_after(record, request):
     """Return the times of the restarts that lift a request. One that the run's own end causes keeps a pause."""
     slack, run = record.slack_ms, request.run
     times = [at - slack for at in record.restarts(run) if at + slack >= request.started]
-    if request.do != "pause":
+    if request.do != "pause" or run == ON_DEMAND:
         return times
-    sent = [each for each in record.accepted(run, "signal") if each.has_start]
+    sent = record.with_start(run)
     return [
         at
         for at in times
@@ -80,8 +81,9 @@ def stopped_runs_start_nothing(record):
             if other.do in lifting and other.outcome != "refused" and is_within(run, other.run)
         ]
         lifted += _restarts_after(record, request) + _revivals_after(record, request)
-        # A parent or a schedule may cancel a paused run.
-        may_clean = do == "cancel" or (do == "pause" and ("/" in run or "@" in run))
+        # A parent, a schedule or another run may cancel a paused run.
+        has_canceller = "/" in run or "@" in run or record.is_cancelled_by_run(run)
+        may_clean = do == "cancel" or (do == "pause" and has_canceller)
         since, until = request.ended + record.slack_ms, min(lifted, default=NEVER)
         for call in record.services.calls:
             forbidden = call.run == run and since < call.started < until

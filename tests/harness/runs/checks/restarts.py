@@ -6,6 +6,7 @@ from itertools import pairwise
 
 from raftoral import RunEnded
 from raftoral.replay import history as h
+from tests.harness.runs.checks.accounting import MESSAGES
 
 
 def check_signal(player, request, after):
@@ -38,10 +39,10 @@ def _signals(record, run):
 
 
 def _judged(record):
-    """Yield the runs that have got a signal with start, and whose histories are all there."""
+    """Yield the runs that have got a message with start, and whose histories are all there."""
     for run, histories in record.histories.items():
         is_whole = all(history.events for history in histories) and not record.was_purged(run)
-        if is_whole and _signals(record, run) and not record.accepted(run, "start_again"):
+        if is_whole and record.with_start(run) and not record.accepted(run, "start_again"):
             yield run, histories
 
 
@@ -63,13 +64,15 @@ def signals_with_start_are_received(record):
 
 
 def restarts_have_a_cause(record):
-    """Only a completed run is restarted, and only while a signal with start waits for it."""
+    """Only a completed run is restarted, and only while a message with start waits for it."""
     for run, histories in _judged(record):
-        sent = [each for each in record.accepted(run, "signal") if each.has_start]
+        sent = record.with_start(run)
         taken = set()
         for generation, (history, following) in enumerate(pairwise(histories), 1):
             if history.continued or history.completed:
                 taken |= {event.signal_id for event in history.of(h.SignalReceived)}
+                payloads = {event.value for event in history.of(MESSAGES)}
+                taken |= {each.message_id for each in sent if each.payload in payloads}
             if history.continued or following.events[0].generation != generation:
                 continue  # It has continued as new, or was retried.
             at = following.times[0] + record.slack_ms
@@ -80,10 +83,11 @@ def restarts_have_a_cause(record):
 
 
 def restarts_are_bounded(record):
-    """Each restart uses up the arrival of a signal with start, or the receipt of any signal."""
+    """Each restart uses up the arrival of a message with start, or a receipt. Updates count only for updates."""
     for run, histories in _judged(record):
-        arrivals = sum(each.has_start for each in record.accepted(run, "signal"))
-        receipts = sum(len(each.of(h.SignalReceived)) for each in histories)
+        sent = record.with_start(run)
+        kinds = MESSAGES if any(each.do == "submit" for each in sent) else h.SignalReceived
+        arrivals, receipts = len(sent), sum(len(each.of(kinds)) for each in histories)
         if len(record.restarts(run)) > arrivals + receipts:
             yield "accounting/a run restarts without progress", run
 

@@ -21,6 +21,8 @@ def _retries(record):
 
 
 def _is_failure(event):
+    if isinstance(event, h.AskEnded):
+        return not (event.ok or event.is_stopped)
     return isinstance(event, h.StepEnd) and not event.ok and event.value[0] != "Cancelled"
 
 
@@ -62,6 +64,8 @@ def _decisions(events, unseen):
                 decisions[path] = f"fired at {dues[path]}"
             case h.SignalReceived(path, message, _) | h.UpdateAnswered(path, message, _, True):
                 decisions[path] = f"received {message}"
+            case h.UpdateAccepted(path, message):
+                decisions[path] = f"accepted {message}"
             case h.CallbackOpened(path, token):
                 decisions[f"the token of {path}"] = token
             case h.CallbackEnded(path, True, value) | h.ChildEnded(path, True, value):
