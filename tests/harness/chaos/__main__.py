@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 
 from tests.harness.bench.processes import Cluster
-from tests.harness.chaos import mixed, workers
+from tests.harness.chaos import coordination, mixed, workers
 from tests.harness.chaos.checks import Findings, verify
 from tests.harness.chaos.clients import Caller, Ids, asking, finish
 from tests.harness.chaos.netns import refusal
@@ -117,7 +117,15 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=5.0)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
-        "--layer", choices=("consensus", "workflows", *workers.LAYERS), default="consensus"
+        "--layer",
+        choices=("consensus", "workflows", "coordination", *workers.LAYERS),
+        default="consensus",
+    )
+    parser.add_argument(
+        "--size",
+        type=int,
+        default=100,
+        help="coordination: the number of jobs, and a fifth of the additions",
     )
     parser.add_argument(
         "--sweep",
@@ -148,6 +156,9 @@ def main() -> int:
             wrong = workers.LAYERS[chosen.layer](chosen.minutes * 60, chosen.seed, folder)
             print("\n".join(f"FAILED: {each}" for each in wrong) or "every promise holds")
             return 1 if wrong else 0
+        if chosen.layer == "coordination":
+            coordination.check(folder, chosen.size, chosen.seed)
+            return 0
         if chosen.scale:
             return 0 if grow_and_shrink(chosen.seed, folder) else 1
         if chosen.netns:

@@ -81,7 +81,8 @@ async def _restarts_forever(player, view):
     record = player.record
     if view.id == ON_DEMAND:
         return view.generation > ON_DEMAND_MAX
-    messages = record.accepted(view.id, "signal", "submit")
+    messages = record.accepted(view.id, "signal")
+    messages += [each for each in record.with_start(view.id) if each.do == "submit"]
     sent = [each for each in messages if each.started <= record.calm_at]
     if view.generation <= len(sent) or not any(each.has_start for each in sent):
         return False

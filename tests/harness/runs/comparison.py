@@ -63,7 +63,9 @@ def _steps(record, history):
                 yield _step("activity", path, (ok or value[0], attempts))
             case h.TimerFired(path):
                 yield _step("timer", path, named=False)
-            case h.SignalReceived(path) | h.UpdateAccepted(path) | h.UpdateAnswered(path, _, _, True):
+            case (
+                h.SignalReceived(path) | h.UpdateAccepted(path) | h.UpdateAnswered(path, _, _, True)
+            ):
                 yield _step("message", path, named=False)
             case h.CallbackEnded(path, ok, value):
                 yield _step("callback", path, ok or value[0])
@@ -83,7 +85,9 @@ def _steps(record, history):
             case h.RunEnded("completed", value):
                 yield Step("end", outcome=_kept(record, value))
             case h.RunEnded(status, value):
-                yield Step("end", name=status, outcome=value[0].replace("RunCancelled", "Cancelled"))
+                yield Step(
+                    "end", name=status, outcome=value[0].replace("RunCancelled", "Cancelled")
+                )
             case h.ContinuedAsNew(value):
                 yield Step("continue", outcome=_kept(record, arguments(value)[1]))
 

@@ -19,6 +19,11 @@ VERBS = ("a", "a", "u", "l", "l", "l", "cancel", "result")
 
 def add_coordination(story, random):
     """Change a story in place."""
+    if random.random() < 0.6:  # In a small story, more of the actions meet an open update or ask.
+        story.pop("schedule", None)
+        del story["runs"][1:], story["actions"][5:-2]
+        for generation in story["runs"][0]["generations"]:
+            del generation[4:]
     _Coordination(story, random).add()
 
 
@@ -49,8 +54,10 @@ class _Coordination:
                 host[at : at + 1] = [self.later(*host[at : at + 1])]
         if any(tree[2].get("target") == self.server_id for tree in trees(story)):
             generations = [["generation", "g", {}, part] for part in self.server()]
-            story["runs"].append({"generations": generations})
+            story["runs"].append({"generations": generations, "early": True})
         actions = story["actions"]
+        if self.maybe(0.2):
+            story["encrypted"] = True
         for _ in range(random.randint(1, 4)):
             # `reuse_id` must stay the last action, and the only one that starts an id again.
             actions.insert(random.randrange(len(actions) or 1), self.action())

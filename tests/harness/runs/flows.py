@@ -42,8 +42,8 @@ from raftoral import (
 
 FLOW = "flow"
 FIRST_RETRY_S = 0.3
-ASKED = "secret-asked"
-"""The prefix of the payloads that runs send. Unlike those of callers, they are not unique."""
+ASKED = "-asked"
+"""Is in the payloads that runs send. Unlike those of callers, they are not unique."""
 UNDOABLE = " undoable"
 """Marks the payload of an ask that has a compensation."""
 
@@ -297,9 +297,9 @@ def _start(name, options, parts, version):
 
 # ------------------------------------------------------------------ other runs
 def ask_payload(name, options, sender):
-    """Return the payload of the messages of an ``ask``."""
+    """Return the payload of the messages of an ``ask``. Code is stored in plain text, so it avoids `SECRET`."""
     marks = UNDOABLE * ("undo_verb" in options) + "!" * ("unwelcome" in options)
-    return f"{ASKED} {sender} {name}{marks}"
+    return f"secret{ASKED} {sender} {name}{marks}"
 
 
 def _ask_step(target, verb, payload, start):
@@ -319,7 +319,11 @@ def _ask(name, options, parts, version):
 
     The parts are the generations that a message starts. Without a ``target``, they are those of a child.
     """
-    payload, booked, start = ask_payload(name, options, (yield from ThisRun(f"{name}-me")).id), [], {}
+    payload, booked, start = (
+        ask_payload(name, options, (yield from ThisRun(f"{name}-me")).id),
+        [],
+        {},
+    )
     if parts and "target" not in options:
         booked = yield from _book_input(name, options, version)
         child = _child(StartWorkflow, name, options, parts, booked)
@@ -327,7 +331,10 @@ def _ask(name, options, parts, version):
     else:
         target = RunRef(options.get("target", "nobody"))
         if parts:
-            start = {"start": FLOW, "input": [[["generation", "g", {}, each] for each in parts], []]}
+            start = {
+                "start": FLOW,
+                "input": [[["generation", "g", {}, each] for each in parts], []],
+            }
     for verb in options.get("verbs", "a"):
         step = _ask_step(target, verb, payload, start)
         if "undo_verb" in options and verb not in ("cancel", "result"):

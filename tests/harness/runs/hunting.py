@@ -19,7 +19,7 @@ HUNT_S = 300
 def hunt(bug, first, seconds=HUNT_S):
     """Return the number of stories played, and the first seed whose story breaks the law only with the bug, or None."""
     deadline, played = time.process_time() + seconds, 0
-    for seed in itertools.count(first):
+    for seed in itertools.count(first + bug.first):
         if time.process_time() > deadline:
             break
         story = generate(seed)

@@ -54,8 +54,9 @@ from raftoral.runtime.history import streams as stream_reading
 from raftoral.runtime.operations import cluster, runs
 from raftoral.runtime.operations.deletion import Delete
 from raftoral.runtime.operations.schedules import PauseSchedule, ShowSchedule
-from tests.harness.runs import regressions
+from tests.harness.runs import coordination_bugs, regressions
 from tests.harness.runs.checks.resources import LEFT_BOOKED
+from tests.harness.runs.generator import COORDINATED
 from tests.harness.sim.mutants import Mutant
 from tests.harness.sim.stack.mutants import OWNER_MUTANTS
 
@@ -69,6 +70,8 @@ class Planted(NamedTuple):
     law: str
     mutant: Mutant
     needs: str = ""
+    first: int = 0
+    """The lowest seed whose story can have those features."""
 
 
 def _bug(law, name, owner, attribute, make, needs=""):
@@ -356,6 +359,7 @@ def _skip_an_item(right):
 # fmt: off
 MUTANTS = (
     *(Planted("liveness/a run parks without a cause in the story", hang()) for hang in regressions.REGRESSIONS),
+    *(Planted(law, mutant, needs, COORDINATED) for law, needs, mutant in coordination_bugs.BUGS),
     _bug("liveness/a run stays ", "report no child's end",
          children, "report_end", _report_nothing, '"call",'),
     _handling("liveness/update gets no response", "let an update outwait its run",

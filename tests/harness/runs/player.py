@@ -120,8 +120,7 @@ class Player:
 
     async def _play(self):
         await self._start_node()
-        for number in range(len(self.story["runs"])):
-            await self.ask("start", f"r{number}", self.start_run(number))
+        await self._start_runs()
         if "schedule" in self.story:
             await self.put_schedule()
         if "retention" in self.story:
@@ -139,6 +138,11 @@ class Player:
         await agreement.check_listings(self)
         await self._collect()
         await checks.check_end(self)
+
+    async def _start_runs(self):
+        runs = self.story["runs"]
+        for number in sorted(range(len(runs)), key=lambda n: "early" not in runs[n]):
+            await self.ask("start", f"r{number}", self.start_run(number))
 
     async def _act(self, action):
         perform, can_take = actions.ACTIONS[action["do"]]

@@ -147,8 +147,9 @@ class Record:
         return [each for each in self.accepted(None, *actions) if is_within(run, each.run)]
 
     def with_start(self, run):
-        """Return the callers' messages with start that may have reached a run."""
-        return [each for each in self.accepted(run, "signal", "submit") if each.has_start]
+        """Return the callers' messages with start that may have reached a run. An update may be refused afterwards."""
+        updates = [each for each in self.requests if (each.do, each.run) == ("submit", run)]
+        return [each for each in self.accepted(run, "signal") + updates if each.has_start]
 
     def asks(self):
         """Return the steps on other runs that were sent, in all histories."""

@@ -293,8 +293,9 @@ class _Printer:
             others = {"cancel": f"cancel {target}", "result": f"await {run}"}
             return others.get(verb, f'send {run}.{verb}(value: "{payload}"){start}')
 
+        payload = ask_payload(name, options, "{self.id}").replace(ASKED, "{label[:0]}" + ASKED)
         for verb in options.get("verbs", "a"):
-            lines.append(step(verb, ask_payload(name, options, "{self.id}")))
+            lines.append(step(verb, payload))
             if "undo_verb" in options and verb not in ("cancel", "result"):
                 lines[-1] += f" compensate {step(options['undo_verb'], ASKED)}"
         return lines

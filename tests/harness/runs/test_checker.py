@@ -15,13 +15,14 @@ from raftoral import errors
 from raftoral.replay.history import Event
 from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
+from tests.harness.runs.generator import COORDINATED
 from tests.harness.runs.mutants import MUTANTS
 from tests.harness.runs.player import play
 from tests.harness.runs.surface import surface
 from tests.harness.sim.mutants import planted
 
-SEEDS = range(300)
-MORE_SEEDS = range(300, 700)
+SEEDS = [*range(300), *range(COORDINATED, COORDINATED + 30)]
+MORE_SEEDS = [seed for n in range(400) for seed in (300 + n, COORDINATED + 30 + n)]
 """Played only while a rare option is still unused, since any change of the generator changes all stories."""
 
 REGRESSIONS = [
@@ -85,8 +86,8 @@ def test_stories_use_all_that_is_public(totals):
     """Every effect, call, optional parameter, literal value and kind of event succeeds in a story, or is exempt."""
     unused = {each for each in surface() if not any(_is_below(each, name) for name in EXEMPT)}
     unused -= totals.used.keys()
-    for first in MORE_SEEDS[::20] if unused else ():
-        if not (unused := unused - play_seeds(range(first, first + 20)).used.keys()):
+    for first in range(0, len(MORE_SEEDS), 20) if unused else ():
+        if not (unused := unused - play_seeds(MORE_SEEDS[first : first + 20]).used.keys()):
             break
     assert not unused, " ".join(sorted(unused))
 
@@ -142,7 +143,7 @@ def test_every_law_has_a_planted_bug():
 
 def test_every_bug_can_be_planted():
     """A renamed function would otherwise go unnoticed until `make mutants`."""
-    for _, mutant, _ in MUTANTS:
+    for _, mutant, *_ in MUTANTS:
         right = getattr(mutant.owner, mutant.attribute)
         with planted(mutant):
             assert getattr(mutant.owner, mutant.attribute) is not right

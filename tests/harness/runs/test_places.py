@@ -18,7 +18,7 @@ from tests.harness.runs import rwf_printer
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.comparison import DIFFER
 from tests.harness.runs.flows import KINDS
-from tests.harness.runs.generator import generate
+from tests.harness.runs.generator import COORDINATED, generate
 from tests.harness.runs.places import PLACES, as_rwf, in_world, on_cluster, on_real_node
 from tests.harness.runs.player import play
 from tests.harness.runs.rwf_printer import printed
@@ -56,7 +56,7 @@ def check(record):
 def test_fixed_seeds_keep_the_laws_and_agree(place):
     """Most comparisons reach the end of their runs, so the law of agreement has something to judge."""
     ends = Counter()
-    for seed in SEEDS[place]:
+    for seed in (*SEEDS[place], COORDINATED, COORDINATED + 1):
         check(record := PLACES[place](generate(seed)))
         ends += record.comparisons
     assert ends["same"] > ends.total() / 2, ends
@@ -167,7 +167,7 @@ def test_every_statement_of_the_language_is_printed():
     """Each statement, and each clause of `compute`, is in a story of the fixed seeds or exempt, and not both."""
     language = {*f"{ast.Stmt} | {ast.Clause}".split(" | ")}
     missing = set(language)
-    for seed in range(60):
+    for seed in (*range(60), *range(COORDINATED, COORDINATED + 15)):
         source = Source.from_bytes("story.rwf", printed(generate(seed), 1).encode())
         missing -= {*_kinds_in(parse(source, Diagnostics()))}
     assert missing == UNPRINTED.keys()

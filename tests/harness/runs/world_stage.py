@@ -144,7 +144,7 @@ class _Calls:
 
     async def update(self, run, name, payload, *, returns, id="", **start):
         id = self.world().update(run, name, payload, update_id=id, **start)
-        while stored_outcome(self.world().reader, run, id) is None:
+        while stored_outcome(self.world().reader, run, id) is None:  # noqa: ASYNC110 - a world has no event for it
             await asyncio.sleep(0.05)
         try:
             return self._world.answer(run, id, returns)
@@ -218,8 +218,7 @@ class WorldPlayer(Player):
     async def _play(self):
         registry = self.registry(self.workflows.values())
         self.stage.node = _Calls(registry, self.services, self.stage.now)
-        for number in range(len(self.story["runs"])):
-            await self.ask("start", f"r{number}", self.start_run(number))
+        await self._start_runs()
         for action in self.story.get("actions", ()):
             await asyncio.sleep(action.get("gap", 0))
             self.node.world()

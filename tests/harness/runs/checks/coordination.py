@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 
-from raftoral import ResultExpired, RunEnded, Unanswered, UnknownRun, UpdateRefused
+from raftoral import RunEnded, Unanswered, UpdateRefused
 from raftoral.replay import history as h
 from tests.harness.runs.checks.accounting import whole_runs
 from tests.harness.runs.flows import UNDOABLE
@@ -60,7 +60,8 @@ def ids_are_received_once(record):
     sent = {(ask.target, ask.id, ask.value) for ask in record.asks()}
     for run in whole:
         receipts = record.events(run, RECEIPTS)
-        own = [each for each in receipts if each[1].startswith((ASK_ID, "submit"))]
+        prefixes = ASK_ID if record.replacements(run) else (ASK_ID, "submit")
+        own = [each for each in receipts if each[1].startswith(prefixes)]
         for message_id, times in Counter(each[1] for each in own).items():
             if times > 1:
                 yield "accounting/a message id is received twice", f"{run} {message_id}"
@@ -78,7 +79,10 @@ def _submissions(record):
         if request.do == "submit" and request.run in whole:
             by_id[request.run, request.message_id].append(request)
     for key, requests in by_id.items():
-        yield requests, _Message(record, *key)
+        # A child that a retry replaces is a new run, which knows no earlier update.
+        since = requests[0].started - record.slack_ms
+        if not any(at >= since for at in record.replacements(key[0])):
+            yield requests, _Message(record, *key)
 
 
 def _response_to(request):
@@ -90,7 +94,9 @@ def _response_to(request):
 
 
 def _denies_receipt(request):
-    return request.outcome == "refused" and not isinstance(request.value, UpdateRefused | Unanswered)
+    return request.outcome == "refused" and not isinstance(
+        request.value, UpdateRefused | Unanswered
+    )
 
 
 def responses_never_change(record):
@@ -108,7 +114,7 @@ def callers_get_true_outcomes(record):
         for request in (each for each in requests if each.outcome != "unknown"):
             since, until = request.started - record.slack_ms, request.ended + record.slack_ms
             may_be_gone = "retention" in record.story or record.inherited(request.run, "delete")
-            if may_be_gone and isinstance(request.value, ResultExpired | UnknownRun):
+            if may_be_gone and _denies_receipt(request) and not isinstance(request.value, RunEnded):
                 continue
             if isinstance(request.value, Unanswered):
                 is_true = message.abandoned_at <= until and since <= message.responded_at
@@ -127,7 +133,10 @@ def abandoned_updates_end(record):
     for (request, *_), message in _submissions(record) if record.is_exact else ():
         is_late = (request.ended or NEVER) > message.abandoned_at + PROMPT_MS
         if is_late and not record.outages:
-            yield "liveness/a caller waits for an abandoned update", f"{request.run} {request.payload}"
+            yield (
+                "liveness/a caller waits for an abandoned update",
+                f"{request.run} {request.payload}",
+            )
 
 
 def updates_with_start_are_received(record):
@@ -176,7 +185,9 @@ def _is_true(record, ask, end):
         case "signal":
             return _is_delivered(record, ask) or bool(record.replacements(ask.target))
         case "cancel":
-            return any(each.of(h.CancelRequested) for each in histories) or _ended_first(record, ask)
+            return any(each.of(h.CancelRequested) for each in histories) or _ended_first(
+                record, ask
+            )
         case "result":
             return told in [_outcome(each.status == "completed", each.value) for each in ends]
         case _:
@@ -220,6 +231,8 @@ def asks_take_effect_once(record):
                     if standing.setdefault(step, ask.id) != ask.id:
                         yield "accounting/an ask takes effect twice", f"{run} {ask.path}"
             undone = _compensated(history)
+            if any("new_keys" in each.action for each in record.inherited(run, "retry")):
+                undone |= {each.path for each in history.of(h.AskEnded) if not each.ok}
             standing = {step: each for step, each in standing.items() if step[1] not in undone}
 
 
