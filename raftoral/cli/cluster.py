@@ -97,11 +97,23 @@ ShowAll = Annotated[
 ]
 
 
+GrowTo = Annotated[
+    int | None,
+    typer.Option("--grow-to", help="Add groups until there are this many. They never merge again."),
+]
+
+
 def groups(
-    node: Url = DEFAULT_URL, show_all: ShowAll = False, why: Why = False, as_json: AsJson = False
+    node: Url = DEFAULT_URL,
+    show_all: ShowAll = False,
+    why: Why = False,
+    grow_to: GrowTo = None,
+    as_json: AsJson = False,
 ) -> None:
     """Show which nodes have which groups, and why."""
     with client(node) as http:
+        if grow_to is not None:
+            http.grow_groups(grow_to)
         view = http.status()
     from raftoral.cli import render
 

@@ -64,8 +64,13 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     """Apply an ask or its withdrawal. A refusal is temporary, since any other one is posted to the sender."""
     if context.origin is None or ask.verb not in history.ASK_VERBS:
         raise UsageError("an ask comes from an outbox, and has a verb")
-    check_slot(context.txn, ask.run_id)
     group, number = context.origin
+    try:
+        check_slot(context.txn, ask.run_id, fenced=True)
+    except Refused:
+        # An ask that was handled here must not follow its target's id, and neither must its withdrawal.
+        if not outbox.has_receipt(context.txn, group, ask.withdraws or number):
+            raise
     if not outbox.record_receipt(context.txn, group, number):
         return ["ok", "seen"]
     waiter = Waiter(

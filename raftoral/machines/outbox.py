@@ -270,6 +270,11 @@ def record_receipt(txn: Transaction, group: int, number: int) -> bool:
     return True
 
 
+def has_receipt(reader: Reader, group: int, number: int) -> bool:
+    """Return whether the receipt of a message from ``group`` is stored."""
+    return reader.get(keyspace.started_by_key(group, number, "")) is not None
+
+
 def advance_watermark(context: CommandContext, command: commands.Passed) -> list[Any]:
     """Advance another group's watermark."""
     _raise_watermark(context, command.group, command.low)

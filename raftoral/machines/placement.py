@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from raftoral.ids import NO_NODE, SLOTS, NodeId
+from raftoral.ids import NO_NODE, SLOTS, GroupId, NodeId
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,6 +24,40 @@ if TYPE_CHECKING:
 def slot_of(run_id: str) -> int:
     """Return the slot, 0 to 1,023, that a run (or a schedule) belongs to."""
     return int.from_bytes(blake2b(run_id.encode(), digest_size=4).digest(), "big") % SLOTS
+
+
+@lru_cache(4)
+def chains(counts: tuple[int, ...]) -> tuple[tuple[GroupId, ...], ...]:
+    """Return the groups that each slot has belonged to, oldest first. Stored runs depend on this formula.
+
+    ``counts`` are the numbers of groups that the cluster has had. After each growth, groups differ by at most one slot.
+    A new group takes its slots from as few older ones as possible, since its ids depend on those.
+    """
+    chain = [[GroupId(1 + slot % counts[0])] for slot in range(SLOTS)]
+    for before, count in pairwise(counts):
+        share = {group: len(range(group - 1, SLOTS, count)) for group in range(1, count + 1)}
+        owned: dict[int, list[int]] = {group: [] for group in range(1, before + 1)}
+        for slot in sorted(range(SLOTS), key=lambda each: -len(chain[each])):
+            owned[chain[slot][-1]].append(slot)  # Short chains come last, and are given away first.
+        given = [slot for group, slots in owned.items() for slot in slots[share[group] :]]
+        takers = [group for group in range(before + 1, count + 1) for _ in range(share[group])]
+        for slot, group in zip(given, takers, strict=True):
+            chain[slot].append(GroupId(group))
+    return tuple(map(tuple, chain))
+
+
+def owned_slots(counts: tuple[int, ...], group: GroupId) -> bytes:
+    """Return the bitmap of the slots that a group started with."""
+    return _bitmap(group in chain for chain in chains(counts))
+
+
+def sealed_slots(counts: tuple[int, ...], group: GroupId) -> bytes:
+    """Return the bitmap of the slots whose new ids a group leaves to later ones."""
+    return _bitmap(group in chain[:-1] for chain in chains(counts))
+
+
+def _bitmap(bits: Iterable[bool]) -> bytes:
+    return sum(bit << slot for slot, bit in enumerate(bits)).to_bytes(SLOTS // 8, "little")
 
 
 def preferred_owner(run_id: RunId, nodes: Iterable[NodeId]) -> NodeId:

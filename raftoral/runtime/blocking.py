@@ -233,6 +233,7 @@ class BlockingCalls(ABC):
     queues = blocking(Calls.queues)
     set_queue = blocking(Calls.set_queue)
     set_replicas = blocking(Calls.set_replicas)
+    grow_groups = blocking(Calls.grow_groups)
     set_time_back = blocking(Calls.set_time_back)
     show_clock = blocking(Calls.show_clock)
     advance_clock = blocking(Calls.advance_clock)

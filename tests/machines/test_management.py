@@ -16,7 +16,7 @@ from raftoral.machines.cluster.management import (
     NodeForgotten,
     TopologyChanged,
 )
-from raftoral.machines.placement import preferred_owner, slot_of
+from raftoral.machines.placement import owned_slots, preferred_owner, slot_of
 from raftoral.registry import catalog
 from tests.machines.group_zero import Zero
 from tests.machines.hostile import topology
@@ -65,7 +65,7 @@ def test_every_slot_belongs_to_one_group(count: int) -> None:
     """The slot maps of the groups cover all slots, each once."""
     owned = [0] * SLOTS
     for group in range(1, count + 1):
-        bitmap = management.slots_of(GroupId(group), count)
+        bitmap = owned_slots((count,), GroupId(group))
         for slot in range(SLOTS):
             owned[slot] += bitmap[slot // 8] >> slot % 8 & 1
     assert owned == [1] * SLOTS

@@ -12,6 +12,8 @@ Keys::
     c          clock
     A          how far the clock was advanced in development
     f          the cluster's data format, unless it is the first
+    G          the number of groups after each growth (`raftoral.machines.cluster.added_groups`)
+    h/<id>     the first members of an added group
     R          the number of replicas, unless it is three
     K          the codec's fingerprint, if values are encrypted
     S          absent nodes, which have not responded for a long time
@@ -58,10 +60,17 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST, supports
-from raftoral.ids import MANAGEMENT, NO_NODE, SLOTS, GroupId, Index, Millis, NodeId
+from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, Index, Millis, NodeId
 from raftoral.machines import commands, group_time
 from raftoral.machines.base import Unreadable
-from raftoral.machines.cluster import dev_clock, encryption_keys, offers, tokens, zones
+from raftoral.machines.cluster import (
+    added_groups,
+    dev_clock,
+    encryption_keys,
+    offers,
+    tokens,
+    zones,
+)
 from raftoral.registry import accepted, catalog
 from raftoral.registry.canary import Outcomes
 from raftoral.registry.definition import Definition
@@ -136,7 +145,7 @@ Event: TypeAlias = Deployed | Amended | ClockAdvanced | TopologyChanged | NodeFo
 
 # ------------------------------------------------------------------ reading
 def cluster(reader: Reader) -> tuple[str, int] | None:
-    """Return the cluster's id and its number of execution groups; None before it is formed."""
+    """Return the cluster's id and its number of founding groups; None before it is formed."""
     data = reader.get(_CLUSTER)
     return None if data is None else _decode_cluster(data)
 
@@ -145,6 +154,12 @@ def cluster(reader: Reader) -> tuple[str, int] | None:
 def _decode_cluster(data: bytes) -> tuple[str, int]:
     name, groups = unpack_record(data)
     return name, groups
+
+
+def group_counts(reader: Reader) -> tuple[int, ...]:
+    """Return the numbers of execution groups that the cluster has had, oldest first; none before it is formed."""
+    formed = cluster(reader)
+    return () if formed is None else (formed[1], *added_groups.read(reader).counts)
 
 
 CODEC: Final = b"K"
@@ -423,19 +438,11 @@ def _fill_vacancies(
 
 
 def group_of_slot(reader: Reader, slot: int) -> GroupId:
-    """Return the execution group that owns ``slot``. Slots are assigned round robin and never move."""
+    """Return the founding group of ``slot``. `raftoral.machines.placement.chains` also has its later groups."""
     formed = cluster(reader)
     if formed is None:
         raise CorruptionError("group 0 has not formed a cluster")
     return GroupId(1 + slot % formed[1])
-
-
-def slots_of(group: GroupId, group_count: int) -> bytes:
-    """Return the bitmap of the slots that ``group`` owns."""
-    bitmap = bytearray(SLOTS // 8)
-    for slot in range(group - 1, SLOTS, group_count):
-        bitmap[slot // 8] |= 1 << slot % 8
-    return bytes(bitmap)
 
 
 # ------------------------------------------------------------------ applying
@@ -454,6 +461,14 @@ class Management:
                 case commands.SetReplicas(count):
                     _put_replicas(txn, count)
                     return ["ok"], (TopologyChanged(),)
+                case commands.AddGroups(count):
+                    return _add_groups(txn, count)
+                case commands.KnowsGroups(node_id, count):
+                    added_groups.add_aware(txn, node_id, count)
+                    return ["ok"], ()
+                case commands.Sealed(count):
+                    added_groups.finish(txn, count)
+                    return ["ok"], ()
                 case commands.Promoted(group, node_id):
                     if incoming_node(txn, group) == node_id:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
@@ -554,11 +569,11 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     name, count = form.cluster, form.groups
     formed = cluster(txn)
     if formed is not None:
-        if formed[1] == count:
+        if count in group_counts(txn):
             return ["ok", formed[0]], ()
         raise UsageError(
-            f"this cluster was created with {formed[1]} execution groups, and that number "
-            f"cannot be changed to {count}; omit --groups"
+            f"this cluster has {len(groups(txn))} execution groups, and --groups cannot change that to "
+            f"{count}; omit it. `raftoral groups --grow-to N` adds groups"
         )
     if not 1 <= count <= GROUPS_MAX:
         raise UsageError(f"a cluster has 1 to {GROUPS_MAX} execution groups, not {count}")
@@ -569,6 +584,34 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     for group in range(1, count + 1):
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record([]))
     return ["ok", name], (TopologyChanged(),)
+
+
+def check_growth(reader: Reader, count: int) -> None:
+    """Raise `UsageError` unless the cluster can have ``count`` execution groups from now on."""
+    present = len(groups(reader))
+    if not present:
+        raise UsageError("groups can be added only once the cluster is formed")
+    if not present <= count <= GROUPS_MAX:
+        raise UsageError(
+            f"this cluster has {present} execution groups, and groups never merge; ask for a total from "
+            f"{present} to {GROUPS_MAX}, not {count}"
+        ).quoting("")
+
+
+def _add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
+    """Add groups up to ``count``, and choose their members as for any vacancy."""
+    check_growth(txn, count)
+    targets = groups(txn)
+    if not (added := [*map(GroupId, range(len(targets) + 1, count + 1))]):
+        return ["ok"], ()
+    empty: dict[GroupId, list[NodeId]] = {group: [] for group in added}
+    filled = _fill_vacancies(txn, empty | targets, may_vote(txn), replicas(txn))
+    voters = {group: filled[group] for group in added}
+    _put_groups(txn, voters)
+    added_groups.add(txn, voters)
+    for node_id in sorted({*staying_nodes(txn)}.difference(may_vote(txn))):
+        _assign_learner_groups(txn, node_id, added)
+    return ["ok"], (TopologyChanged(),)
 
 
 def check_replicas(count: object) -> None:
@@ -664,7 +707,7 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
             },
         )
     if is_learner:
-        _assign_learner_groups(txn, new_id)
+        _assign_learner_groups(txn, new_id, groups(txn))
     else:
         _put_groups(txn, _fill_vacancies(txn, groups(txn), [new_id], replicas(txn)))
     return ["ok", new_id], (TopologyChanged(),)
@@ -685,12 +728,12 @@ def _is_learner(former: Node | None, remaining: list[Node]) -> bool:
     return former.learns
 
 
-def _assign_learner_groups(txn: Transaction, node_id: NodeId) -> None:
+def _assign_learner_groups(txn: Transaction, node_id: NodeId, among: Collection[GroupId]) -> None:
     """Assign an in-memory node permanently to the groups with the fewest learners.
 
     It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
-    by_group = {group: learners(txn).get(group, []) for group in groups(txn)}
+    by_group = {group: learners(txn).get(group, []) for group in among}
     share = -(-replicas(txn) * len(by_group) // len(staying_nodes(txn)))
     for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
         txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))

@@ -15,6 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import chain, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import InvalidInput, RunConflict, UnknownRun, UsageError
@@ -231,8 +232,9 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
             until = max(until, run.ended_age + run.id_retention)
         generation_counters.drop(txn, run_id)
         notes.put(txn, receipt, command.runs, until)
+        groups = chain(command.groups, repeat(0))
         for descendant, index in zip(command.descendants, command.indexes, strict=True):
-            rest = commands.DeleteDescendants(run_id, Index(index))
+            rest = commands.DeleteDescendants(run_id, Index(index), group=next(groups))
             outbox.post(context, Say(descendant, rest.encode()))
     state = UNFINISHED if retention.is_being_removed(txn, run_id) else DONE
     return ["ok", state, command.runs if earlier is None else earlier.number]

@@ -91,7 +91,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     """Start a fork, or join the one that a duplicate of the command has started."""
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)
-    check_slot(context.txn, command.run_id)
+    check_slot(context.txn, command.run_id, fenced=True)
     search.check_names(command.search)
     source = f"{command.source_id}@{command.position}"
     if command.staged:

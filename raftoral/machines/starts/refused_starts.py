@@ -112,7 +112,7 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     """Store a refused start as a failed run, unless its id is in use."""
     parent = children.parent_of(command.parent)
     starting.check_id(command.run_id, parent)
-    check_slot(context.txn, command.run_id)
+    check_slot(context.txn, command.run_id, fenced=True)
     if runs.find(context.txn, command.run_id) or purged_runs.find(context.txn, command.run_id):
         return ["ok", "known"]
     retention.check_cleared(context.txn, command.run_id)

@@ -22,11 +22,12 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from raftoral.errors import NodeStopped, Unavailable
+from raftoral.errors import NodeStopped, Unavailable, UnknownRun
 from raftoral.ids import GroupId, NodeId, RunId
 from raftoral.machines import execution
 from raftoral.machines.records import runs
 from raftoral.replay.history import Resumed, is_kind
+from raftoral.runtime.base.locating import Confirm
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -144,15 +145,28 @@ class Subscriptions:
                     for each in topics:
                         await self._subscribe(each)
                     result = await check()
+                if result is None and self._routing.locator.has_grown:
+                    await self._check_stays(topic, Confirm.IF_ABSENT)
                 return result
             except NodeStopped:
                 raise
             except Unavailable:
+                if self._routing.locator.has_grown:
+                    await self._check_stays(topic, Confirm.NEVER)
                 if needs_contact:
                     self.check_contact(topic.group)
                     if clock() >= give_up_at and not self._routing.is_here(topic.group):
                         raise  # The members that this node reaches are cut off themselves.
                 await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _check_stays(self, topic: Topic, confirm: Confirm) -> None:
+        """Raise `UnknownRun` if a topic's id has left its group, which would then never report another change."""
+        locator, (group, run_id, _) = self._routing.locator, topic
+        if locator.chain(run_id)[-1] != group and await locator.left(group, [run_id], confirm):
+            raise UnknownRun(
+                f"run {run_id!r} not found while this request waited for it; if its id was used again, "
+                "repeat the request"
+            ).quoting("")
 
     def is_cut_off(self, group: GroupId) -> bool:
         """Return whether this node has been out of contact with a group for `CUT_OFF_S`, and still is.

@@ -164,7 +164,7 @@ class DevClock:
     async def _time_to_next_timer(self, run_id: str) -> int:
         """Return the milliseconds until just after the next timer of a run or of one of its descendants."""
         checked_id = runs.check_known_id(run_id)
-        group = self._routing.group_of(checked_id)
+        group = await self._routing.find_group(checked_id)
         run = await self._lookup.find(group, checked_id)
         at = await self._timers.next_of(checked_id)
         if at is None:

@@ -62,7 +62,7 @@ class Asks:
         if not request.start:
             data = await self.requests.validate_payload(target, ask.verb, request.name, value, None)
             return ask_delivery.command_for(request, data, None)
-        self.routing.check_room(self.routing.group_of(target))
+        self.routing.check_room(await self.routing.find_group(target))
         start = await self.starts.command(
             target,
             request.start,

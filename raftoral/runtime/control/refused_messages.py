@@ -14,6 +14,7 @@ from raftoral.ids import digest_of
 from raftoral.machines import outbox
 from raftoral.machines.commands import Many
 from raftoral.machines.outbox import Begin, Say
+from raftoral.machines.records import heirs
 from raftoral.machines.starts import refused_starts
 from raftoral.runtime.base.routing import refusal_of
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.outbox")
 
-RETRYABLE_CODES: Final = frozenset({"wrong_group", "unavailable"})
+RETRYABLE_CODES: Final = frozenset({"wrong_group", "unavailable", heirs.MOVED})
 """Refusal codes after which a message is delivered again."""
 
 
@@ -61,7 +62,7 @@ async def record(
 
 async def _propose(routing: Routing, command: RefuseStart) -> RaftoralError | None:
     """Propose a record, and return its permanent refusal, if any."""
-    to = routing.group_of(command.run_id)
+    to = await routing.find_group(command.run_id)
     response = (await routing.propose(to, Many([command.encode()]).encode()))[1][0]
     if response[0] == "ok":
         return None

@@ -59,7 +59,7 @@ class UpdateOutcomes:
         Pass its ``outcome`` if that is known. Raises `UpdateRefused`, `Unanswered`, `RunEnded` or `TimeoutError`.
         """
         release_early()
-        clock, group = asyncio.get_running_loop().time, self._routing.group_of(run_id)
+        clock, group = asyncio.get_running_loop().time, await self._routing.find_group(run_id)
         deadline = math.inf if timeout is None else clock() + timeout
         # A refusal may have followed an acceptance.
         if outcome is None or (until_accepted and not outcome.ok):
@@ -112,7 +112,7 @@ class UpdateOutcomes:
 
     async def _serve(self, run_id: str, update_id: str, until_accepted: bool = False) -> Value:
         checked_id = runs.check_known_id(run_id)
-        group = self._routing.group_of(checked_id)
+        group = await self._routing.find_group(checked_id)
         await self._lookup.find_latest(group, checked_id)
         outcome = await self._read(group, checked_id, update_id, until_accepted)
         cluster_format = management.cluster_format(self._routing.topology)

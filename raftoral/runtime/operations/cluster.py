@@ -96,6 +96,15 @@ class SetReplicas(Operation[None], route="PUT /v1/replicas", scope="admin"):
     replicas: Annotated[int, Kind(_check_replicas, int)]
 
 
+class GrowGroups(Operation[None], route="PUT /v1/groups", scope="admin"):
+    """Add execution groups until there are `count`, and wait until they take new runs. Groups never merge."""
+
+    slow = True
+
+    count: Annotated[int, arguments.whole(1, 256)]
+    wait: bool = True
+
+
 class SetTimeBack(
     Operation[int], route="POST /v1/time/back", scope="admin", response=responses.TimeSetBack
 ):

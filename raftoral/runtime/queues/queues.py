@@ -62,7 +62,7 @@ class Queues:
             compared=compared,
             fair=queue.fair,
         )
-        await self._routing.propose(self._routing.group_of(queue.name), command.encode())
+        await self._routing.propose(self._routing.founding_group(queue.name), command.encode())
 
 
 def _view(queue: queues.Queue) -> QueueView:

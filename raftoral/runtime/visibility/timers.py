@@ -66,8 +66,8 @@ class Timers:
             yield run.id
             if "/" not in run.id or (parent := parent_of(run.parent)) is None:
                 return
-            state = self._routing.state(self._routing.group_of(parent.id))
-            run = runs.find(state, RunId(parent.id))
+            group = self._routing.locator.holder(parent.id)
+            run = None if group is None else runs.find(self._routing.state(group), RunId(parent.id))
 
     async def _of_run(self, group: GroupId, run: runs.Run) -> list[DueView]:
         executor = self._executors[group]

@@ -78,7 +78,9 @@ class Journey(StackCluster):
         self.events.run(STARTED_S)
         engine = self.engine_of(self.nodes[NodeId(1)])
         assert engine is not None
-        self.leader = engine.services.routing.owner_of_new(RUN)
+        self.leader = engine.services.routing.owner_of_new(
+            RUN, engine.services.routing.group_of(RUN)
+        )
 
     def registry(self) -> Registry:
         """Return the application of each node."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import pytest
@@ -89,6 +90,8 @@ class FakeRouting:
         self.node = node
         self._net = net
         self.handlers: dict[str, Callable[..., Awaitable[Any]]] = {}
+
+    locator = SimpleNamespace(has_grown=False)
 
     def is_here(self, _group: GroupId) -> bool:
         """Node 1 is no member."""

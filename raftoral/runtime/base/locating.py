@@ -1,0 +1,197 @@
+"""Finds the group of an id whose slot has passed to an added group (`raftoral.machines.records.heirs`).
+
+The id is in the first group of its slot's *chain* that it has not left. "Left" is final, so any replica may say it,
+and it is cached. "Stays" needs a read barrier, and is kept only for the rest of one request (`Locator.run`).
+
+Invariant: a location was true at some moment during the request. If the id leaves afterwards, no run had it at that
+moment, so "not found" is still a correct result. The group refuses to create it, and the request starts again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, defaultdict
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raftoral.errors import Unavailable
+from raftoral.ids import GroupId, RunId
+from raftoral.machines.cluster import management
+from raftoral.machines.placement import chains, slot_of
+from raftoral.machines.records import heirs, runs
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.values import Value
+
+T = TypeVar("T")
+
+CACHED_IDS_MAX: Final = 10_000
+IDS_PER_CALL: Final = 200
+ATTEMPTS_MAX: Final = 10
+"""How often a request is started. Each further attempt takes another seal or purge at that very moment."""
+
+
+class Unlocated(Exception):
+    """A group has refused an id that has left it, or `Routing.group_of` would have to ask for ``run_ids``.
+
+    `Locator.run` handles it. It is no `RaftoralError`, so that no handler mistakes it for a failure and waits.
+    """
+
+    def __init__(self, *run_ids: str) -> None:
+        super().__init__(*run_ids)
+        self.run_ids = run_ids
+
+
+class Confirm(IntEnum):
+    """When a replica needs a read barrier to say that an id stays. The values are sent to peers."""
+
+    ALWAYS = 0
+    IF_ABSENT = 1
+    """For a read that may be stale: only if the replica has no such run."""
+    NEVER = 2
+    """For a hint. An id also counts as staying in a group that does not respond."""
+
+
+class Locator:
+    """Locates ids for one node. All methods must be called on the node's loop."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self.counts: tuple[int, ...] = ()
+        """The numbers of groups that the cluster has had."""
+        self.has_grown = False
+        self._left: OrderedDict[str, GroupId] = OrderedDict()
+        """For recent ids, the last group that they are known to have left. Groups ascend along a chain."""
+        self._located: dict[object, dict[str, GroupId]] = {}
+        """The locations of each request, by its task. Other tasks may outlive it, so they inherit nothing."""
+
+    def refresh(self) -> bool:
+        """Read the numbers of groups again; return whether groups were added."""
+        before, self.counts = self.counts, management.group_counts(self._routing.topology)
+        self.has_grown = len(self.counts) > 1
+        return self.has_grown and before != self.counts
+
+    # -------------------------------------------------------------- without asking
+    def chain(self, run_id: str) -> tuple[GroupId, ...]:
+        """Return the groups that may have an id, oldest first."""
+        if not self.has_grown or not heirs.may_leave(run_id):
+            return (self._routing.founding_group(run_id),)
+        return chains(self.counts)[slot_of(run_id)]
+
+    def remaining(self, run_id: str) -> list[GroupId]:
+        """Return an id's chain without the groups that it is known to have left."""
+        return self._after(run_id, self._left.get(run_id, 0))
+
+    def _after(self, run_id: str, group: int) -> list[GroupId]:
+        return [each for each in self.chain(run_id) if each > group]
+
+    def note_left(self, run_id: str, group: GroupId) -> None:
+        """Remember that an id has left a group, and all earlier ones of its chain."""
+        if self._after(run_id, group):
+            self._left[run_id] = max(group, self._left.pop(run_id, group))
+            if len(self._left) > CACHED_IDS_MAX:
+                self._left.popitem(last=False)
+
+    def known(self, run_id: str) -> GroupId | None:
+        """Return the group of an id, or None if that takes a look-up."""
+        if self._located and (group := self._of_request().get(run_id)):
+            return group
+        first, *later = self.remaining(run_id)
+        return None if later else first
+
+    def holder(self, run_id: str) -> GroupId | None:
+        """Return the group whose replica on this node has a run, if any. It may be stale."""
+        routing = self._routing
+        for group in reversed(self.chain(run_id)):
+            if routing.is_here(group) and runs.find(routing.state(group), RunId(run_id)):
+                return group
+        return None
+
+    # -------------------------------------------------------------- requests
+    async def run(
+        self, work: Callable[[], Awaitable[T]], known: Mapping[str, GroupId] | None = None
+    ) -> T:
+        """Run ``work`` as one request, and again after `Unlocated`, as if its caller had resent it."""
+        task = asyncio.current_task()
+        outer = self._located.get(task)
+        located = self._located[task] = dict(known or {})
+        try:
+            for _ in range(ATTEMPTS_MAX):
+                try:
+                    return await work()
+                except Unlocated as needed:
+                    run_ids = needed.run_ids
+                if run_ids:
+                    await self.locate(run_ids)
+                else:
+                    located.clear()
+        finally:
+            if outer is None:
+                del self._located[task]
+            else:
+                self._located[task] = outer
+        raise Unavailable("this node has not learned of the cluster's new groups yet; try again")
+
+    def _of_request(self) -> dict[str, GroupId]:
+        return self._located.get(asyncio.current_task(), {})
+
+    # -------------------------------------------------------------- look-ups
+    async def locate(
+        self, run_ids: Iterable[str], confirm: Confirm = Confirm.ALWAYS
+    ) -> dict[str, GroupId]:
+        """Return the group that has each id, or would create it."""
+        if not self.has_grown:
+            return {each: self._routing.founding_group(each) for each in run_ids}
+        found = {each: self.remaining(each)[0] for each in run_ids}
+        pending = [*found]
+        while pending:
+            asked = defaultdict[GroupId, list[str]](list)
+            for run_id in pending:
+                if self._after(run_id, found[run_id]):
+                    asked[found[run_id]].append(run_id)
+            calls = [self.left(group, ids, confirm) for group, ids in asked.items()]
+            left = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
+            pending = [run_id for ids in left for run_id in ids]
+            for run_id in pending:
+                self.note_left(run_id, found[run_id])
+                found[run_id] = self._after(run_id, found[run_id])[0]
+        if confirm is Confirm.ALWAYS:
+            self._of_request().update(found)
+        return found
+
+    async def by_group(
+        self, run_ids: Iterable[str], confirm: Confirm = Confirm.ALWAYS
+    ) -> dict[GroupId, list[str]]:
+        """Return ids by their groups."""
+        grouped: dict[GroupId, list[str]] = {}
+        for run_id, group in (await self.locate(run_ids, confirm)).items():
+            grouped.setdefault(group, []).append(run_id)
+        return grouped
+
+    async def left(self, group: GroupId, run_ids: list[str], confirm: Confirm) -> list[str]:
+        """Return those of the ids that have left a group."""
+        left = []
+        try:
+            for start in range(0, len(run_ids), IDS_PER_CALL):
+                body: list[Any] = [group, run_ids[start : start + IDS_PER_CALL], confirm.value]
+                left += await self._routing.call_any(group, "run.left", self.serve_left, body)
+        except Unavailable:
+            if confirm is not Confirm.NEVER:
+                raise
+        return left
+
+    async def serve_left(self, group: GroupId, run_ids: list[RunId], confirm: int) -> Value:
+        """Return the ids that have left a local group."""
+        routing = self._routing
+        routing.check_here([group])
+        state = routing.state(group)
+        staying = {each for each in run_ids if not heirs.has_left(state, each)}
+        if confirm != Confirm.NEVER and any(
+            confirm == Confirm.ALWAYS or runs.find(state, each) is None for each in staying
+        ):
+            await routing.barrier(group)
+            staying = {each for each in staying if not heirs.has_left(routing.state(group), each)}
+        return [each for each in run_ids if each not in staying]

@@ -1,0 +1,154 @@
+"""Adds execution groups to a running cluster.
+
+1. Group 0 commits `AddGroups`. The first members of each new group bootstrap it.
+2. Each node syncs that to its disk, and reports it with `KnowsGroups`.
+3. Once all have, and the new groups work, group 0's leader has each older group `Seal` the slots that it gives away.
+4. It commits `Sealed`.
+
+So no id reaches a new group while any node does not know of that group. Each step is idempotent and derived from
+group 0, so any leader continues it.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import Unavailable, UsageError
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.ids import MANAGEMENT, Index, Term
+from raftoral.machines import placement
+from raftoral.machines.cluster import added_groups, management
+from raftoral.machines.commands import AddGroups, KnowsGroups, OwnSlots, Seal, Sealed
+from raftoral.raft.messages import ConfState, SnapshotMeta
+from raftoral.runtime.base.tasks import BackgroundTasks, poll_until
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.ids import GroupId
+    from raftoral.kv import Reader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.storage.base import NodeStore
+    from raftoral.values import Value
+
+log = logging.getLogger("raftoral.manager")
+
+WAIT_S: Final = 50.0
+"""How long a request waits for the new groups to take ids."""
+
+
+def bootstrap_state(routing: Routing, store: NodeStore, group: GroupId) -> SnapshotMeta | None:
+    """Return the state with which this node starts an added group; None unless it is a first member that never has."""
+    first = added_groups.first_members(routing.topology, group)
+    # A term outlives the data, so a node that returns to a group does not bootstrap it again.
+    if routing.node not in first or store.group(group).initial_state()[0].term:
+        return None
+    return SnapshotMeta(Index(1), Term(1), ConfState(tuple(first)))
+
+
+def unaware_nodes(topology: Reader) -> list[management.Node]:
+    """Return the nodes that the growth in progress waits for."""
+    record = added_groups.read(topology)
+    nodes = () if record.is_sealed else management.nodes(topology)
+    return [each for each in nodes if each.id not in record.aware]
+
+
+def _unstarted_groups(topology: Reader) -> list[GroupId]:
+    groups = management.groups(topology)
+    return [each for each in groups if management.last_placement(topology, each) is None]
+
+
+def progress(topology: Reader) -> str:
+    """Say what the growth in progress waits for; return an empty string if there is none."""
+    if added_groups.read(topology).is_sealed:
+        return ""
+    if nodes := unaware_nodes(topology):
+        return f"waiting for {_names(nodes)} to learn of the new groups"
+    if groups := _unstarted_groups(topology):
+        return (
+            f"waiting for a leader in group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}"
+        )
+    return "waiting for the older groups to pass on their slots"
+
+
+def _names(nodes: list[management.Node]) -> str:
+    return ", ".join(f"node {each.id} ({each.name})" for each in nodes)
+
+
+class Growth:
+    """One node's part in adding groups. All methods must be called on the node's loop."""
+
+    def __init__(self, routing: Routing, host: Host) -> None:
+        self._routing = routing
+        self._host = host
+        self._tasks = BackgroundTasks(host)
+        routing.serve("node.ping", _serve_ping)
+
+    async def grow(self, count: int, *, wait: bool = True) -> None:
+        """Give the cluster ``count`` groups; see `Node.grow_groups`."""
+        routing = self._routing
+        await routing.barrier(MANAGEMENT)
+        if not routing.supports(AddGroups.tag):
+            raise UsageError(upgrade_required_message(first_format(AddGroups.tag)))
+        management.check_growth(routing.topology, count)
+        if count > len(routing.groups()):
+            routing.check_room(MANAGEMENT)
+            await self._check_nodes()
+            await routing.propose(MANAGEMENT, AddGroups(count).encode())
+            await routing.barrier(MANAGEMENT)
+        if wait:
+            await poll_until(lambda: added_groups.read(routing.topology).is_sealed, WAIT_S)
+            if pending := progress(routing.topology):
+                raise Unavailable(
+                    f"the new groups take no ids yet: the cluster is {pending}. It continues by itself; see "
+                    "`raftoral doctor`, or repeat the request to wait again"
+                ).quoting("")
+
+    async def _check_nodes(self) -> None:
+        """Raise `UsageError` unless every node responds."""
+        nodes = [*management.nodes(self._routing.topology)]
+        responses = await self._routing.call_all("node.ping", _serve_ping, [])
+        if silent := [each for each in nodes if each.id not in responses]:
+            raise UsageError(
+                f"no groups were added: every node must learn of them, and there is no response from "
+                f"{_names(silent)}. Start each, or remove it with `raftoral nodes remove {silent[0].id}`, "
+                "then try again"
+            ).quoting("")
+
+    def tick(self) -> None:
+        """Take this node's next step in an unfinished growth."""
+        topology, counts = self._routing.topology, self._routing.locator.counts
+        record = added_groups.read(topology)
+        if record.is_sealed:
+            return
+        if self._routing.node not in record.aware:
+            self._tasks.once(MANAGEMENT, "report groups", partial(self._report, counts[-1]))
+        elif self._host.groups[MANAGEMENT].raw.is_leader and not (
+            unaware_nodes(topology) or _unstarted_groups(topology)
+        ):
+            self._tasks.once(MANAGEMENT, "seal slots", partial(self._seal, counts))
+
+    async def _report(self, count: int) -> None:
+        self._host.sync()  # After a crash, this node must not route by fewer groups.
+        await self._routing.propose(MANAGEMENT, KnowsGroups(self._routing.node, count).encode())
+
+    async def _seal(self, counts: tuple[int, ...]) -> None:
+        """Seal the slots of the older groups, once each group has shown that it commits and has its own."""
+        routing = self._routing
+        groups = routing.groups()[: counts[-1]]
+        for group in groups:
+            await routing.propose(group, OwnSlots(placement.owned_slots(counts, group)).encode())
+        for group in groups:
+            if any(bitmap := placement.sealed_slots(counts, group)):
+                await routing.propose(group, Seal(bitmap).encode())
+        await routing.propose(MANAGEMENT, Sealed(counts[-1]).encode())
+        log.info("all %d execution groups take new runs", counts[-1])
+
+    def close(self) -> None:
+        """Cancel the step in flight."""
+        self._tasks.close()
+
+
+async def _serve_ping() -> Value:
+    return []
