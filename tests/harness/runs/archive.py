@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from contextlib import suppress
 
 from raftoral import NodeStopped, ResultExpired, Unavailable, UnknownRun
+from tests.harness.runs.reading import first_generation
 from tests.harness.runs.record import EXPIRED, is_within
 
 EVERY_S = 1
@@ -55,7 +57,7 @@ class Archive:
         player = self._player
         if (view := await player.show(run)) is None:
             return
-        for generation in range(view.generation + view.ended):
+        for generation in range(first_generation(view), view.generation + view.ended):
             if (run, generation) not in self.exports:
                 with suppress(UnknownRun, ResultExpired):
                     history = await player.node.history(run, generation=generation)
@@ -68,9 +70,16 @@ class Archive:
         """Add to a record the runs and generations that the node no longer has."""
         for run, view in self._views.items():
             record.views.setdefault(run, view)
-            record.histories.setdefault(run, [EXPIRED] * (view.generation + 1))
+            record.histories.setdefault(
+                run, [EXPIRED] * (view.generation + 1 - first_generation(view))
+            )
+        replaced = defaultdict(list)
         for (run, generation), export in self.exports.items():
             history = self._player.decode(export)
             record.exported.append((run, history))
-            if record.histories[run][generation : generation + 1] == [EXPIRED]:
-                record.histories[run][generation] = history
+            if (at := generation - first_generation(record.views[run])) < 0:
+                replaced[run].append(history)
+            elif record.histories[run][at : at + 1] == [EXPIRED]:
+                record.histories[run][at] = history
+        for run, histories in replaced.items():
+            record.histories[run][:0] = [*histories, EXPIRED]

@@ -61,9 +61,30 @@ class _Coordination:
         for _ in range(random.randint(1, 4)):
             # `reuse_id` must stay the last action, and the only one that starts an id again.
             actions.insert(random.randrange(len(actions) or 1), self.action())
-        if self.maybe(0.4) and "id_retention" not in story:
+        if is_aimed := self.maybe(0.4):
+            self.interrupt_an_ask(hosts[0])
+        if self.maybe(0.7 if is_aimed else 0.4) and "id_retention" not in story:
             hosts[0].append(self.tree("work", {"script": ["no"]}))
             actions += [{"do": "retry", "patient": True, "who": random.randrange(2)} for _ in "12"]
+
+    def interrupt_an_ask(self, generation):
+        """Start a run with a booking and messages that their target takes slowly, and act while one is open.
+
+        Independent draws rarely do this. After the booking is compensated, a retry drops all of these steps.
+        """
+        random = self.random
+        options = {"verbs": random.choice((["l", "a"], ["a", "l"], ["l", "l"]))}
+        options |= self.pick(0.6, undo_verb="a")
+        if self.maybe(0.4) and "id_retention" not in self.story:
+            options["target"] = ON_DEMAND
+        slow = [self.tree("later", {}, self.tree("work", {"takes": 1})) for _ in range(2)]
+        server = self.tree("steps", {}, *slow, self.tree("nap", {"s": 2}), self.receiver())
+        generation[3:3] = self.tree("book", {}), self.tree("ask", options, server)
+        do = random.choice(("cancel", "cancel", "terminate", "crash", "fork", "fork"))
+        action = {"do": do, "gap": random.choice((0.5, 0.5, 1, 1.5)), "at": "r0"}
+        if do == "fork":
+            action["position"] = 3 + ("cell" in generation[2])
+        self.story["actions"].insert(0, action)
 
     # -------------------------------------------------------------- trees
     def step(self):

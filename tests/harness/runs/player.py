@@ -31,6 +31,7 @@ from tests.harness.runs.archive import Archive
 from tests.harness.runs.calm import calm
 from tests.harness.runs.checks import agreement, errors
 from tests.harness.runs.flows import FLOW, V1
+from tests.harness.runs.reading import first_generation
 from tests.harness.runs.record import EXPIRED, NEVER, History, Record, Request, Violation
 from tests.harness.runs.services import Services
 from tests.harness.runs.story import dumps
@@ -158,7 +159,7 @@ class Player:
             await asyncio.sleep(1)
         targets = [run for run in targets if run in calling] or targets
         run = targets[action.get("who", 0) % len(targets)] if targets else "r0"
-        await perform(self, action, run)
+        await perform(self, action, action.get("at", run))
 
     async def _await_call(self, service):
         """Wait a while for a call of a service, and return the runs that have one in flight."""
@@ -194,7 +195,7 @@ class Player:
         for listed in await self.views():
             if view := await self.show(listed.id):
                 record.views[view.id] = view
-                generations = range(view.generation + 1)
+                generations = range(first_generation(view), view.generation + 1)
                 record.histories[view.id] = [await self.history(view.id, n) for n in generations]
                 if self.emits and view.ended:
                     with suppress(UnknownRun, ResultExpired):

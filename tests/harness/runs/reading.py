@@ -34,6 +34,11 @@ def is_unstarted(view):
     return not view.epoch and view.error is not None and view.error.name == "StartRefused"
 
 
+def first_generation(view):
+    """Return where a run's generations start. A child that replaces an expired one skips to a multiple of a million."""
+    return view.generation - view.generation % 1_000_000
+
+
 def split_item_id(item_id):
     """Return the mark of an item's stream, and the item's number."""
     mark, number = item_id.split("-")
