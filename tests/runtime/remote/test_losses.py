@@ -41,6 +41,29 @@ async def test_a_silent_worker_stops_its_steps_before_they_start_elsewhere(tmp_p
         assert len(site.started) == 3
 
 
+@in_virtual_time
+async def test_an_interruption_does_not_hide_the_loss_of_an_owner(tmp_path):
+    """Each attempt has its own number."""
+    numbers = []
+
+    @activity("work")
+    async def work() -> None:
+        numbers.append(current_attempt().attempt)
+        await asyncio.sleep(100)
+
+    async with cluster(tmp_path, stop_grace=timedelta(0)) as site:
+        first = await site.worker(work)
+        await site.client.start("one", "work", [], id="r")
+        await eventually(lambda: numbers)
+        await first.stop(0)
+        await site.worker(work)
+        await eventually(lambda: len(numbers) == 2)
+        await site.stop(0)
+        await site.add(0, registry=app())
+        await eventually(lambda: len(numbers) == 3)
+    assert numbers == [1, 2, 3]
+
+
 @pytest.mark.long
 @in_virtual_time
 async def test_five_lost_workers_in_a_row_park_a_run(tmp_path):
