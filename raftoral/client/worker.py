@@ -23,7 +23,7 @@ from raftoral.client.network import resolve
 from raftoral.client.wire import DEFAULT_URL, TransportWire
 from raftoral.client.work_calls import DatabaseClient, WorkCalls
 from raftoral.errors import Forbidden, RaftoralError, UsageError
-from raftoral.registry.app import Registry
+from raftoral.groups.clock import SystemClock
 from raftoral.runtime.base.encryption import PrivateLogs
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.activities.processes import MAIN
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping, Sequence
 
     import httpx
+
+    from raftoral.registry.app import Registry
 
 log = logging.getLogger("raftoral.remote")
 
@@ -77,7 +79,7 @@ class Worker:
         proxy: str | None = None,
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
-        if not (isinstance(registry, Registry) and registry.activities):
+        if not getattr(registry, "activities", None):
             raise UsageError("a worker needs a Registry with at least one activity")
         if type(slots) is not int or not 1 <= slots <= SLOTS_MAX:
             raise UsageError(
@@ -222,6 +224,7 @@ class Worker:
             None,
             self._max_calls,
         )
+        attempts.boottime = SystemClock().boottime
         self._taker = Taker(
             self.registry,
             attempts,

@@ -27,7 +27,7 @@ from raftoral.runtime.execution.remote.protocol import POOLS
 from raftoral.runtime.execution.remote.taken import TakenJob
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
+    from collections.abc import Callable, Coroutine, Sequence
 
     from raftoral.runtime.execution.remote.taker import Taker
 
@@ -49,7 +49,9 @@ STALLED_S: Final = 0.5
 class Link:
     """The session with one owner. Call all methods on the taker's loop."""
 
-    def __init__(self, taker: Taker, owner: int) -> None:
+    def __init__(self, taker: Taker, owner: int, clock: Callable[[], float]) -> None:
+        """``clock`` measures the leases of the session and of permits."""
+        self.clock = clock
         self.taker, self.owner, self.loop = taker, owner, taker.attempts.loop
         self.session = ""
         self.jobs: dict[int, TakenJob] = {}
@@ -66,7 +68,7 @@ class Link:
         self._due = asyncio.Event()
         self._lease_s = 0.0
         self._used_at = self.loop.time()
-        self._until = self._used_at + OPEN_S
+        self._until = clock() + OPEN_S
         self._exchanging_since = math.inf
         self._tasks: list[asyncio.Task[None]] = []
         self._spawn(self._run())
@@ -140,7 +142,7 @@ class Link:
     # -------------------------------------------------------------- the lease
     async def _watch(self) -> None:
         while True:
-            now = self.loop.time()
+            now = self.clock()
             ends = [self._until, *(each.permitted_until for each in self.jobs.values())]
             await asyncio.sleep(min([TICK_S, *(end - now + 0.001 for end in ends if end > now)]))
             self._check_lease()
@@ -149,7 +151,7 @@ class Link:
             self.wake()
 
     def _check_lease(self) -> None:
-        if self.loop.time() >= self._until:
+        if self.clock() >= self._until:
             raise SessionEnded(
                 "it has not responded within the lease. If an activity here holds the GIL, declare it with "
                 "process=True; otherwise check that node and the network"
@@ -161,7 +163,7 @@ class Link:
         """Repeat a request until it has a response. Return that, and when the request was last sent."""
         data = pack_record(request)
         while True:
-            sent_at = self.loop.time()
+            sent_at = self.clock()
             try:
                 response = await self.taker.call(self.owner, kind, data, wait_s)
             except (SessionEnded, *REFUSALS):
@@ -199,7 +201,7 @@ class Link:
     def _start(self, order: protocol.Run, permitted_until: float) -> None:
         taker, known = self.taker, self._known.pop(order.job, {})
         activity = taker.activities[order.request.activity]
-        if taker.is_draining or self.loop.time() >= permitted_until:
+        if taker.is_draining or self.clock() >= permitted_until:
             self.send(protocol.Interrupted(order.job, "withdrawn"))
             self.send(protocol.Exit(order.job))
             return
@@ -263,7 +265,7 @@ class Link:
             self._receive(response, sent_at)
             self.taker.wake()
             has_news = self._news.has_orders or self._news.serial > before.serial + 1
-            is_early = self.loop.time() - sent_at < POLL_S
+            is_early = self.clock() - sent_at < POLL_S
             empty = (
                 empty + 1
                 if wait_s and is_early and not has_news and self._news.backlog == before.backlog

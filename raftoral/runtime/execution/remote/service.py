@@ -246,7 +246,7 @@ class RemoteSteps:
                 processes=self._config.activity_processes,
                 idle_s=IDLE_S,
             )
-        self.taker.connect(owner)
+        self.taker.connect(owner, is_own=owner == self._routing.node)
 
     async def _call_as_taker(self, owner: int, kind: str, data: bytes, wait_s: float) -> bytes:
         node = self._routing.node

@@ -58,7 +58,7 @@ class TakenJob:
         self.permitted_until = math.inf
         self._link, self._sink = link, attempts.sink
         self._function_name = getattr(activity.function, "__qualname__", None)
-        self._started_at = link.loop.time()
+        self._started_at = link.clock()
         self._is_awaited = True
         self._has_ended = self.has_exited = self._is_closed = False
         self._blocked_parts: list[str] = []
@@ -115,7 +115,7 @@ class TakenJob:
         if self._has_ended:
             return
         self._report_heartbeat()
-        if self._link.loop.time() >= self.permitted_until:
+        if self._link.clock() >= self.permitted_until:
             self.abandon("permit")
         elif self._blocked_parts:
             self.attempt.end_if_blocked(self._blocked_parts)
@@ -210,7 +210,7 @@ class TakenJob:
     # -------------------------------------------------------------- `ResultAccess`
     def age(self) -> float:
         """Return the seconds since this process received the job."""
-        return self._link.loop.time() - self._started_at
+        return self._link.clock() - self._started_at
 
     def is_abandoned(self) -> bool:
         """Return whether the attempt has ended, although its thread may still run."""

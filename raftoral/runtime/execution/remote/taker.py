@@ -58,10 +58,11 @@ class Taker:
         """Called before the first job of an owner that encrypts its values."""
         self._unique = unique
 
-    def connect(self, owner: int) -> None:
-        """Open a session with a node, unless there is one."""
+    def connect(self, owner: int, *, is_own: bool = False) -> None:
+        """Open a session with a node, unless there is one. A suspend uses up its lease, unless it ``is_own``."""
         if owner not in self.links and not self.is_draining:
-            self.links[owner] = Link(self, owner)
+            clock = self.attempts.loop.time if is_own else self.attempts.boottime
+            self.links[owner] = Link(self, owner, clock)
 
     def opening(self) -> protocol.Open:
         """Return the request for a new session."""
@@ -122,7 +123,9 @@ class Taker:
                     self.name,
                 )
                 self.attempts.interrupt(attempt)
-            await poll_until(lambda: all(job.attempt.over for job in self.jobs()), linger_s)
+            await poll_until(
+                lambda: all(job.attempt.over or job.has_exited for job in self.jobs()), linger_s
+            )
             for job in self.jobs():
                 job.abandon()
             for link in [*self.links.values()]:
