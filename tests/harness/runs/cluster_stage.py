@@ -115,9 +115,7 @@ class Member:
 
         async def main():
             engine = self.engine = Engine(config, registry, loop, environment)
-            attempts, settle = engine._attempts, engine._attempts.settle_part
-            attempts.threads.pools = threads
-            attempts.settle_part = lambda *part: threads.blocking(settle(*part))
+            threads.serve(engine._attempts)
             cluster.network.join(transport)
             try:
                 await engine.start()
@@ -293,7 +291,7 @@ class ClusterStage:
 
     def block(self, seconds):
         """Sleep in the thread of a plain activity."""
-        (threads,) = [each.threads for each in self.members if hasattr(each.threads._local, "turn")]
+        (threads,) = [each.threads for each in self.members if each.threads.is_current]
         threads.sleep(seconds)
 
     def stored(self):

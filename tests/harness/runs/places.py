@@ -18,6 +18,7 @@ from tests.harness.runs.real_stage import RealPlayer, RealStage
 from tests.harness.runs.record import Violation
 from tests.harness.runs.rwf_player import RwfPlayer
 from tests.harness.runs.story import dumps, trees
+from tests.harness.runs.worker_stage import WorkerPlayer, WorkerStage
 from tests.harness.runs.world_stage import WorldPlayer, WorldStage
 
 LATENESS = ("limits/a timer is late", "outlasts its")
@@ -43,6 +44,11 @@ def _without_bugs(story):
 def on_cluster(story):
     """Play a story on three simulated nodes that crash. Its text seeds the faults."""
     return _agreed(play(story, ClusterStage(crc32(dumps(story).encode())), ClusterPlayer))
+
+
+def on_workers(story):
+    """Play a story on three simulated nodes whose activities are all on workers."""
+    return _agreed(play(story, WorkerStage(crc32(dumps(story).encode())), WorkerPlayer))
 
 
 def in_slices(story):
@@ -114,6 +120,7 @@ def on_real_node(story):
 PLACES = {
     "node": play,
     "cluster": on_cluster,
+    "workers": on_workers,
     "slices": in_slices,
     "edits": with_edits,
     "rolling": with_rolling_edits,

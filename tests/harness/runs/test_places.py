@@ -28,6 +28,7 @@ from tests.harness.sim.stack.mutants import OWNER_MUTANTS
 
 SEEDS = {
     "cluster": range(8),
+    "workers": range(6),
     "world": [*range(30), 8_000_014, 8_000_025],
     "rwf": range(12),
     "slices": range(3, 9),

@@ -106,6 +106,21 @@ class LockstepThreads:
         """Return False: every call has its own thread."""
         return False
 
+    def serve(self, attempts):
+        """Run the plain activities of an `Attempts`."""
+        attempts.threads.pools, settle = self, attempts.settle_part
+        attempts.settle_part = lambda *part: self.blocking(settle(*part))
+
+    @property
+    def is_current(self):
+        """Whether the calling thread is one of these."""
+        return hasattr(self._local, "turn")
+
+    @property
+    def is_busy(self):
+        """Whether any thread is alive."""
+        return bool(self._turns)
+
     def _switch_to(self, turn):
         if turn in self._turns:
             turn.release()
@@ -128,7 +143,7 @@ class LockstepThreads:
         """Return ``future``, changed so that a thread can wait for its result."""
 
         def result():
-            if not future.done() and hasattr(self._local, "turn"):
+            if not future.done() and self.is_current:
                 self._suspend(
                     lambda wake: future.add_done_callback(lambda _: self._loop.call_soon(wake))
                 )
@@ -219,9 +234,8 @@ class VirtualStage:
             self, self._random.randrange, self._unique, Unwatched(1e6), wire, store
         )
         engine = Engine(node.config, registry, self._loop, machine)
-        threads = self._threads = engine._attempts.threads.pools = LockstepThreads(self._loop)
-        settle = engine._attempts.settle_part
-        engine._attempts.settle_part = lambda *part: threads.blocking(settle(*part))
+        self._threads = LockstepThreads(self._loop)
+        self._threads.serve(engine._attempts)
         try:
             await engine.start()
         except DefinitionRefused:

@@ -19,6 +19,7 @@ from tests.harness.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE
 from tests.harness.sim.stack.operating import OPERATION_MUTANTS, OPERATIONS
 from tests.harness.sim.stack.seated import SEAT_MUTANTS, SEATS
 from tests.harness.sim.stack.streaming import STREAM_MUTANTS, STREAMS
+from tests.harness.sim.stack.working import WORKER_LAYER, WORKER_MUTANTS
 from tests.harness.sim.stack.zoned import ZONE_MUTANTS, ZONES
 
 LAYERS = {
@@ -35,6 +36,7 @@ LAYERS = {
         STREAMS,
         SLICES,
         ZONES,
+        WORKER_LAYER,
     )
 }
 
@@ -55,7 +57,7 @@ def main(arguments: list[str] | None = None) -> int:
         default=CONSENSUS.name,
         help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
         "long activities under planned work; pauses, restored runs and keys; doctor under lasting faults; "
-        "more nodes than replicas; long delays and little bandwidth; streams; replays that pause; zones",
+        "more nodes than replicas; long delays and little bandwidth; streams; replays that pause; zones; workers",
     )
     parser.add_argument(
         "--spread",
@@ -76,6 +78,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned += [(each, SEATS) for each in SEAT_MUTANTS]
         planned += [(each, STREAMS) for each in STREAM_MUTANTS]
         planned += [(each, ZONES) for each in ZONE_MUTANTS]
+        planned += [(each, WORKER_LAYER) for each in WORKER_MUTANTS]
         return 0 if hunt_all(planned, 1 if asked.seed is None else seed, _say) else 1
     if asked.spread is not None:
         _say(f"seed {seed}")

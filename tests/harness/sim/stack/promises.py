@@ -19,6 +19,7 @@ from raftoral.machines.runs import listing
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
+    AttemptFailed,
     BranchesClosed,
     BranchesOpened,
     CallbackEnded,
@@ -85,6 +86,7 @@ class Promises:
         self._answers: dict[tuple[GroupId, Index], bytes] = {}
         self._stamps: dict[GroupId, tuple[Index, Millis]] = {}
         self._steps: dict[tuple[Any, ...], tuple[NodeId, bytes]] = {}
+        self._withdrawals: dict[tuple[RunId, int, str], set[int]] = {}
         self._seen: set[tuple[NodeId, RunId, int, int]] = set()
         self.started: dict[str, tuple[str, int]] = {}
         """Runs whose start was acknowledged, with workflow and input."""
@@ -125,9 +127,14 @@ class Promises:
             self._fail(
                 SETTLED_ONCE, f"{place} is {data!r:.120} on {node}, {known[1]!r:.120} on {known[0]}"
             )
+        if isinstance(event, AttemptFailed) and event.error[0] == "NotStarted":
+            self._withdrawals.setdefault((run.id, generation, event.path), set()).add(position)
         if not isinstance(event, ONCE):
             return
         path = (run.id, generation, type(event).__name__, event.path)
+        if isinstance(event, AttemptClaimed):  # A claim that was withdrawn is made again.
+            withdrawals = self._withdrawals.get((run.id, generation, event.path), ())
+            path += (sum(each < position for each in withdrawals),)
         first = self._steps.setdefault(path, (node, position.to_bytes(8, "big")))
         if first[1] != position.to_bytes(8, "big"):
             self._fail(SETTLED_ONCE, f"{path} stands at {position} and earlier")

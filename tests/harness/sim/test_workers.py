@@ -1,0 +1,59 @@
+"""Workers in the simulator, and the planted bugs that it finds there."""
+
+import gc
+from collections import Counter
+
+import pytest
+
+from tests.harness.sim.cluster import Options
+from tests.harness.sim.faults import CALM
+from tests.harness.sim.soak import hunt, quiet
+from tests.harness.sim.stack.working import WORKER_LAYER, WORKER_MUTANTS, Working
+
+pytestmark = pytest.mark.long
+
+SECONDS = 20.0
+
+
+def test_steps_keep_their_promises_under_all_faults():
+    """Seeds are run until each rare thing has happened."""
+    count = Counter()
+    for seed in range(1, 60):
+        with quiet():
+            report = Working(seed, Options(seconds=SECONDS)).run()
+        assert report.violation is None, f"seed {seed}: {report.violation}"
+        count += report.count
+        if all(count[each] for each in WORKER_LAYER.rare):
+            return
+    pytest.fail(f"never happened: {[each for each in WORKER_LAYER.rare if not count[each]]}")
+
+
+class _Lossy(Working):
+    worker_faults_per_s = silent_losses = 0
+    stops_runs = False
+
+
+def test_broken_connections_interrupt_nothing_and_a_seed_repeats():
+    """A fifth of all requests and responses is lost."""
+    digests = set()
+    for _ in range(2):
+        cluster = _Lossy(3, Options(seconds=10, faults=CALM))
+        cluster.loss = 0.2
+        with quiet():
+            report = cluster.run()
+        count = report.count
+        assert (report.violation, count["at_most_once steps interrupted"]) == (None, 0)
+        assert count["responses lost"] > count["runs completed"] > 0
+        assert {n for key, n in cluster.journal.attempts.items() if key.endswith("send")} == {1}
+        digests.add(report.digest)
+    assert len(digests) == 1
+
+
+# A violation ends the simulation at once, before the tasks of that moment have started.
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("mutant", WORKER_MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_planted_bug_is_caught(mutant):
+    """It breaks the promise that it is about."""
+    found = hunt(mutant, range(3, 100), SECONDS, WORKER_LAYER)
+    gc.collect()
+    assert found.violation.startswith(WORKER_MUTANTS[mutant])
