@@ -54,6 +54,12 @@ def _outcome(ok, value):
     return ok, value if ok else value[0]
 
 
+def _is_omitted(record, message, payload, outcome):
+    """Return whether an outcome is a due refusal that a history has omitted, beyond its share of failures."""
+    is_due = outcome == (False, "Unwelcome") and payload.endswith("!")
+    return is_due and "failures_recorded" in record.story and not message.is_received
+
+
 def ids_are_received_once(record):
     """A run receives each message id once, and only those of runs that some step has sent to it."""
     whole = dict(whole_runs(record))
@@ -82,7 +88,11 @@ def _submissions(record):
         # A child that a retry replaces is a new run, which knows no earlier update.
         since = requests[0].started - record.slack_ms
         if not any(at >= since for at in record.replacements(key[0])):
-            yield requests, _Message(record, *key)
+            message = _Message(record, *key)
+            if not any(
+                _is_omitted(record, message, each.payload, _response_to(each)) for each in requests
+            ):
+                yield requests, message
 
 
 def _response_to(request):
@@ -192,7 +202,11 @@ def _is_true(record, ask, end):
             return told in [_outcome(each.status == "completed", each.value) for each in ends]
         case _:
             is_unanswered = told == (False, "Unanswered") and message.abandoned_at != NEVER
-            return is_unanswered or told == message.response
+            return (
+                is_unanswered
+                or told == message.response
+                or _is_omitted(record, message, ask.value, told)
+            )
 
 
 def _ended_first(record, ask):
