@@ -21,6 +21,7 @@ from raftoral.cli.options import DEFAULT_URL, AsJson, Url, after_change, client,
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from raftoral.client.clients import Client
     from raftoral.runtime.views import ClusterView, GroupView
 
 
@@ -99,7 +100,9 @@ ShowAll = Annotated[
 
 GrowTo = Annotated[
     int | None,
-    typer.Option("--grow-to", help="Add groups until there are this many. They never merge again."),
+    typer.Option(
+        "--grow-to", metavar="N", help="Add execution groups until there are N. Groups never merge."
+    ),
 ]
 
 
@@ -110,11 +113,13 @@ def groups(
     grow_to: GrowTo = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show which nodes have which groups, and why."""
+    """Show which nodes have which groups, and why, or add groups.
+
+    With --grow-to, existing runs stay where they are, and new ones spread over all groups. The command waits until
+    they do. If you interrupt it, the cluster continues.
+    """
     with client(node) as http:
-        if grow_to is not None:
-            http.grow_groups(grow_to)
-        view = http.status()
+        view = http.status() if grow_to is None else _grow(http, grow_to)
     from raftoral.cli import render
 
     if as_json:
@@ -137,6 +142,23 @@ def groups(
             ],
         )
         print(view.plan)
+
+
+def _grow(http: Client, count: int) -> ClusterView:
+    """Add groups, print each step of the progress, and return the cluster once all groups take runs."""
+    from raftoral.cli import render
+
+    http.grow_groups(count, wait=False)
+    reported = ""
+    with after_change():
+        # Behind a load balancer, another node may respond, which has yet to learn of the groups.
+        while (view := http.status()).growth or len(view.groups) <= count:
+            blocked = [f"{w.text}. {w.hint}" for w in view.warnings if w.code == "growth_blocked"]
+            if (progress := next(iter(blocked), view.growth)) not in ("", reported):
+                render.line(reported := progress, sys.stderr)
+            time.sleep(0.25)
+    print(f"execution groups that take new runs: {len(view.groups) - 1}", file=sys.stderr)
+    return view
 
 
 Count = Annotated[

@@ -333,6 +333,14 @@ def last_placement(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]]
     return Index(index), [NodeId(each) for each in members]
 
 
+def unstarted_groups(reader: Reader) -> list[GroupId]:
+    """Return the added groups that have yet to report their first members. They have no runs."""
+    if added_groups.read(reader).is_sealed:
+        return []
+    added = (group for group in groups(reader) if added_groups.first_members(reader, group))
+    return [group for group in added if last_placement(reader, group) is None]
+
+
 def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     """Return an execution group's current and imminent voters, according to group 0."""
     reported = last_placement(reader, group)

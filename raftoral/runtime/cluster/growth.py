@@ -1,8 +1,8 @@
 """Adds execution groups to a running cluster.
 
-1. Group 0 commits `AddGroups`. The first members of each new group bootstrap it.
-2. Each node syncs that to its disk, and reports it with `KnowsGroups`.
-3. Once all have, and the new groups work, group 0's leader has each older group `Seal` the slots that it gives away.
+1. Group 0 commits `AddGroups`. The first members of each new group bootstrap it, and its leader reports them.
+2. Each node syncs all that to its disk, and reports it with `KnowsGroups`.
+3. Once all have, group 0's leader has each older group `Seal` the slots that it gives away.
 4. It commits `Sealed`.
 
 So no id reaches a new group while any node does not know of that group. Each step is idempotent and derived from
@@ -54,21 +54,15 @@ def unaware_nodes(topology: Reader) -> list[management.Node]:
     return [each for each in nodes if each.id not in record.aware]
 
 
-def _unstarted_groups(topology: Reader) -> list[GroupId]:
-    groups = management.groups(topology)
-    return [each for each in groups if management.last_placement(topology, each) is None]
-
-
 def progress(topology: Reader) -> str:
     """Say what the growth in progress waits for; return an empty string if there is none."""
     if added_groups.read(topology).is_sealed:
         return ""
+    if groups := management.unstarted_groups(topology):
+        names = f"group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}"
+        return f"waiting for a leader in {names}"
     if nodes := unaware_nodes(topology):
         return f"waiting for {_names(nodes)} to learn of the new groups"
-    if groups := _unstarted_groups(topology):
-        return (
-            f"waiting for a leader in group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}"
-        )
     return "waiting for the older groups to pass on their slots"
 
 
@@ -120,13 +114,11 @@ class Growth:
         """Take this node's next step in an unfinished growth."""
         topology, counts = self._routing.topology, self._routing.locator.counts
         record = added_groups.read(topology)
-        if record.is_sealed:
+        if record.is_sealed or management.unstarted_groups(topology):
             return
         if self._routing.node not in record.aware:
             self._tasks.once(MANAGEMENT, "report groups", partial(self._report, counts[-1]))
-        elif self._host.groups[MANAGEMENT].raw.is_leader and not (
-            unaware_nodes(topology) or _unstarted_groups(topology)
-        ):
+        elif self._host.groups[MANAGEMENT].raw.is_leader and not unaware_nodes(topology):
             self._tasks.once(MANAGEMENT, "seal slots", partial(self._seal, counts))
 
     async def _report(self, count: int) -> None:

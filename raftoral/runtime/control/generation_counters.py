@@ -86,7 +86,7 @@ class CounterSurveys:
                 return await self._serve_ancestors([*groups], run_ids)
             return await routing.call(node, "run.ancestors", [[*groups], [*run_ids]])
 
-        parts = await routing.gather_groups(fetch, routing.groups()) if run_ids else []
+        parts = await routing.gather_groups(fetch, routing.started_groups()) if run_ids else []
         return {run_id for part in parts for run_id in part}
 
     async def _serve_ancestors(self, groups: list[int], run_ids: list[str]) -> Any:

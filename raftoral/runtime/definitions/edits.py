@@ -91,7 +91,7 @@ class Edits:
 
     def _live_runs(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
         """Yield the id and stored history of each live run of the definition's version."""
-        for group in self._routing.groups():
+        for group in self._routing.started_groups():
             reader = self._routing.state(group)
             for run_id in runs.live_ids(reader):
                 run = runs.find(reader, run_id)

@@ -33,7 +33,9 @@ class Queues:
 
     async def all(self) -> list[QueueView]:
         """Return the queues of all groups, sorted by name."""
-        per_node = await self._routing.gather_groups(self._list_on_node, self._routing.groups())
+        per_node = await self._routing.gather_groups(
+            self._list_on_node, self._routing.started_groups()
+        )
         return sorted(chain.from_iterable(per_node), key=lambda view: view.name)
 
     async def _list_on_node(self, node: NodeId, groups: list[GroupId]) -> list[QueueView]:

@@ -86,6 +86,7 @@ class BatchReader:
             raise UsageError(NEEDS_UPGRADE)
         if not after:
             return self._first_batch(name)
+        await self._learn_group_of(after)
         group, last = self.parse_cursor(after)
 
         async def fetch(node: NodeId, _groups: list[GroupId]) -> Batch:
@@ -99,7 +100,14 @@ class BatchReader:
                 data += response
             return decode_batch(bytes(data))
 
-        return (await self._routing.gather_groups(fetch, [group]))[0]
+        (batch,) = await self._routing.gather_groups(fetch, [group])
+        await self._learn_group_of(batch.after)
+        return batch
+
+    async def _learn_group_of(self, cursor: str) -> None:
+        """Catch up with group 0 if a cursor from another node names a group that may just have been added."""
+        if cursor and cursor.partition("/")[0] not in map(str, self._routing.groups()):
+            await self._routing.barrier(MANAGEMENT)
 
     def parse_cursor(self, cursor: str) -> tuple[GroupId, str]:
         """Return the parts of a cursor. Raises `InvalidInput`."""
@@ -110,7 +118,7 @@ class BatchReader:
 
     def cursor_after(self, group: GroupId) -> str:
         """Return the cursor at which the next group starts; "" after the last group."""
-        return next((f"{each}/" for each in self._routing.groups() if each > group), "")
+        return next((f"{each}/" for each in self._routing.started_groups() if each > group), "")
 
     def _first_batch(self, name: str) -> Batch:
         topology = self._routing.topology
