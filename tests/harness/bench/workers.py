@@ -59,6 +59,7 @@ def waiting_steps(folder):
                 await node.run("series", "on_worker", 1)
 
             async def all_wait():
+                await asyncio.sleep(1)
                 return (
                     f'raftoral_remote_steps{{activity="on_worker"}} {WAITING}.0'
                     in await node.metrics()
@@ -67,7 +68,7 @@ def waiting_steps(folder):
             await node.metrics()
             before, numbers = resident(), iter(range(WAITING))
             await asyncio.gather(*(start(node, numbers) for _ in range(128)))
-            await until_async(all_wait)
+            await until_async(all_wait, 600)
             return (resident() - before) / WAITING / 1000
 
     yield {
