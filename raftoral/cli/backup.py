@@ -206,6 +206,11 @@ def recover(
             )
         for copy in recovery.found:
             print(_describe_group(copy))
+        for each in recovery.reused:
+            print(
+                f"run {each.id}: its id was used again in group {each.kept}, so the earlier run in the "
+                f"outdated copy of group {each.dropped} is left out"
+            )
         if not force:
             print(f"Nothing was changed. {_advice(recovery.found)}")
             return

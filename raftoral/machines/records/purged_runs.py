@@ -78,6 +78,14 @@ def release(txn: Transaction, run_id: RunId, tombstone: Tombstone) -> None:
     _delete(txn, keyspace.u64(tombstone.free_at) + _id_digest(run_id))
 
 
+def release_shared(txn: Transaction, other: Reader) -> None:
+    """Delete the tombstones of the ids that the group ``other`` reserves too."""
+    for key, _ in other.scan(keyspace.REMOVED_IDS):
+        if (data := txn.get(key)) is not None:
+            free_at = Tombstone(*unpack_record(data)).free_at
+            _delete(txn, keyspace.u64(free_at) + key.removeprefix(keyspace.REMOVED_IDS))
+
+
 def release_expired(txn: Transaction, age: Millis, limit: int) -> int:
     """Delete at most ``limit`` expired tombstones; return the number deleted."""
     keys = (key[len(keyspace.FREE_IDS) :] for key, _ in txn.scan(keyspace.FREE_IDS))

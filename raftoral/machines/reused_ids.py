@@ -1,0 +1,88 @@
+"""Leaves each id in one group, when a recovery combines states of different times.
+
+An id moves to an added group only once its earlier group has purged all of it (`raftoral.machines.records.heirs`).
+So if two groups hold an id, the copy of the earlier one is outdated. Its run has ended since, and would hide the later
+run. These functions change state outside any log.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import chain, combinations
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.ids import GroupId, RunId
+from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines.children.children import parent_of
+from raftoral.machines.placement import chains, slot_of
+from raftoral.machines.records import generation_counters, heirs, purged_runs, runs, search
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+
+    from raftoral.kv import Reader, Transaction
+
+
+class ReusedId(NamedTuple):
+    """An id that was ``dropped`` from one group, and ``kept`` in a later one."""
+
+    id: RunId
+    dropped: GroupId
+    kept: GroupId
+
+
+def keep_latest(counts: tuple[int, ...], states: Mapping[GroupId, Transaction]) -> list[ReusedId]:
+    """Drop each id from all but the last group that holds it. ``counts`` is from `management.group_counts`.
+
+    Return those ids, except the ones that are only reserved in each group, since a tombstone does not name its id.
+    """
+    if len(counts) < 2:
+        return []
+    by_slot, reused = chains(counts), set[ReusedId]()
+    for run_id in chain.from_iterable(map(_named_ids, states.values())):
+        if len(groups := by_slot[slot_of(run_id)]) > 1:
+            holders = [group for group in groups if heirs.holds(states[group], run_id)]
+            reused.update(ReusedId(run_id, group, holders[-1]) for group in holders[:-1])
+    outdated = defaultdict[GroupId, set[RunId]](set)
+    for each in reused:
+        outdated[each.dropped].add(each.id)
+    for group, run_ids in outdated.items():
+        _drop(states[group], run_ids)
+    for earlier, later in {pair for groups in by_slot for pair in combinations(groups, 2)}:
+        purged_runs.release_shared(states[earlier], states[later])
+    return sorted(reused)
+
+
+def _named_ids(reader: Reader) -> Iterator[RunId]:
+    """Yield the ids of a group's runs and generation counters."""
+    listed = keyspace.list_key(keyspace.EVERYTHING, 0, "")
+    for key, _ in reader.scan(keyspace.LISTS + keyspace.EVERYTHING):
+        yield RunId(key[len(listed) :].decode())
+    for key, _ in reader.scan(keyspace.GENERATION_COUNTERS):
+        yield RunId(key.removeprefix(keyspace.GENERATION_COUNTERS).decode())
+
+
+def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
+    """Remove all that a group has of these ids. No child is closed, since those of the later run have the same ids."""
+    for run_id in run_ids:
+        if (run := runs.find(txn, run_id)) is not None:
+            search.clear(txn, run)
+            runs.remove(txn, run)
+        keyspace.clear(txn, keyspace.run_prefix(run_id))
+        if (tombstone := purged_runs.find(txn, run_id)) is not None:
+            purged_runs.release(txn, run_id, tombstone)
+        generation_counters.drop(txn, run_id)
+    for history in [each for each in runs.expiring_histories(txn) if each[2] in run_ids]:
+        txn.delete(keyspace.removable_key(*history))
+    for number in [number for number, each in outbox.messages(txn) if _is_outdated(each, run_ids)]:
+        outbox.drop(txn, number)
+
+
+def _is_outdated(message: outbox.Message, run_ids: Collection[RunId]) -> bool:
+    """Return whether a message starts a child of one of these runs, or closes one of them or of their descendants."""
+    if isinstance(message, outbox.Begin):
+        parent = parent_of(message.parent)
+        return parent is not None and bool(parent.path) and parent.id in run_ids
+    if message.to not in run_ids and message.to.partition("/")[0] not in run_ids:
+        return False
+    return isinstance(commands.decode(message.command), commands.Cancel | commands.Terminate)
