@@ -11,6 +11,7 @@ from raftoral.client.transport import HttpTransport
 from raftoral.codec import pack_message, unpack_message
 from raftoral.errors import RaftoralError, Unavailable
 from raftoral.runtime.base.background import Background
+from raftoral.runtime.control.lost_rows import Restores
 from raftoral.runtime.control.receipts import Receipt
 from raftoral.runtime.execution.remote.enrolment import NEEDS_UPGRADE
 from raftoral.runtime.execution.remote.protocol import PROTOCOL, REQUEST_BYTES_MAX
@@ -94,13 +95,10 @@ class DatabaseClient(AsyncClient):
         """See `Receipts.receipt`."""
         return Receipt(*await self._outbox("receipt", run_id))
 
-    async def restores(self) -> Any:
+    async def restores(self) -> Restores | None:
         """See `Receipts.restores`."""
-        return dict(await self._outbox("restores"))
-
-    async def groups_of(self, run_ids: Sequence[str]) -> Any:
-        """See `Receipts.groups_of`."""
-        return await self._outbox("groups_of", *run_ids)
+        fields = await self._outbox("restores")
+        return Restores(*fields) if fields else None
 
     async def seal(self, payload: bytes) -> Any:
         """See `Receipts.seal`."""

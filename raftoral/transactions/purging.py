@@ -98,6 +98,8 @@ def _oldest_needed(database: Database, call_node: Callable[..., Any], run_id: st
         return math.inf
     except UnknownRun:
         return 0 if text.may_be_mangled(database, run_id) else math.inf
+    if run.unconfirmed:
+        return 0  # The id may name a later run by now, even in another group.
     if run.status == "completed":
         return math.inf
     if run.generation > 0:

@@ -40,7 +40,7 @@ from raftoral.django.database import Database
 from raftoral.runtime.execution import threads
 from raftoral.runtime.execution.activities import django_support
 from raftoral.testing import run
-from tests.frameworks import contract, old_tables
+from tests.frameworks import contract, growing, old_tables
 from tests.frameworks.contract import *  # noqa: F403
 from tests.frameworks.contract import _fresh  # noqa: F401
 
@@ -267,6 +267,18 @@ def test_a_sync_signal_is_a_row_of_its_transaction(monkeypatch):
         assert rows.count() == 1
         transaction.set_rollback(True)
     assert rows.count() == 0
+
+
+@pytest.mark.skipif(connection.vendor != "mysql", reason="SQLAlchemy has the other databases")
+def test_sync_rows_around_added_groups_and_restores(tmp_path, monkeypatch):
+    """Each row has its run, and each step commits once."""
+    monkeypatch.setattr(project, "outbox_aliases", lambda: ["default"])
+    query = Backend(is_async=False).query
+    post = app.transactional(lambda text: query(f"insert into entries values ('{text}')"))
+    send = map(transaction.atomic, (app.start_in_transaction, app.signal_in_transaction))
+    bank = growing.Bank(tmp_path, query, post, *send, project._attachments())
+    growing.check_growths_around_restores(bank, 3)
+    query("delete from raftoral_outbox")
 
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="only MariaDB has these tables")

@@ -22,6 +22,7 @@ from raftoral.machines import placement
 from raftoral.machines.cluster import added_groups, management
 from raftoral.machines.commands import AddGroups, KnowsGroups, OwnSlots, Seal, Sealed
 from raftoral.raft.messages import ConfState, SnapshotMeta
+from raftoral.runtime.base import lost_period
 from raftoral.runtime.base.tasks import BackgroundTasks, poll_until
 
 if TYPE_CHECKING:
@@ -129,8 +130,10 @@ class Growth:
         """Seal the slots of the older groups, once each group has shown that it commits and has its own."""
         routing = self._routing
         groups = routing.groups()[: counts[-1]]
+        period = await lost_period.read(routing, groups[0])
         for group in groups:
-            await routing.propose(group, OwnSlots(placement.owned_slots(counts, group)).encode())
+            slots = OwnSlots(placement.owned_slots(counts, group), *period)
+            await routing.propose(group, slots.encode())
         for group in groups:
             if any(bitmap := placement.sealed_slots(counts, group)):
                 await routing.propose(group, Seal(bitmap).encode())

@@ -1,0 +1,56 @@
+"""Decides which rows of an application's outbox a restored cluster lacks.
+
+The receipt in a row has a time and a *receiver*, which says whose clock that is. It is the cluster's id for the
+founding group of the run's id, and ``CLUSTER/GROUP`` for a group that was added. Stored rows depend on this form.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.machines.placement import chains, slot_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+
+def receiver_of(cluster: str, added_group: int = 0) -> str:
+    """Return the receiver for a group of a cluster; 0 stands for the founding group."""
+    return f"{cluster}/{added_group}" if added_group else cluster
+
+
+def split_receiver(receiver: str) -> tuple[str, int]:
+    """Return the arguments of `receiver_of`."""
+    cluster, _, group = receiver.partition("/")
+    return (cluster, int(group)) if group.isdecimal() else (receiver, 0)
+
+
+class Restores(NamedTuple):
+    """Where the state of a restored cluster comes from."""
+
+    sources: Sequence[Mapping[str, int]]
+    """`restored_runs.sources` of each group, from group 1 on."""
+    founding_groups: int
+    since: int
+    """The earliest time of any state that was restored."""
+
+    def lacks(self, receiver: str, run_id: str, at: int) -> bool:
+        """Return whether the cluster may lack a row that another one has received ``at`` that time."""
+        cluster, group = split_receiver(receiver)
+        (founding,) = chains((self.founding_groups,))[slot_of(run_id)]
+        return at >= self._lost_from(cluster, group or founding)
+
+    def first_loss(self, receiver: str) -> int:
+        """Return a time before which the cluster lacks no row of ``receiver``."""
+        cluster, added = split_receiver(receiver)
+        groups = [added] if added else range(1, self.founding_groups + 1)
+        return min(self._lost_from(cluster, group) for group in groups)
+
+    def _lost_from(self, cluster: str, group: int) -> int:
+        sources = self.sources[group - 1] if group <= len(self.sources) else {}
+        if any(cluster in each for each in self.sources):
+            # Without a record, the backup lacked the group, even if one with its number was added since.
+            return sources.get(cluster, 0)
+        # A cluster that is no ancestor was itself restored from one, or is older than all of them.
+        # The groups that it has added did not inherit any of our clocks.
+        return max(sources.values(), default=0) if group <= self.founding_groups else self.since
