@@ -30,6 +30,7 @@ LOCAL_ONLY = {
     "test_an_object_arrives_as_plain_data_or_as_the_type_that_the_reader_names": "it passes an object as `Any`",
     "test_an_activity_whose_task_is_always_cancelled_parks": "on a taker the first cancellation counts too",
     "test_a_paused_run_is_not_evicted_while_only_its_owner_knows_of_an_attempt": "it cancels the owner's task",
+    "test_an_unexpected_error_parks_its_run_and_spares_the_batch": "its planted error breaks the taker too",
     "test_the_timers_of_a_restored_run_wait_for_the_outbox": "a node waits only for its own databases",
 }
 """The tests that cannot pass on a worker, and why."""

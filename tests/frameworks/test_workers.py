@@ -13,8 +13,10 @@ import sqlalchemy as sa
 
 from raftoral import Compute, Flow, Node, Registry, Worker, workflow
 from raftoral.runtime.execution.driver import pending_bars
+from raftoral.runtime.execution.remote import sessions
 from raftoral.sqlalchemy import Transactions
 from tests.frameworks import teller
+from tests.frameworks.test_fences import pay, unreachable
 from tests.frameworks.urls import new_url
 from tests.waiting import until_async
 
@@ -37,7 +39,7 @@ class Branch:
         self.sql.create_table()
         self.query("create table account as select 0 as cents")
         self.node = Node(
-            Registry(workflows=[deposit]),
+            Registry(workflows=[deposit, pay]),
             data=data,
             listen="127.0.0.1:0",
             http="127.0.0.1:0",
@@ -128,6 +130,30 @@ def test_a_lost_worker_commits_exactly_what_its_run_records(request, name, momen
     assert branch.query("select run_id from raftoral_results where result is null") == ["lost"] * (
         cents == 1
     )
+
+
+def test_a_saga_resolves_a_step_whose_timeout_is_shorter_than_a_round_trip(request, monkeypatch):
+    """Its probe would otherwise time out for ever."""
+    branch, respond = Branch(new_url(request, "sqlite")), sessions.respond
+
+    async def respond_late(*arguments):
+        await asyncio.sleep(0.11)
+        return await respond(*arguments)
+
+    monkeypatch.setattr(sessions, "respond", respond_late)
+
+    async def is_resolving():
+        return any("#outcome" in each.path for each in (await branch.node.show("r")).attempts)
+
+    async def main():
+        async with branch.node as node, branch.worker():
+            with unreachable(branch):
+                await node.start(pay, "timeout", id="r")
+                await until_async(is_resolving)
+            return (await node.wait("r", timeout=60)).error
+
+    assert asyncio.run(main()).name in ("ConnectionRefusedError", "Timeout")
+    assert branch.query("select cents from account") == [0]
 
 
 def test_a_worker_delivers_and_purges_only_if_its_token_allows(request, caplog):

@@ -14,6 +14,7 @@ from raftoral.owner.protocol import StepRefused
 from raftoral.registry.interceptors import attempting
 from raftoral.replay.history import AttemptOutcome
 from raftoral.replay.text import visible
+from raftoral.replay.transactional import PROBE_S
 from raftoral.runtime.execution.activities.attempt import Outcome
 from raftoral.runtime.execution.activities.jobs import JobRequest, pack_error
 from raftoral.runtime.execution.activities.results import respond
@@ -78,11 +79,13 @@ class RemoteJob:
         """Return the order that starts it."""
         attempt = self.attempt
         options, policy = attempt.effect.options, attempt.effect.options.policy
+        # A saga repeats its probe until it succeeds, and the step's limits may be shorter than its round trips.
+        least_s = PROBE_S if self.request.info and self.request.info.probe else 0.0
         return protocol.Run(
             self.number,
             self.request,
-            options.within.total_seconds() if options.within else 0.0,
-            options.heartbeat.total_seconds() if options.heartbeat else 0.0,
+            max(least_s, options.within.total_seconds()) if options.within else 0.0,
+            max(least_s, options.heartbeat.total_seconds()) if options.heartbeat else 0.0,
             (min(policy.attempts, 2**62), (*map(str, policy.only),), (*map(str, policy.never),)),
             options.once,
             attempt.is_probe,

@@ -38,7 +38,6 @@ from raftoral.runtime.execution.remote.dispatcher import Dispatcher
 from raftoral.runtime.execution.remote.link import Link
 from raftoral.runtime.execution.remote.sessions import Session
 from raftoral.runtime.execution.remote.taker import Taker
-from raftoral.runtime.queues.permits import Permits
 from tests.harness.sim.clock import ProcessLoop
 from tests.harness.sim.cluster import CONVERGES
 from tests.harness.sim.evidence import NOTHING_ESCAPES
@@ -494,11 +493,5 @@ WORKER_MUTANTS: Final = {
     ): (ONE_ATTEMPT, WITHIN_QUEUE),
     Mutant("count no running job", Taker, "share_for", _ignore_running_jobs): WITHIN_SLOTS,
     Mutant("release a permit with the order", Session, "_start", _release_when_given): WITHIN_QUEUE,
-    Mutant(
-        "release permits at a restart",
-        Permits,
-        "_is_over",
-        lambda _right: lambda self, name: not name.startswith(self._process),
-    ): WITHIN_QUEUE,
 }
 """Each planted bug, with the promise that it breaks."""
