@@ -52,7 +52,7 @@ class Confirm(IntEnum):
     IF_ABSENT = 1
     """For a read that may be stale: only if the replica has no such run."""
     NEVER = 2
-    """For a hint. An id also counts as staying in a group that does not respond."""
+    """For a hint. `Locator.locate` then also counts an id as staying in a group that does not respond."""
 
 
 class Locator:
@@ -88,7 +88,7 @@ class Locator:
     def _after(self, run_id: str, group: int) -> list[GroupId]:
         return [each for each in self.chain(run_id) if each > group]
 
-    def note_left(self, run_id: str, group: GroupId) -> None:
+    def _remember(self, run_id: str, group: GroupId) -> None:
         """Remember that an id has left a group, and all earlier ones of its chain."""
         if self._after(run_id, group):
             self._left[run_id] = max(group, self._left.pop(run_id, group))
@@ -152,11 +152,10 @@ class Locator:
             for run_id in pending:
                 if self._after(run_id, found[run_id]):
                     asked[found[run_id]].append(run_id)
-            calls = [self.left(group, ids, confirm) for group, ids in asked.items()]
+            calls = [self._left_or_unknown(group, ids, confirm) for group, ids in asked.items()]
             left = [await calls[0]] if len(calls) == 1 else await asyncio.gather(*calls)
             pending = [run_id for ids in left for run_id in ids]
             for run_id in pending:
-                self.note_left(run_id, found[run_id])
                 found[run_id] = self._after(run_id, found[run_id])[0]
         if confirm is Confirm.ALWAYS:
             self._of_request().update(found)
@@ -171,16 +170,24 @@ class Locator:
             grouped.setdefault(group, []).append(run_id)
         return grouped
 
-    async def left(self, group: GroupId, run_ids: list[str], confirm: Confirm) -> list[str]:
-        """Return those of the ids that have left a group."""
-        left = []
+    async def _left_or_unknown(
+        self, group: GroupId, run_ids: list[str], confirm: Confirm
+    ) -> list[str]:
         try:
-            for start in range(0, len(run_ids), IDS_PER_CALL):
-                body: list[Any] = [group, run_ids[start : start + IDS_PER_CALL], confirm.value]
-                left += await self._routing.call_any(group, "run.left", self.serve_left, body)
+            return await self.left(group, run_ids, confirm)
         except Unavailable:
             if confirm is not Confirm.NEVER:
                 raise
+            return []
+
+    async def left(self, group: GroupId, run_ids: list[str], confirm: Confirm) -> list[str]:
+        """Return those of the ids that have left a group. They must have left all earlier groups of their chains."""
+        left = []
+        for start in range(0, len(run_ids), IDS_PER_CALL):
+            body: list[Any] = [group, run_ids[start : start + IDS_PER_CALL], confirm.value]
+            left += await self._routing.call_any(group, "run.left", self.serve_left, body)
+        for run_id in left:
+            self._remember(run_id, group)
         return left
 
     async def serve_left(self, group: GroupId, run_ids: list[RunId], confirm: int) -> Value:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -152,7 +152,8 @@ class Subscriptions:
                 raise
             except Unavailable:
                 if self._routing.locator.has_grown:
-                    await self._check_stays(topic, Confirm.NEVER)
+                    with suppress(Unavailable):
+                        await self._check_stays(topic, Confirm.NEVER)
                 if needs_contact:
                     self.check_contact(topic.group)
                     if clock() >= give_up_at and not self._routing.is_here(topic.group):

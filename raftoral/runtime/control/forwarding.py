@@ -18,7 +18,6 @@ from raftoral.runtime.base.locating import IDS_PER_CALL
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftoral.kv import Reader
     from raftoral.runtime.base.routing import Routing
     from raftoral.values import Value
 
@@ -50,45 +49,31 @@ def is_known_to_leave(routing: Routing, group: GroupId, sender: GroupId, route: 
     """Return whether this node can tell without a peer that a message has left ``group``."""
     if not route.receipt and group not in routing.locator.remaining(route.run_id):
         return True
-    return routing.is_here(group) and _has_left(
-        routing.state(group), sender, route.run_id, route.receipt
+    return (
+        routing.is_here(group)
+        and heirs.has_left(routing.state(group), route.run_id)
+        and not outbox.has_receipt(routing.state(group), sender, route.receipt)
     )
 
 
-async def find_leaving(
-    routing: Routing, group: GroupId, sender: GroupId, routes: Mapping[int, Route], *, latest: bool
+async def without_receipt(
+    routing: Routing, group: GroupId, sender: GroupId, routes: Mapping[int, Route]
 ) -> list[int]:
-    """Return the numbers of the messages that have left ``group``; with ``latest``, after a read barrier.
-
-    The messages to one run are examined in one state, so that none overtakes an earlier one.
-    """
-    receipts: dict[str, list[Any]] = {}
-    for number, route in routes.items():
-        receipts.setdefault(route.run_id, []).append([number, route.receipt])
-    rows, leaving = [[*each] for each in receipts.items()], []
-    for start in range(0, len(rows), IDS_PER_CALL):
-        body: list[Any] = [group, sender, rows[start : start + IDS_PER_CALL], latest]
-        leaving += await routing.call_any(group, "outbox.left", partial(serve_left, routing), body)
-    for number in leaving:
-        routing.locator.note_left(routes[number].run_id, group)
-    return sorted(leaving)
+    """Return, in order, the numbers of the messages that follow their ids, which have all left ``group``."""
+    asks = [[route.run_id, route.receipt] for route in routes.values() if route.receipt]
+    here, receipts = partial(serve_receipts, routing), set()
+    for start in range(0, len(asks), IDS_PER_CALL):
+        body: list[Any] = [group, sender, asks[start : start + IDS_PER_CALL]]
+        receipts.update(await routing.call_any(group, "outbox.receipts", here, body))
+    return sorted(number for number, route in routes.items() if route.receipt not in receipts)
 
 
-async def serve_left(
-    routing: Routing, group: GroupId, sender: GroupId, rows: list[Any], latest: bool
+async def serve_receipts(
+    routing: Routing, group: GroupId, sender: GroupId, asks: list[Any]
 ) -> Value:
-    """Return the numbers of the messages that have left a local group."""
+    """Return the receipts that a local group has for some asks, whose targets' ids have left it."""
     routing.check_here([group])
-    if latest:
+    # No ask gets a receipt once its id has left, so a replica that shows that has them all.
+    if not all(heirs.has_left(routing.state(group), run_id) for run_id, _ in asks):
         await routing.barrier(group)
-    return [
-        number
-        for run_id, messages in rows
-        for number, receipt in messages
-        if _has_left(routing.state(group), sender, run_id, receipt)
-    ]
-
-
-def _has_left(state: Reader, sender: GroupId, run_id: str, receipt: int) -> bool:
-    # A group records no receipt for an id that has left, so even a lagging replica has them all.
-    return heirs.has_left(state, run_id) and not outbox.has_receipt(state, sender, receipt)
+    return [each for _, each in asks if outbox.has_receipt(routing.state(group), sender, each)]

@@ -14,6 +14,7 @@ from raftoral.machines.records import runs
 from raftoral.runtime.cluster import growth, registration
 from raftoral.runtime.monitoring import growth_warnings
 from raftoral.security.keys import create_ring, rotate_ring
+from tests.runtime.control.ask_flows import asker, desk
 from tests.runtime.growth import flows
 from tests.runtime.growth.flows import NEW, OLD, OTHER, client, groups_of, holding, ids_on, registry
 from tests.runtime.monitoring.test_readiness import withhold
@@ -59,6 +60,7 @@ async def test_a_bad_request_changes_nothing(tmp_path, monkeypatch):
         assert management.group_counts(topology(site)) == (2,)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("remedy", ["restart", "remove"])
 @in_virtual_time
 async def test_a_growth_waits_for_a_lost_leader_while_starts_go_on(tmp_path, remedy):
@@ -187,6 +189,11 @@ async def test_look_ups_are_spread_and_need_only_one_member(tmp_path):
         assert asked == {1: 3, 2: 3, 3: 3}
         assert len(await outsider.run(flows.family, 8, id=ids_on(1, 2, form="family-{}")[0])) == 16
 
+        (sender,) = ids_on(1, 2, form="sender-{}")
+        (target,) = ids_on(1, 2, form="target-{}")
+        await outsider.start(desk, id=target)
+        await outsider.run(asker, target, ["signal", "end", "result"], id=sender)
+
         await site.stop(1, 2)
         await asyncio.sleep(5)
         await outsider.run(flows.works, id=NEW)
@@ -203,6 +210,24 @@ async def test_look_ups_are_spread_and_need_only_one_member(tmp_path):
         await site.add(1, registry=registry())
         await member.signal(OLD, "go", "on")
         assert [each.result for each in await asyncio.gather(*waits)] == ["on", "on"]
+
+
+@pytest.mark.long
+@without_seats()
+@in_virtual_time
+async def test_an_added_group_that_is_down_delays_no_message_to_an_older_run(tmp_path):
+    """Both targets are in slots that have passed to it."""
+    async with cluster(tmp_path, 6) as site:
+        node = site.client
+        await node.start(desk, id=OLD)
+        await node.grow_groups(2)
+        await node.start(desk, id=NEW)
+        await site.stop(3, 4, 5)
+        delayed, prompt = ids_on(1, number=2)
+        await node.start(asker, NEW, ["signal"], id=delayed)
+        await node.start(asker, OLD, ["signal"], id=prompt)
+        await node.reaches(prompt, "completed", 1)
+        assert (await node.show(delayed)).status == "running"
 
 
 @in_virtual_time

@@ -2,13 +2,16 @@
 
 import asyncio
 from contextlib import nullcontext
+from unittest.mock import patch
 
 import pytest
 
 from raftoral import Interceptor
 from raftoral.errors import ResultExpired
 from raftoral.machines import commands, outbox
+from raftoral.machines.children import lineage
 from raftoral.machines.placement import sealed_slots
+from raftoral.machines.records import generation_counters
 from raftoral.runtime.operations.runs import WaitForAny
 from raftoral.runtime.pagination import cursor_of
 from tests.runtime.control.ask_flows import BROKEN, LEDGER, asker, desk
@@ -36,6 +39,38 @@ async def test_an_id_stays_until_it_is_free():
         await asyncio.sleep(70)
         await node.start(flows.brief, id=NEW)
         assert await groups_of(node, NEW) == [2]
+
+
+@in_virtual_time
+async def test_a_reused_id_does_not_join_the_child_of_a_run_from_release_0_4():
+    """That run had no counter, and its child has no lineage. The new parent's log has lower indexes."""
+    async with virtual_node(registry()) as node:
+        for _ in range(20):
+            await node.run(flows.works)
+        with (
+            patch.object(generation_counters, "add"),
+            patch.object(lineage, "of_start", return_value=""),
+        ):
+            await node.run(flows.leaves, id=OLD)
+            await asyncio.sleep(35)
+        await node.grow_groups(2)
+        await node.run(flows.leaves, id=OLD)
+        await asyncio.sleep(0.5)
+        assert [each.error.name for each in await node.list("failed")] == ["StartRefused"]
+
+
+@in_virtual_time
+async def test_a_repeated_deletion_spares_the_next_run_in_another_group():
+    """Its receipt is in the group that the id has left."""
+    async with virtual_node(registry()) as node:
+        await node.signal(OLD, "go", "on", start=flows.waits)
+        await node.wait(OLD)
+        assert await node.delete(OLD, request="once") == 1
+        await node.grow_groups(2)
+        await asyncio.sleep(25)
+        await node.run(flows.works, id=OLD)
+        assert await node.delete(OLD, request="once") == 1
+        assert await groups_of(node, OLD) == [2]
 
 
 class Counting(Interceptor):
@@ -136,7 +171,7 @@ async def test_a_queue_keeps_its_limit_for_runs_in_all_groups(queue):
 async def test_a_schedule_and_its_runs_stay_and_their_children_spread():
     """It hears of each end, or it would skip the next time."""
     async with virtual_node(registry()) as node:
-        await node.put_schedule(OLD, flows.family, {"size": 2}, when="@every 15s")
+        await node.put_schedule(OLD, flows.family, {"size": 2}, when="every 15s")
         await node.grow_groups(2)
         await node.start(flows.waits, id=ids_on(1, 2, form=OLD + "@{}")[0])
         await asyncio.sleep(62)
@@ -145,6 +180,7 @@ async def test_a_schedule_and_its_runs_stay_and_their_children_spread():
         assert len((await node.schedules())[0].recent) >= 4
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_cursors_and_counts_span_a_growth():
     """That includes the cursor of the release check, and reads while the new group has no leader."""
@@ -166,7 +202,7 @@ async def test_cursors_and_counts_span_a_growth():
             assert [each.id for each in await node.list(after=cursor)] == [OTHER]
         found = await node.list(where=f'id == "{OLD}" or id == "{NEW}"')
         assert [each.group for each in found] == [2, 1]
-        assert [each.count for each in await node.count("workflow")] == [3]
+        assert [each.runs for each in await node.count("workflow")] == [3]
         checked = []
         while after:
             batch = await node.engine.services.batches.read("waits", after)
