@@ -13,6 +13,7 @@ from tests.harness.runs import world_stage
 from tests.harness.runs.cluster_stage import ClusterPlayer, ClusterStage
 from tests.harness.runs.comparison import DIFFER, Comparison
 from tests.harness.runs.editing import EditingClusterPlayer, EditingPlayer, with_releases
+from tests.harness.runs.growing import GrowingClusterPlayer, play_growing
 from tests.harness.runs.player import play
 from tests.harness.runs.real_stage import RealPlayer, RealStage
 from tests.harness.runs.record import Violation
@@ -67,6 +68,11 @@ def with_rolling_edits(story):
     """Like `with_edits`, on three simulated nodes that crash, and so run different code."""
     stage = ClusterStage(crc32(dumps(story).encode()))
     return play(with_releases(_without_bugs(story)), stage, EditingClusterPlayer)
+
+
+def on_growing_cluster(story):
+    """Play a story on three simulated nodes that crash while groups are added."""
+    return play_growing(story, ClusterStage(crc32(dumps(story).encode())), GrowingClusterPlayer)
 
 
 def in_world(story):
@@ -124,6 +130,8 @@ PLACES = {
     "slices": in_slices,
     "edits": with_edits,
     "rolling": with_rolling_edits,
+    "grown": play_growing,
+    "growing": on_growing_cluster,
     "world": in_world,
     "rwf": as_rwf,
     "real": on_real_node,

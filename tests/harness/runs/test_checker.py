@@ -34,6 +34,7 @@ EXEMPT = {
     "AccessCalls": "tokens and certificates decide who may call, and change no run; see tests/api",
     "ClusterCalls.remove_node": "needs several nodes; see `make soak LAYER=groups`",
     "ClusterCalls.set_replicas": "needs several nodes; see `make soak LAYER=groups`",
+    "ClusterCalls.grow_groups": "the places `grown` and `growing` call it in every story",
     "ClusterCalls.set_time_back": "needs wrong clocks; see `make soak LAYER=health`",
     "RunCalls.list(checkpoints)": "an alias of `attributes`",
     "ClusterCalls.workers": "reads no run",

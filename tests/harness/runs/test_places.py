@@ -77,6 +77,17 @@ def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("place", "seeds"), [("grown", range(12)), ("growing", range(3))])
+def test_added_groups_keep_the_laws(place, seeds):
+    """Runs are in founding and in added groups, so the laws have something to judge."""
+    groups = set()
+    for seed in seeds:
+        check(record := PLACES[place](generate(seed)))
+        groups |= {view.group for view in record.views.values()}
+    assert min(groups) <= 2 < max(groups)
+
+
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.xdist_group("processes")
 def test_a_real_node_keeps_the_laws_and_agrees():
