@@ -12,6 +12,7 @@ from tests.harness.sim import spread
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.mutants import MUTANTS
 from tests.harness.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
+from tests.harness.sim.stack.growing import GROWTH, GROWTH_MUTANTS
 from tests.harness.sim.stack.incidents import HEALTH, HEALTH_MUTANTS
 from tests.harness.sim.stack.layer import GROUPS, ROUTINE, SLICES, WORKFLOWS
 from tests.harness.sim.stack.links import LINKS
@@ -36,6 +37,7 @@ LAYERS = {
         STREAMS,
         SLICES,
         ZONES,
+        GROWTH,
         WORKER_LAYER,
     )
 }
@@ -57,7 +59,8 @@ def main(arguments: list[str] | None = None) -> int:
         default=CONSENSUS.name,
         help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
         "long activities under planned work; pauses, restored runs and keys; doctor under lasting faults; "
-        "more nodes than replicas; long delays and little bandwidth; streams; replays that pause; zones; workers",
+        "more nodes than replicas; long delays and little bandwidth; streams; replays that pause; zones; "
+        "added groups; workers",
     )
     parser.add_argument(
         "--spread",
@@ -79,6 +82,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned += [(each, STREAMS) for each in STREAM_MUTANTS]
         planned += [(each, ZONES) for each in ZONE_MUTANTS]
         planned += [(each, WORKER_LAYER) for each in WORKER_MUTANTS]
+        planned += [(each, GROWTH) for each in GROWTH_MUTANTS]
         return 0 if hunt_all(planned, 1 if asked.seed is None else seed, _say) else 1
     if asked.spread is not None:
         _say(f"seed {seed}")

@@ -48,7 +48,6 @@ NOT_READY: Final = (
     "while a group has no majority, its members are not ready, and every node says so"
 )
 
-FORMS_S: Final = 8.0
 SEATS_FORMAT: Final = first_format(commands.Seat.tag)
 
 
@@ -120,6 +119,7 @@ class SeatedCluster(ResizingCluster):
     """Eight nodes and two execution groups."""
 
     execution = (GroupId(1), GroupId(2))
+    forms_s = 8.0
     join_every_s = 0.1
     moves_per_s = 0.2
     resize_probability = 0.25
@@ -133,10 +133,10 @@ class SeatedCluster(ResizingCluster):
         self.long_down = None
         """A node that has been down for so long that all others must have noticed."""
         self._first_format = NEWEST if seed % 4 else SEATS_FORMAT - 1
-        self.events.after(FORMS_S + 1.0, self._reseat)
-        self.events.after(FORMS_S, self._race)
+        self.events.after(self.forms_s + 1.0, self._reseat)
+        self.events.after(self.forms_s, self._race)
         if self._first_format < NEWEST:
-            self.events.after(FORMS_S + 2.0, self._finish_upgrade)
+            self.events.after(self.forms_s + 2.0, self._finish_upgrade)
 
     def run(self, *arguments):
         """Let the cluster form in the chosen format without faults, so that they meet seats that are up."""
@@ -145,9 +145,9 @@ class SeatedCluster(ResizingCluster):
             self.faults = self.network.faults = CALM
             for node in self.nodes.values():
                 node.start()
-            self.events.run(FORMS_S)
+            self.events.run(self.forms_s)
             self.faults = self.network.faults = faults
-            self.seconds += FORMS_S
+            self.seconds += self.forms_s
             return super().run(*arguments)
 
     def make_process(self, node) -> StackProcess:
