@@ -111,7 +111,7 @@ async def _submit(player, action, run, payload):
     name, message_id = action.get("name", "l"), payload.replace(SECRET, "submit").rstrip("!")
     options = _options(action, "timeout", "wait")
     if "start" in action:
-        options |= _start_of(player, run) | _options(action, "version")
+        options |= _start_of(player, run) | _options(action, "version", "queue", "key", "priority")
     call = player.node.update(run, name, payload, id=message_id, returns=str, **options)
     fields = {"name": name, "payload": payload, "message_id": message_id}
     await player.ask("submit", run, call, action=action, **fields)

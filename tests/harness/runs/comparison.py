@@ -47,7 +47,11 @@ def _step(kind, path, outcome=None, *, named=True):
 
 def _kept(record, values):
     """Return a result with the step in place of each booking's key, and without payloads and random values."""
-    steps = {call.key: _step("booking", call.path) for call in record.services.calls}
+    steps = {
+        call.key: _step("booking", call.path)
+        for call in record.services.calls
+        if call.service == "book"
+    }
     return tuple(steps.get(value, value if value == "=None" else value[0]) for value in values)
 
 
@@ -58,7 +62,9 @@ def _steps(record, history):
                 kind = "compensation" if "undo/" in path else "ask"
                 yield _step(kind, path, (ok or value[0],), named=False)
             case h.ActivityEnded(path, _, ok, value, attempts) if "undo/" in path:
-                yield _step("compensation", path, (ok or value[0], attempts))
+                yield _step(
+                    "compensation", path, (ok or value[0], attempts), named="send#" not in path
+                )
             case h.ActivityEnded(path, _, ok, value, attempts):
                 yield _step("activity", path, (ok or value[0], attempts))
             case h.TimerFired(path):

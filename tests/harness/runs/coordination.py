@@ -128,7 +128,7 @@ class _Coordination:
         if self.maybe(0.15):  # Any run: perhaps this one, one that waits for it, or none.
             tree = self.timed(self.tree("ask", options | {"target": f"r{random.randrange(3)}"}))
         else:
-            options |= self.pick(0.5, undo_verb=random.choice(("a", "a", "u", "l", "cancel")))
+            options |= self.pick(0.5, undo_verb=random.choice(("a", "close", "u", "l", "cancel")))
             if self.maybe(0.35):
                 tree = self.tree("ask", options | {"target": self.server_id})
             elif self.maybe(0.5) and "id_retention" not in self.story:
@@ -152,4 +152,6 @@ class _Coordination:
             action |= self.pick(0.4, wait=random.choice(("accepted", "response")))
             if self.maybe(0.4) and "id_retention" not in self.story:
                 action |= {"start": True, **self.pick(0.3, absent=True, version=1, blind=True)}
+                if action["who"] % 2 and "run_queue" not in self.story:
+                    action |= {"queue": "runs", "key": "k", "priority": 1}
         return action

@@ -314,6 +314,14 @@ def _ask_step(target, verb, payload, start):
             return target.update(verb, payload, returns=str, **start)
 
 
+def _compensated(step, target, verb, start):
+    """Return an ask whose compensation is another ask, or a call of the service ``close``."""
+    if verb == "close":
+        return step.compensate("service.close", {}, booking=RESULT)
+    undo = _ask_step(target, verb, ASKED, start)
+    return step.compensate(undo) if verb == "a" else step.undone_by(lambda _: undo)
+
+
 def _ask(name, options, parts, version):
     """Take a step on the run ``target`` for each of the ``verbs``, and compensate each message by ``undo_verb``.
 
@@ -338,7 +346,7 @@ def _ask(name, options, parts, version):
     for verb in options.get("verbs", "a"):
         step = _ask_step(target, verb, payload, start)
         if "undo_verb" in options and verb not in ("cancel", "result"):
-            step = step.compensate(_ask_step(target, options["undo_verb"], ASKED, start))
+            step = _compensated(step, target, options["undo_verb"], start)
         yield from step
     return booked
 

@@ -290,7 +290,11 @@ class _Printer:
 
         def step(verb, payload):
             run = f"{FLOW} version {self.version} ({target})"
-            others = {"cancel": f"cancel {target}", "result": f"await {run}"}
+            others = {
+                "cancel": f"cancel {target}",
+                "result": f"await {run}",
+                "close": _call("close", {}),
+            }
             return others.get(verb, f'send {run}.{verb}(value: "{payload}"){start}')
 
         payload = ask_payload(name, options, "{self.id}").replace(ASKED, "{label[:0]}" + ASKED)

@@ -143,6 +143,7 @@ class _Calls:
         self.world().signal(run, name, payload, signal_id=id, **start)
 
     async def update(self, run, name, payload, *, returns, id="", **start):
+        start = {key: start[key] for key in start if key not in ("queue", "key", "priority")}
         id = self.world().update(run, name, payload, update_id=id, **start)
         while stored_outcome(self.world().reader, run, id) is None:  # noqa: ASYNC110 - a world has no event for it
             await asyncio.sleep(0.05)

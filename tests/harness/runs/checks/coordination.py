@@ -257,7 +257,7 @@ def _has_effect(record, ask):
 
 def _compensated(history):
     """Return the paths of the asks whose compensation has started."""
-    events = history.of(h.RunAsked | h.AskEnded | h.StepSkipped)
+    events = history.of(h.RunAsked | h.ActivityEnded | h.StepSkipped)
     return {each.path.removeprefix("undo/") for each in events if each.path.startswith("undo/")}
 
 
