@@ -21,7 +21,7 @@ from tests.harness.runs.player import play
 from tests.harness.runs.surface import surface
 from tests.harness.sim.mutants import planted
 
-SEEDS = [*range(300), *range(COORDINATED, COORDINATED + 30)]
+SEEDS = [*range(300), *(COORDINATED + n for n in (*range(30), 33, 39, 109))]
 MORE_SEEDS = [seed for n in range(400) for seed in (300 + n, COORDINATED + 30 + n)]
 """Played only while a rare option is still unused, since any change of the generator changes all stories."""
 
@@ -52,6 +52,8 @@ EXEMPT = {
     "ClusterCalls.describe": "runs in another process, which virtual time cannot wait for",
     "RunCalls.stops": "replays in another process, which virtual time cannot wait for",
     "Compute.allow_changed_arguments": "matters only on edited code; see the places `edits` and `rolling`",
+    "Ask.as_undo": "builds no effect; `compensate` calls it",
+    "Compute.as_undo": "builds no effect; `compensate` calls it",
     "event HeartbeatNoted": "activities do send heartbeats, but these are stored outside the history",
     "event HistoryFull": "needs 20,000 events, the time of a hundred stories",
 }
