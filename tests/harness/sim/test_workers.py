@@ -5,10 +5,12 @@ from collections import Counter
 
 import pytest
 
+from raftoral.runtime.execution.remote.link import Link
+from tests.harness.sim.clock import ProcessClock
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.faults import CALM
 from tests.harness.sim.soak import hunt, quiet
-from tests.harness.sim.stack.working import WORKER_LAYER, WORKER_MUTANTS, Working
+from tests.harness.sim.stack.working import WITHIN_LEASE, WORKER_LAYER, WORKER_MUTANTS, Working
 
 pytestmark = pytest.mark.long
 
@@ -47,6 +49,41 @@ def test_broken_connections_interrupt_nothing_and_a_seed_repeats():
         assert {n for key, n in cluster.journal.attempts.items() if key.endswith("send")} == {1}
         digests.add(report.digest)
     assert len(digests) == 1
+
+
+class _Suspended(_Lossy):
+    """Workers that are suspended for longer than their leases, and wake without a network."""
+
+    def suspend(self):
+        for worker in self.workers:
+            worker.loop.sleep()
+            self._cuts[worker] = 99, 99
+            self.events.after(15, worker.loop.go_on)
+
+    async def _work(self, task, _seconds):
+        if len(self._tasks) == 3 and not self._cuts:
+            self.events.after(0, self.suspend)
+        return await super()._work(task, 99)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize(
+    "bug",
+    [
+        None,
+        (Link, "_check_lease", lambda _: None),
+        (ProcessClock, "boottime", lambda self: self.monotonic()),
+    ],
+    ids=["none", "keep working after the lease", "ignore a suspend"],
+)
+def test_a_worker_that_wakes_without_a_network_drops_its_steps(monkeypatch, bug):
+    """Few random seeds have such a long outage during such a long step."""
+    if bug:
+        monkeypatch.setattr(*bug)
+    with quiet():
+        violation = _Suspended(3, Options(seconds=26, faults=CALM)).run().violation
+    gc.collect()
+    assert (violation and violation.partition(":")[0]) == (bug and WITHIN_LEASE)
 
 
 # A violation ends the simulation at once, before the tasks of that moment have started.

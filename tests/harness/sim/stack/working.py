@@ -52,7 +52,7 @@ from tests.harness.sim.worker import SimWorker
 PART_ONCE: Final = "no later attempt runs a committed part again"
 WITHIN_QUEUE: Final = "no more tasks of a queue run than it allows"
 WITHIN_SLOTS: Final = "no worker runs more steps than it has slots"
-ONE_ATTEMPT: Final = "the tasks that one owner starts for a step do not overlap"
+WITHIN_LEASE: Final = "a task has stopped before its owner declares its worker lost"
 OWN_RESULT: Final = "a run that is not stopped completes with the results of its own steps"
 VALID_REQUESTS: Final = "a session ends only with its lease, its owner or its taker"
 
@@ -99,7 +99,6 @@ class Task(NamedTuple):
 
     loop: ProcessLoop
     key: str
-    epoch: int
     attempt: int
     is_queued: bool
 
@@ -137,6 +136,8 @@ class Working(Operated):
         """For each worker, until when its requests are lost, and until when its responses."""
         self._frozen_at = {}
         self._stopped = set()
+        self._lost = set()
+        """The attempts whose sessions their owners have ended."""
         self._taking_nodes = {1: (4,), 2: (1, 2, 3)}.get(seed % 7, ())
         for _ in range(WORKERS):
             self._start_worker()
@@ -146,7 +147,12 @@ class Working(Operated):
 
     def run(self, *arguments):
         """Run the seed, and watch why sessions end."""
-        on_done = Link._on_task_done
+        on_done, end = Link._on_task_done, Dispatcher._end
+
+        def ended(dispatcher, session, cause) -> None:
+            contexts = [job.attempt.context for job in session.jobs.values()]
+            self._lost |= {(each.idempotency_key, each.attempt) for each in contexts}
+            end(dispatcher, session, cause)
 
         def checked(link, task) -> None:
             error = None if task.cancelled() else task.exception()
@@ -157,7 +163,10 @@ class Working(Operated):
             on_done(link, task)
 
         try:
-            with patch.object(Link, "_on_task_done", checked):
+            with (
+                patch.object(Link, "_on_task_done", checked),
+                patch.object(Dispatcher, "_end", ended),
+            ):
                 return super().run(*arguments)
         finally:
             for worker in self.workers:
@@ -219,7 +228,7 @@ class Working(Operated):
     def _running(self, *, is_queued=False):
         self.journal.attempted()
         attempt, loop = current_attempt(), asyncio.get_running_loop()
-        task = Task(loop, attempt.idempotency_key, attempt.epoch, attempt.attempt, is_queued)
+        task = Task(loop, attempt.idempotency_key, attempt.attempt, is_queued)
         self._tasks.append(task)
         worker = next((each for each in self.workers if each.loop is loop), None)
         self.count["steps on workers" if worker else "steps on nodes"] += 1
@@ -251,9 +260,8 @@ class Working(Operated):
         self.count["queues full"] += task.is_queued and len(queued) == LIMIT
         if len(queued) > LIMIT:
             self.checkers.fail(WITHIN_QUEUE, str(queued))
-        same = [each[1:] for each in tasks if (each.key, each.epoch) == (task.key, task.epoch)]
-        if len(same) > 1:
-            self.checkers.fail(ONE_ATTEMPT, str(same))
+        if task in tasks and (task.key, task.attempt) in self._lost:
+            self.checkers.fail(WITHIN_LEASE, str(task[1:]))
 
     def _compare(self) -> None:
         super()._compare()
@@ -440,10 +448,10 @@ def _returning(value):
 
 
 def _lost_is_unstarted(right):
-    def interrupt_all(self, _cause):
+    def interrupt_all(self, cause):
         for job in self.jobs.values():
-            job.attempt.is_withdrawn = True
-        right(self, "")
+            job.attempt.is_withdrawn = job.attempt.effect.options.once
+        right(self, cause)
 
     return interrupt_all
 
@@ -484,13 +492,6 @@ WORKER_MUTANTS: Final = {
         VALID_REQUESTS,
     ),
     Mutant("repeat no orders", Dispatcher, "exchange", _send_orders_once): CONVERGES,
-    Mutant("keep working after the lease", Link, "_check_lease", _returning(None)): ONE_ATTEMPT,
-    Mutant(
-        "ignore a suspend",
-        Taker,
-        "connect",
-        lambda right: lambda self, owner, **_: right(self, owner, is_own=True),
-    ): (ONE_ATTEMPT, WITHIN_QUEUE),
     Mutant("count no running job", Taker, "share_for", _ignore_running_jobs): WITHIN_SLOTS,
     Mutant("release a permit with the order", Session, "_start", _release_when_given): WITHIN_QUEUE,
 }
