@@ -1,5 +1,6 @@
 """The outbox, the keys of steps and the purge, in clusters that add groups and are restored."""
 
+import asyncio
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -9,11 +10,12 @@ from types import SimpleNamespace
 import pytest
 import sqlalchemy as sa
 
-from raftoral import Registry
+from raftoral import Registry, Worker
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.sqlalchemy import Transactions
 from raftoral.storage.rocks import RocksNodeStore
-from tests.frameworks.growing import Bank, check_growths_around_restores, credit
+from tests.cli.processes import free_address
+from tests.frameworks.growing import Bank, check_growths_around_restores, credit, payment
 from tests.frameworks.urls import new_url
 from tests.waiting import until
 
@@ -88,6 +90,28 @@ def test_a_recovery_without_an_added_group_gets_only_its_rows_again(bank, tmp_pa
         run_ids += bank.release(bank.start("last", 1))
         bank.settle(node)
     bank.check({*run_ids} - lost, lost)
+
+
+def test_a_worker_that_outlives_its_cluster_delivers_the_lost_rows_again(bank):
+    """The nodes know nothing of the database."""
+    workflows, api = Registry(workflows=[payment, credit]), {"http": free_address(), "trust": "all"}
+
+    def story():
+        with bank.node(None, workflows, **api) as node:
+            backup = bank.backup(node)
+            node.grow_groups(4)
+            lost = bank.release(bank.start("lost", 4))
+            bank.settle(node)
+        with bank.node(backup, workflows, **api):
+            until(lambda: bank.finished.total() == 8)
+        bank.check([], lost)
+
+    async def main():
+        played = asyncio.create_task(asyncio.to_thread(story))
+        async with Worker(bank.registry(), f"http://{api['http']}", stop_grace=0):
+            await played
+
+    asyncio.run(main())
 
 
 def test_scheduled_runs_keep_their_group_and_their_keys(bank):
