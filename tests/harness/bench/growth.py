@@ -1,7 +1,7 @@
 """CPU time per step on eight real nodes, with fewer groups than nodes and with as many.
 
 Two groups on eight nodes represent twelve on 48, and one for twelve on 96. With two groups the busiest node should
-take at most 1.1 times as long as with eight.
+take at most 1.1 times as long as with eight. A cluster that has grown to eight groups shows the cost of locating ids.
 """
 
 import asyncio
@@ -10,22 +10,26 @@ from tempfile import TemporaryDirectory
 
 import httpx
 
+from raftoral import Client
 from tests.harness.bench.processes import Cluster
 from tests.harness.chaos.scale import SPREAD_SECONDS_MAX, processor_seconds, until_spread
 
 NODES = 8
-RUNS = 1_600
+RUNS = 800
 STEPS = 10
 AT_ONCE = 64
+COUNTS = ((NODES,), (2, 4, NODES), (2,), (1,))
+"""The numbers of groups that each cluster has in turn."""
 
 
-def measure():
+def measure(counts=COUNTS):
     """Yield the figures of the busiest node and of all nodes together, for each number of groups."""
     baseline = {}
-    for groups in (NODES, 2, 1):
-        step_us = _step_us(groups)
+    for groups, *later in counts:
+        step_us = _step_us(groups, later)
+        grown = f", grown to {' and '.join(map(str, later))}" if later else ""
         for what, value in (("the busiest node", max(step_us)), ("all nodes", sum(step_us))):
-            name = f"a step with --groups {groups}, {what}"
+            name = f"a step with --groups {groups}{grown}, {what}"
             against, base = baseline.setdefault(what, (name, value))
             yield {
                 "name": name,
@@ -36,13 +40,17 @@ def measure():
             }
 
 
-def _step_us(groups):
+def _step_us(groups, later):
     """Return each node's CPU time per step, in microseconds."""
     with (
         TemporaryDirectory() as folder,
         Cluster(Path(folder), arguments=("--groups", str(groups))) as cluster,
     ):
         cluster.grow(NODES)
+        cluster.wait_full(SPREAD_SECONDS_MAX)
+        with Client(cluster.members[0].url, patience=SPREAD_SECONDS_MAX) as client:
+            for count in later:
+                client.grow_groups(count)
         cluster.wait_full(SPREAD_SECONDS_MAX)
         until_spread(cluster)
         asyncio.run(_load(cluster, "warm", 2 * AT_ONCE))
