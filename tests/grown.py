@@ -1,23 +1,26 @@
 """`pytest -p tests.grown` runs tests on clusters that have added groups, and fails those in which `Unlocated` escapes.
 
 A cluster that a test founds in this process starts with one group. It grows to two, and then to the number that the
-test asks for, or to three in place of one. Tests that look into a particular group fail for that reason alone.
+test asks for, or to three in place of one. Clusters of an earlier format do not grow. Modules that add groups
+themselves are skipped, and so are the quick tests in `grown_skips.txt`.
 """
 
+import asyncio
 import traceback
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
+from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.commands import AddGroups
 from raftoral.runtime.base.locating import Unlocated
-from raftoral.runtime.cluster import joining
-from raftoral.runtime.cluster.registration import register_node
+from raftoral.runtime.cluster import joining, registration
 from raftoral.runtime.config import GROUPS
-from raftoral.runtime.engine import Engine
+from raftoral.runtime.engine import EXECUTORS_EVERY_S, Engine
 
 CATCHERS = ("Locator.run", "Handlers.call")
 """The functions that locate the ids and repeat the work."""
@@ -48,6 +51,8 @@ def growing_new_clusters():
     bootstrap, register, founded = joining.bootstrap_cluster, Engine._register, set()
 
     def with_one_group(store, config):
+        if not supports(registration.NEWEST, AddGroups.tag):
+            return bootstrap(store, config)
         membership = bootstrap(store, replace(config, groups=1))
         founded.add(membership.identity)
         return membership
@@ -56,10 +61,13 @@ def growing_new_clusters():
         if identity in founded:
             founded.remove(identity)
             config, services = engine.config, engine.services
-            await register_node(engine.host, identity, replace(config, groups=1), 1)
-            if services.routing.supports(AddGroups.tag):
-                await services.routing.propose(MANAGEMENT, AddGroups(2).encode())
-                await services.growth.grow(3 if config.groups == 1 else config.groups or GROUPS)
+            await registration.register_node(engine.host, identity, replace(config, groups=1), 1)
+            clock = asyncio.get_running_loop().time
+            started = clock()
+            await services.routing.propose(MANAGEMENT, AddGroups(2).encode())
+            await services.growth.grow(3 if config.groups == 1 else config.groups or GROUPS)
+            # Tests in virtual time may depend on the phase of the node's ticks.
+            await asyncio.sleep((started - clock()) % EXECUTORS_EVERY_S)
         await register(engine, identity)
 
     with (
@@ -67,6 +75,17 @@ def growing_new_clusters():
         patch.object(Engine, "_register", register_and_grow),
     ):
         yield
+
+
+def pytest_collection_modifyitems(items):
+    """Skip the tests that need the groups they ask for."""
+    listed = Path(__file__).with_name("grown_skips.txt").read_text(encoding="utf-8").splitlines()
+    growing = {
+        path for path in {each.path for each in items} if b"grow_groups" in path.read_bytes()
+    }
+    for item in items:
+        if item.path in growing or item.nodeid.partition("[")[0] in listed:
+            item.add_marker(pytest.mark.skip("it depends on the number of groups"))
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -10,6 +10,7 @@ import pytest
 from raftoral import Checkpoint, Flow, Node, ReceiveSignal, RunParked, workflow
 from raftoral.errors import UsageError
 from tests.harness.bench.processes import free_port
+from tests.waiting import until_async
 
 
 @workflow("greeting", version=1)
@@ -57,6 +58,11 @@ def test_an_edit_takes_effect_at_once_and_live_runs_that_fit_continue(
             assert await node.run("told") == "two"
             for id in ("a", "b"):
                 await node.start_run(written, ["Ann"], id=id)
+
+            async def has_checkpoint():  # Until then, its history fits any code.
+                return len((await node.history("b")).events) > 1
+
+            await until_async(has_checkpoint)
             await node.deploy(edited)
             await node.signal("a", "go")
             assert (await node.wait("a", 10)).result == "good morning Ann"
