@@ -56,7 +56,7 @@ def test_the_figures_are_those_of_the_source():
         f"With {WAITING_MAX:,} requests",
         f"{value} and {VALUE_DEPTH_MAX} levels",
         history,
-        f"at bootstrap: {GROUPS},",
+        f"starts at {GROUPS},",
     ):
         assert words in page
     assert (OWNERS_MAX, config.leave_grace) == (5, timedelta(hours=1))
