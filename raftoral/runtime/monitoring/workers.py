@@ -120,9 +120,10 @@ async def forget_activity(engine: Observed, name: str) -> None:
 # ------------------------------------------------------------------ warnings
 def unserved_rows(engine: Observed) -> list[list[Any]]:
     """Return ``[activity, steps]`` for this node's steps that have had no taker for `UNSERVED_S`."""
-    now, steps = asyncio.get_running_loop().time(), Counter[str]()
+    steps = Counter[str]()
     for shape, each in engine.remote.dispatcher.backlogs.items():
-        if each.without_taker_since is not None and now - each.without_taker_since >= UNSERVED_S:
+        since = each.without_taker_since
+        if since is not None and asyncio.get_running_loop().time() - since >= UNSERVED_S:
             steps[shape.activity] += each.waiting + len(each.jobs) + len(each.probes)
     return [[name, count] for name, count in steps.most_common(REPORTED_MAX) if count]
 
