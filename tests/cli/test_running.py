@@ -244,6 +244,7 @@ def test_what_went_wrong_is_in_the_exit_code(
         errors.ScheduleConflict: 4,
         errors.DefinitionRefused: 4,
         errors.LimitExceeded: 1,
+        errors.Unanswered: 1,
     }
     for kind in _kinds(errors.UsageError):
         served.node.failing = kind("what to do")
