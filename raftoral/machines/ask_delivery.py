@@ -128,7 +128,7 @@ def _await_end(context: CommandContext, waiter: Waiter) -> None:
         code, message = purged_runs.missing_run_error(context.txn, waiter.target)
         waiters.fail(context, waiter, _ERROR_NAMES[code], message)
     elif run.live:
-        waiters.add(context.txn, waiter)
+        waiters.add(context.txn, waiter._replace(log_index=context.index))
     else:
         end = history.decode(runs.last_event(context.txn, run))
         assert isinstance(end, history.RunEnded), "the history of an ended run lacks RunEnded"

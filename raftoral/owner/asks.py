@@ -12,6 +12,7 @@ from raftoral.machines.children import lineage
 from raftoral.machines.retry import reuse
 from raftoral.owner.decisions import STOPPED, Decision, Later, MarkCallback, Settle
 from raftoral.replay.asks import FEATURE
+from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import AskEnded, AttemptOutcome, RunAsked, decode, sealed_in
 from raftoral.replay.waits import AskWait, describe_waiting
 
@@ -75,6 +76,13 @@ def _decide_unsent(core: RunOwner, reader: Reader, wait: AskWait, stored_call: b
             return _stop(wait, may_have_effect=was_sent)
     if failure := _refusal(core, wait):
         return _end(wait, failure, AttemptOutcome.NOT_STARTED.value)
+    is_update = wait.effect.verb == "update" and not path.startswith(UNDO)
+    if is_update and reuse.other_call_in_doubt(reader, run, path, stored_call):
+        text = (
+            f"the retry has changed the update of step `{path}`, and the earlier one may have done its work, so "
+            "nothing was sent; check the earlier one at its target, then `raftoral retry --new-key` sends the new one"
+        )
+        return _end(wait, ["Unanswered", text, {}], AttemptOutcome.PARTIAL.value)
     request = decode(wait.request)
     assert isinstance(request, RunAsked)
     keys = reuse.key_generation(reader, run, path, stored_call)

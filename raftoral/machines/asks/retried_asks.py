@@ -17,18 +17,41 @@ from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import AskEnded, AttemptOutcome, RunAsked
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
+    from raftoral.kv import Reader
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
     from raftoral.machines.retry.truncation import Cut
     from raftoral.replay.history import Event
 
 
+def still_in_doubt(
+    reader: Reader, run: Run, events: Sequence[Event], cut: Cut
+) -> dict[str, ReusableStep]:
+    """Return the records of the messages without an outcome whose steps have since changed, and have sent nothing."""
+    sent = {each.path for each in events if isinstance(each, RunAsked)}
+    return {
+        end.path: earlier
+        for end in map(events.__getitem__, cut.dropped)
+        if isinstance(end, AskEnded)
+        and not (end.path in sent or end.path in cut.handled)
+        and (earlier := reuse.other_call_in_doubt(reader, run, end.path, end.call))
+    }
+
+
 def record(
-    context: CommandContext, run: Run, events: Sequence[Event], cut: Cut, new_key: ReusableStep
+    context: CommandContext,
+    run: Run,
+    events: Sequence[Event],
+    cut: Cut,
+    new_key: ReusableStep,
+    in_doubt: Mapping[str, ReusableStep],
 ) -> None:
-    """Correct the records of the asks in an ended history. Call it after `reuse.record_dropped`."""
+    """Correct the records of the asks in an ended history. Call it after `reuse.record_dropped`.
+
+    ``in_doubt`` holds the records to keep, which `still_in_doubt` has returned before that.
+    """
     dropped = {*cut.dropped}
     for at, event in enumerate(events):
         if isinstance(event, RunAsked) and "/" in event.target:
@@ -44,6 +67,8 @@ def record(
         step = ReusableStep(
             event.call, keys, run.generation + 1, outcome=AttemptOutcome.UNKNOWN.value
         )
+        reuse.put(context, run, path, new_key if path in cut.cleanup else step)
+    for path, step in in_doubt.items():
         reuse.put(context, run, path, step)
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Waiter(NamedTuple):
-    """The first fields of an `AskRun`, and the number of its message."""
+    """The first fields of an `AskRun`, the number of its message, and the log entry that delivered a `result`."""
 
     target: RunId
     verb: str
@@ -28,12 +28,18 @@ class Waiter(NamedTuple):
     path: str
     encrypted: bool
     number: int
+    log_index: int = 0
 
 
 def find(reader: Reader, run_id: RunId, ask_id: str) -> Waiter | None:
     """Return the waiter of an ask, or None."""
     data = reader.get(keyspace.waiter_key(run_id, ask_id))
     return None if data is None else Waiter(*unpack_record(data))
+
+
+def has_any(reader: Reader, run_id: RunId) -> bool:
+    """Return whether any step waits for a run."""
+    return next(reader.scan(keyspace.waiter_key(run_id, "")), None) is not None
 
 
 def add(txn: Transaction, waiter: Waiter) -> None:
@@ -88,6 +94,17 @@ def reply_with_end(context: CommandContext, waiter: Waiter, end: RunEnded) -> No
     else:
         text = f"run {waiter.target} is {end.status}; it ended without receiving the update"
         fail(context, waiter, "RunEnded", text)
+
+
+def report_restart(context: CommandContext, run_id: RunId, end: RunEnded, sent_at: int) -> None:
+    """Reply to the waiters for the result of a run that the message in log entry ``sent_at`` restarts at its ``end``.
+
+    Those that arrived after this message wait for the generation that receives it, as they would for a faster run.
+    """
+    for _, data in [*context.txn.scan(keyspace.waiter_key(run_id, ""))]:
+        waiter = Waiter(*unpack_record(data))
+        if waiter.verb == "result" and waiter.log_index <= sent_at:
+            reply_with_end(context, waiter, end)
 
 
 def report_end(context: CommandContext, run_id: RunId, end: RunEnded) -> None:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A completed step that was not compensated is never repeated, unless it cleaned up after the run's end.
+- A completed step that was not compensated is never repeated, unless it is in `Cut.cleanup`.
 - A *pinned* step, such as a failure with a fallback, ends as it did even if its call changes.
 - A repeated attempt keeps its idempotency key.
 - A different call never reuses an idempotency key, unless the code has chosen that key or is *marked* with
@@ -20,7 +20,12 @@ from raftoral.codec import normalize_packed, pack_record, trim_defaults, unpack_
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.machines.retry.steps import path_of
-from raftoral.replay.attempt_outcomes import has_whole_result, is_in_doubt, step_outcomes
+from raftoral.replay.attempt_outcomes import (
+    has_whole_result,
+    is_in_doubt,
+    recorded_outcome,
+    step_outcomes,
+)
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import outcome_of_failure
 from raftoral.replay.history import (
@@ -183,6 +188,17 @@ def earlier_outcome(
     # A step that was done is attempted again only if its result was lost.
     is_partial = record.outcome == AttemptOutcome.PARTIAL
     return AttemptOutcome.PARTIAL if is_partial else AttemptOutcome.UNKNOWN
+
+
+def other_call_in_doubt(reader: Reader, run: Run, path: str, call: bytes) -> ReusableStep | None:
+    """Return the record of a step that made another call before the retry, which has no result but may have worked."""
+    record = _find(reader, run.id, path) if run.retried else None
+    if record is None or record.is_same_work(call, is_marked=False):
+        return None
+    end = decode(record.answer) if record.answer else None
+    if isinstance(end, ActivityEnded) and not end.ok and recorded_outcome(end).may_have_effect:
+        return record._replace(answer=b"", outcome=recorded_outcome(end).value)
+    return record if record.outcome else None
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:

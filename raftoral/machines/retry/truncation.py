@@ -81,7 +81,7 @@ class Cut(NamedTuple):
     - ``causes``: the positions of the events that caused the run's end.
     - ``handled``: the steps whose failures the code handled. They are not attempted again.
     - ``cleanup``: the steps that ran only because the run was ending, or that cleaned up after a step which is
-      attempted again. They are executed again.
+      attempted again, as `releases` do. They are executed again.
     - ``origin``: the position at which the run's end started. The cut is earlier if steps were compensated.
     - ``ordinary``: the positions of the events that are neither causes nor consequences of the end. They happen again.
     - ``pinned``: the steps that must end as they did, even with another call and in later retries. From format 5 on.

@@ -532,6 +532,12 @@ def has_update_with_start(reader: Reader, run: Run) -> bool:
     return any(seen.with_start for _, seen in UPDATE.pending(reader, run.id))
 
 
+def oldest_with_start(reader: Reader, run_id: RunId) -> int:
+    """Return the log index of a run's oldest unread message with start. It must have one."""
+    unread = (seen for kind in (SIGNAL, UPDATE) for _, seen in kind.pending(reader, run_id))
+    return min(seen.log_index for seen in unread if seen.with_start)
+
+
 def is_unread_update(reader: Reader, run_id: RunId, seen: _MessageRecord) -> bool:
     """Return whether an update is in its mailbox."""
     return reader.get(UPDATE.mail_key(run_id, seen.name, seen.number)) is not None
