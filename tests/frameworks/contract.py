@@ -29,6 +29,7 @@ from raftoral import (
 )
 from raftoral.security.keys import create_ring
 from raftoral.testing import run
+from raftoral.transactions.rows import as_mariadb_uuid, key_from
 from tests.waiting import until
 
 calls = defaultdict(int)
@@ -257,7 +258,9 @@ def test_a_missing_table_is_named(backend, node):
 
 def test_a_step_costs_two_more_statements(backend, node, monkeypatch):
     """Beside the activity's own insert. MariaDB needs two more, for its lock, if the key has one form."""
-    monkeypatch.setattr("raftoral.transactions.rows.as_mariadb_uuid", lambda key: key)
+    monkeypatch.setattr(
+        "raftoral.transactions.rows.key_from", lambda *step: as_mariadb_uuid(key_from(*step))
+    )
     with backend.statements() as statements:
         node.run(order, "counted")
     words = [each.split()[0].upper() for each in statements]
