@@ -30,13 +30,14 @@ from raftoral.runtime.definitions.checking.check import (
     check_release,
 )
 from raftoral.runtime.definitions.checking.reading import NEEDS_UPGRADE
+from raftoral.runtime.definitions.checking.removals import Removal
 from raftoral.runtime.execution.replays.guard import Guard
 from raftoral.runtime.execution.replays.watchdog import Watchdog
 from raftoral.runtime.history.rhx import open_private
 from raftoral.security.keys import KeyRing
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Sequence
+    from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from raftoral.client.clients import Client
@@ -50,6 +51,32 @@ SUFFIX: Final = ".live"
 def check_cluster(http: Client, functions: Sequence[Workflow[Any, Any]]) -> Report:
     """Check a workflow against the runs that are live now."""
     return _check(functions, map(decode_batch, _download(http, functions[0].name, decrypt=True)))
+
+
+def check_removals(http: Client, names: Collection[str]) -> list[Report]:
+    """Return a refusal for each workflow with ``since`` that is in use, and that the code with ``names`` removes.
+
+    Nodes may have different registries. So a workflow belongs to this code only if exactly the same nodes have run
+    both. If that is unclear, it gets a warning, and the starting nodes decide.
+    """
+    deployed = {each.name for each in http.definitions() if each.kind == "python"}
+    nodes = {name: {*decode_batch(http.live_histories(name).data).nodes} for name in deployed}
+    own = {node for name in names for node in nodes.get(name, ())}
+    refusals = []
+    for name in sorted(deployed.difference(names)):
+        if not nodes[name] or (own and own.isdisjoint(nodes[name])):
+            continue
+        removal = Removal(name)
+        for data in _download(http, name, decrypt=False):
+            removal.add(decode_batch(data))
+        if removal.report.is_refused and nodes[name] == own:
+            refusals.append(removal.report)
+        elif removal.report.is_refused:
+            print_error(
+                f"warning: {name} has live runs or a schedule, and is not in these files; "
+                "the last node that has it will refuse code without it"
+            )
+    return refusals
 
 
 def save_live_runs(http: Client, name: str, folder: Path) -> None:
@@ -67,21 +94,21 @@ def save_live_runs(http: Client, name: str, folder: Path) -> None:
 
 
 def check_folder(
-    folder: Path, functions: Sequence[Workflow[Any, Any]], saved: Sequence[HistoryView]
+    folder: Path, functions: Sequence[Workflow[Any, Any]], saved: Mapping[Path, HistoryView]
 ) -> Report:
     """Check a workflow against the copy of its live runs in ``folder``, and its histories among ``saved``."""
     name = functions[0].name
     file = folder / f"{name}{SUFFIX}"
     has_copy = file.exists()
-    saved = [
-        generation
-        for each in saved
+    histories = [
+        (str(path), generation)
+        for path, each in saved.items()
         if (each.name, each.kind) == (name, "python")
         for generation in (*getattr(each, "below", ()), each)
         if generation.run_id == each.run_id
     ]
-    # With a copy, only the live runs decide which versions are still needed.
-    oldest = min(each.versions[0] for each in functions) if has_copy else 0
+    # Only the live runs decide which versions are still needed.
+    oldest = min(each.versions[0] for each in functions)
 
     def batches() -> Iterator[Batch]:
         live: set[str] = set()
@@ -90,8 +117,10 @@ def check_folder(
             yield batch
         yield Batch(
             runs=[
-                RunCopy(RunKey(each.run_id, each.version), each.meaning_hash, each.events)
-                for each in saved
+                RunCopy(
+                    RunKey(each.run_id, each.version), each.meaning_hash, each.events, file=path
+                )
+                for path, each in histories
                 if each.version >= oldest and each.run_id not in live
             ]
         )
@@ -99,9 +128,11 @@ def check_folder(
     report = _check(functions, batches())
     if not has_copy:
         report.warnings.append(f"{folder} has no copy of the live runs of {name}; add --fetch")
-    for version in sorted({each.version for each in saved if each.version < oldest}):
+    for path, version in sorted(
+        {(path, each.version) for path, each in histories if each.version < oldest}
+    ):
         report.warnings.append(
-            f"the saved histories of {name} version {version} are not checked, since no function serves it"
+            f"{path} is not checked, since no function serves {name} version {version}"
         )
     return report
 
@@ -121,8 +152,15 @@ def report_json(report: Report) -> dict[str, object]:
         "runs": report.runs,
         "unchecked": report.unchecked,
         "incompatible": [
-            {"run": key.id, "version": key.version, "reason": reason, "line": line, "help": remedy}
-            for key, reason, line, remedy in report.incompatible
+            {
+                "run": key.id,
+                "version": key.version,
+                "reason": reason,
+                "line": line,
+                "help": remedy,
+                "file": file,
+            }
+            for key, reason, line, remedy, file in report.incompatible
         ],
         "conflicts": report.conflicts,
         "warnings": report.warnings,
@@ -177,7 +215,7 @@ def _check(functions: Sequence[Workflow[Any, Any]], batches: Iterator[Batch]) ->
         shown = render.with_progress(batches, f"checking the runs of {name}, in batches", None)
         # The client blocks, which it may not do on a running loop.
         while batch := await asyncio.to_thread(next, shown, None):
-            if any(run.is_encrypted for run in batch.runs):
+            if batch.is_encrypted:
                 # The tokens in the values must be masked like those outside them.
                 batch = decode_batch((await decrypt_batch(batch, sealer)).export())
             yield batch

@@ -173,12 +173,16 @@ def replay_check(
     names = {candidate.definition.name for candidate in candidates}
     if fetch:
         _fetch(node, names, editable, Path(folder), as_json=as_json)
-    stored = _load_histories(Path(folder), names, editable)
+    saved = _load_histories(Path(folder), names, editable)
+    stored = [*saved.values()]
     fixed = [each for each in candidates if each.definition.name not in editable]
     results = {str(each.definition): _replay_stored(each, fixed, stored) for each in fixed}
     for warning in dict.fromkeys(_changed_code(fixed, stored)):
         print_error(f"warning: {warning}")
-    reports = [release_check.check_folder(Path(folder), each, stored) for each in editable.values()]
+    reports = [release_check.check_folder(Path(folder), each, saved) for each in editable.values()]
+    if fetch and editable:
+        with client(node) as http:
+            reports += release_check.check_removals(http, names)
     if as_json:
         render.json(
             {name: [*map(shape_json, shapes)] for name, shapes in results.items()}
@@ -269,7 +273,9 @@ def _fetch(
                 print(f"run {view.run_id} saved to {file}", file=sys.stderr if as_json else None)
 
 
-def _load_histories(folder: Path, names: set[str], editable: Iterable[str]) -> list[HistoryView]:
+def _load_histories(
+    folder: Path, names: set[str], editable: Iterable[str]
+) -> dict[Path, HistoryView]:
     """Return the `.rhx` histories of some workflows. A copy of all live runs supersedes their earlier samples."""
     from raftoral.cli.release_check import SUFFIX
     from raftoral.errors import UsageError
@@ -279,14 +285,14 @@ def _load_histories(folder: Path, names: set[str], editable: Iterable[str]) -> l
     current = copied.intersection(editable)
     samples = {path for name in current for path in folder.glob(f"{name}@*-{'[0-9a-f]' * 12}.rhx")}
     try:
-        views = [load(path) for path in sorted({*folder.rglob("*.rhx")} - samples)]
+        views = {path: load(path) for path in sorted({*folder.rglob("*.rhx")} - samples)}
     except UsageError as error:
         refuse(str(error))
     if not (views or current):
         refuse(f"{folder} has no histories; --fetch saves some from a cluster")
-    for name in sorted(({view.name for view in views} | copied) - names):
+    for name in sorted(({view.name for view in views.values()} | copied) - names):
         print_error(
             f"warning: the histories of {name} are not checked, because the files have no workflow of that "
             "name; if it was renamed or removed, its live runs still need its code"
         )
-    return [view for view in views if view.name in names]
+    return {path: view for path, view in views.items() if view.name in names}

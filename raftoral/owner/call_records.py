@@ -7,10 +7,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.errors import LimitExceeded
-from raftoral.replay.history import ActivityEnded, decode_for_replay, encode, is_kind
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptClaimed,
+    decode_for_replay,
+    encode,
+    is_kind,
+)
 from raftoral.replay.packing import call_bytes
-from raftoral.replay.recorded_calls import Attempt
-from raftoral.replay.waits import WorkWait
+from raftoral.replay.recorded_calls import Attempt, key_record
+from raftoral.replay.waits import ComputeWait, WorkWait
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,7 +50,9 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
         return data
     event = decode_for_replay(data)
     if isinstance(event, Attempt) and replay.is_editable:
-        event = event._replace(attempted=wait.call, any_arguments=options.any_arguments)
+        event = event._replace(
+            attempted=wait.call, any_arguments=options.any_arguments, attempted_key=key_record(wait)
+        )
     elif isinstance(event, ActivityEnded):
         event = event._replace(any_arguments=options.any_arguments or event.any_arguments)
         if replay.is_editable and options.undo is not None and not event.undo:
@@ -53,6 +61,15 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
     with suppress(LimitExceeded):
         return encode(event, floats=True)
     return data
+
+
+def attempt_record(replay: Replay | None, path: str) -> bytes:
+    """Return the event that shows edited code that a step has been attempted; empty if it needs none."""
+    wait = replay.waits.get(path) if replay is not None and replay.is_editable else None
+    if not isinstance(wait, ComputeWait) or wait.claimed_at is not None:
+        return b""
+    is_marked = wait.effect.options.any_arguments
+    return encode(AttemptClaimed(path, 0, wait.call, is_marked, key_record(wait)))
 
 
 def _with_compensation(

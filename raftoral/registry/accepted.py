@@ -37,11 +37,13 @@ KEPT_ON_RESTORE: Final = (_BY_DIGEST, _SOURCES)
 class Accepted(NamedTuple):
     """That code may run. It ``is_forced`` if an operator has overridden its refusal.
 
-    ``last_node`` is the highest node id when it was first recorded, so higher ones have joined later.
+    ``last_node`` is the highest node id when it was first recorded, so higher ones have joined later. The code
+    ``is_added`` if the application deployed it after the node had started.
     """
 
     is_forced: bool
     last_node: int
+    is_added: bool = False
 
 
 def editable_functions(
@@ -67,12 +69,14 @@ def activity_types(activities: Iterable[Activity[Any, Any]]) -> str:
     return sha256(pack_record(sorted(described))).hexdigest()
 
 
-def digest_of(functions: Iterable[Workflow[Any, Any]], types: str) -> str:
+def digest_of(functions: Iterable[Workflow[Any, Any]], types: str, names: Iterable[str]) -> str:
     """Return the digest of the functions of one workflow. ``types`` is from `activity_types`.
+
+    ``names`` has the registry's workflows with ``since``, so that a release which only removes one is new code.
 
     The meaning hash ignores type hints, but they decide how recorded values are read. So the sources count too.
     """
-    parts: list[object] = [types]
+    parts: list[object] = [types, sorted(names)]
     for function in sorted(functions, key=lambda each: each.version):
         code = python_definition(function)
         parts.append(
@@ -101,9 +105,15 @@ def add(txn: Transaction, name: str, digest: str, node: int, new: Accepted) -> N
     """Record that a node runs code."""
     key = f"{name}/{digest}".encode()
     first = _read(txn, _BY_DIGEST + key) or new
-    record = pack_record([new.is_forced, first.last_node])
+    record = pack_record([new.is_forced, first.last_node, new.is_added])
     txn.put(_BY_DIGEST + key, record)
     txn.put(_node_prefix(node) + key, record)
+
+
+def has_started_with(reader: Reader, name: str, node: int) -> bool:
+    """Return whether a node has ever started with a workflow with ``since`` in its registry."""
+    records = reader.scan(_node_prefix(node) + f"{name}/".encode())
+    return any(not Accepted(*unpack_record(data)).is_added for _, data in records)
 
 
 def forget_node(txn: Transaction, node: int) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
-from raftoral.codec import unpack_first, unpack_trusted
+from raftoral.codec import pack, unpack_first, unpack_trusted
 from raftoral.errors import NonDeterminismError
 from raftoral.replay.attempt_outcomes import is_in_doubt
 from raftoral.replay.describe import describe_call
@@ -55,9 +55,20 @@ def matches_end(wait: WorkWait, event: ActivityEnded) -> bool:
     return is_safe and is_marked and has_activity(wait.effect, event.call)
 
 
+def key_record(wait: WorkWait) -> bytes:
+    """Return the `AttemptFailed.attempted_key` of a step; empty if its key derives from its path."""
+    key = wait.effect.options.token
+    return pack(["idempotency_key", [str.__str__(key)], {}]) if key else b""
+
+
 def changed_attempt(wait: ComputeWait, event: Attempt) -> str:
     """Return why a pending step must not take over a recorded attempt and its idempotency key, or ""."""
     effect = wait.effect
+    if event.attempted_key != key_record(wait):
+        return (
+            f"step `{wait.path}` has been attempted, and the code would attempt it again with another "
+            "idempotency key; keep its key until it has ended"
+        )
     if is_same_call(effect, wait.call, event.attempted, wait.rules):
         return ""
     if not has_activity(effect, event.attempted):
@@ -99,7 +110,9 @@ def as_called(event: E, call: bytes) -> E:
         return cast("E", without_compensation(event)._replace(call=call))
     if isinstance(event, RunAsked):
         return cast("E", event._replace(call=call))
-    return cast("E", event._replace(attempted=b"")) if isinstance(event, Attempt) else event
+    if isinstance(event, Attempt):
+        return cast("E", event._replace(attempted=b"", attempted_key=b""))
+    return event
 
 
 # ------------------------------------------------------------------ compensations

@@ -10,7 +10,14 @@ from raftoral.registry.apps import load_app
 from raftoral.runtime.definitions.checking import check
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World
-from tests.runtime.definitions.editing import FIXED, HARMLESS, RENAMED_STEP, SECOND, write_app
+from tests.runtime.definitions.editing import (
+    FIXED,
+    HARMLESS,
+    RENAMED_STEP,
+    SECOND,
+    WITH_TOUR,
+    write_app,
+)
 from tests.waiting import until
 
 CRASHES = {"    price = ": "    guest += 1\n    price = "}
@@ -74,6 +81,43 @@ def test_with_since_a_saved_history_replays_on_its_own_version(app, save, capsys
     assert "has no copy of the live runs" in capsys.readouterr().err
     assert main(["replay-check", app(SECOND, RENAMED_STEP), "histories"]) == 1
     assert "run a would not continue: " in capsys.readouterr().out
+
+
+def test_a_saved_history_is_no_live_run(app, save, capsys):
+    """It does not keep `since` from rising, and each message names its file."""
+    save(app(), "a")
+    assert main(["replay-check", app(SECOND, {"since=1": "since=2"}), "histories"]) == 0
+    assert "a.rhx is not checked" in capsys.readouterr().err
+    assert main(["replay-check", app(RENAMED_STEP), "histories"]) == 1
+    assert "a.rhx" in capsys.readouterr().out
+
+
+def test_the_help_fits_the_edit(app, save, capsys):
+    """It offers neither a mark nor a version that would change nothing."""
+    save(app(), "a")
+    for edit, start in [
+        ({'"hello"': '"hi"'}, "if a `Compute` may keep"),
+        ({'activity("quote")': 'activity("price")'}, "if the change is intended, write version=2"),
+        (SECOND | RENAMED_STEP, "if the change is intended, keep the old code"),
+        ({"cents": "pence"}, "keep the names and types"),
+    ]:
+        assert main(["replay-check", app(edit), "histories"]) == 1
+        assert f"help: {start}" in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_fetch_finds_a_workflow_that_the_application_has_lost(app, capsys):
+    """Code that may be for other nodes only gets a warning, and code without `since` keeps its exit code."""
+    with BlockingNode(load_app(app(WITH_TOUR)), http="127.0.0.1:0", trust="user", groups=1) as node:
+        fetch = ["histories", "--fetch", "--node", node.node.url]
+        assert main(["replay-check", app(), *fetch]) == 0
+        start_runs(node, "a")
+        node.start("tour", id="t")
+        assert main(["replay-check", app(), *fetch]) == 1
+        assert "run t would not continue" in capsys.readouterr().out
+        assert main(["replay-check", app({'"stay"': '"visit"'}), *fetch]) == 0
+        assert "tour has live runs" in capsys.readouterr().err
+        assert main(["replay-check", app(FIXED), *fetch]) == 0
 
 
 @pytest.mark.long
@@ -146,3 +190,16 @@ def test_a_function_that_is_deployed_after_the_start_is_checked_too(app, tmp_pat
         node.signal("a", "accept", 1)
         until(lambda: "arrive" in node.show("a").waiting_for)
         assert "nights += 0" in node.definition("stay").source
+
+
+@pytest.mark.long
+def test_a_function_that_was_deployed_after_the_start_is_not_missed_at_the_next(app, tmp_path):
+    """The application has yet to deploy it again."""
+    tour = load_app(app(WITH_TOUR)).workflows["tour", 1]
+    with BlockingNode(load_app(app()), data=tmp_path / "data", groups=1) as node:
+        node.deploy(tour)
+        node.start("tour", id="t")
+    with BlockingNode(load_app(app(HARMLESS)), data=tmp_path / "data") as node:
+        node.deploy(tour)
+        node.signal("t", "return", 3)
+        until(lambda: node.show("t").result == 3)

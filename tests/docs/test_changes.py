@@ -50,6 +50,7 @@ class Row(NamedTuple):
     remedy: dict
     live: str
     new: str
+    new_signal: str = "go"
 
 
 VERSION_2 = {"version=1": "version=2"}
@@ -63,6 +64,22 @@ ROWS = {
     "the name of a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
     "the name of an activity's function": Row(
         {"send": "post"}, {"@activity": '@activity("send")'}, "abc", "abc"
+    ),
+    "the name of a step or a scope": Row(
+        {'"second"': '"next"'},
+        {**VERSION_2, '"next"': '"second" if run_version() < 2 else "next"'},
+        "abc",
+        "abc",
+    ),
+    "the name of a signal or an update": Row(
+        {'"go"': '"proceed"'},
+        {**VERSION_2, '"proceed"': '"go" if run_version() < 2 else "proceed"'},
+        "abc",
+        "abc",
+        "proceed",
+    ),
+    "the name of a workflow's function": Row(
+        {"def trial": "def probation", "[trial]": "[probation]"}, {}, "abc", "abc"
     ),
     "the arguments of a step": Row(
         {"send, text)": "send, text * 2)"},
@@ -153,9 +170,9 @@ def project(released, tmp_path, monkeypatch):
     return Project(tmp_path)
 
 
-def finish(node, run_id):
+def finish(node, run_id, signal="go"):
     """Send a run its signal, and return its result."""
-    node.signal(run_id, "go", {})
+    node.signal(run_id, signal, {})
     return node.wait(run_id, 30).result
 
 
@@ -175,7 +192,7 @@ def test_an_edit_is_released(row, project, capsys):
     with project.node() as node:
         until(lambda: node.definitions()[-1].share == 100)
         node.start("trial", {"name": "bob"}, id="new")
-        assert (finish(node, "live"), finish(node, "new")) == (row.live, row.new)
+        assert (finish(node, "live"), finish(node, "new", row.new_signal)) == (row.live, row.new)
 
 
 @pytest.mark.long

@@ -962,7 +962,7 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
 def _accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Sequence[Event]]:
     present = [each.id for each in nodes(txn)]
     if code.node in present:
-        record = accepted.Accepted(code.is_forced, max(present))
+        record = accepted.Accepted(code.is_forced, max(present), code.is_added)
         accepted.add(txn, code.name, code.digest, code.node, record)
         source = accepted.Source(code.since, code.version, code.source, code.helpers)
         accepted.put_source(txn, code.name, source)

@@ -57,7 +57,7 @@ async def _add_runs(node: Node, invoices: range) -> None:
 def _fetch_and_check(node: Node, folder: Path) -> int:
     with Client(node.url) as http:
         save_live_runs(http, "dunning", folder)
-    return check_folder(folder, node.registry.declared_workflows(), []).compatible
+    return check_folder(folder, node.registry.declared_workflows(), {}).compatible
 
 
 async def _measure(folder: Path, sizes: list[int]) -> list[dict[str, Any]]:

@@ -61,6 +61,13 @@ RENAMED_STEP = {'Compute("quote"': 'Compute("offer"'}
 HARMLESS = {"retry(9": "retry(12"}
 SECOND = {"version=1": "version=2"}
 FIXED = {", since=1": ""}
+WITH_TOUR = {
+    "registry = Registry(workflows=[": """@workflow("tour", version=1, since=1)
+def tour() -> Flow[int]:
+    return (yield from ReceiveSignal("return", int))
+
+registry = Registry(workflows=[tour, """
+}
 
 _numbers = itertools.count()
 
@@ -133,7 +140,7 @@ class Hotel(Pods):
         release_check.save_live_runs(http, "stay", self._folder)
         with ThreadPoolExecutor(1) as thread:
             functions = code.declared_workflows()
-            return thread.submit(release_check.check_folder, self._folder, functions, []).result()
+            return thread.submit(release_check.check_folder, self._folder, functions, {}).result()
 
     async def parked(self):
         """Return the ids of the parked runs."""

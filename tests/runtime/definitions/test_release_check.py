@@ -2,11 +2,14 @@
 
 import asyncio
 import re
+from zipfile import ZipFile
 
 import pytest
 
 from raftoral import UsageError
+from raftoral.owner import capacity
 from raftoral.registry import accepted
+from raftoral.replay.history import AttemptFailed
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.definitions.checking import admission, check, reading
 from raftoral.security.keys import create_ring
@@ -17,6 +20,7 @@ from tests.runtime.definitions.editing import (
     RUNS,
     SECOND,
     SIGNALS,
+    WITH_TOUR,
     Hotel,
 )
 from tests.runtime.executors import run
@@ -107,7 +111,7 @@ async def test_the_command_and_a_starting_node_name_the_same_runs(
                     hotel.engines[pod],
                     accepted.activity_types(code.activities.values()),
                 )
-                digest = accepted.digest_of(code.declared_workflows(), types)
+                digest = accepted.digest_of(code.declared_workflows(), types, code.editable)
                 assert not accepted.find(
                     engine.services.routing.topology, "stay", digest, engine.node
                 )
@@ -364,3 +368,105 @@ async def test_since_is_refused_until_the_upgrade_is_finished(tmp_path, monkeypa
         assert not await hotel.restart(first)
         await hotel.node().finish_upgrade()
         assert not await hotel.restart(hotel.code())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("nodes", "is_encrypted"), [(1, False), (3, True)])
+@run
+async def test_a_step_in_its_first_attempt_keeps_its_name_call_and_key(
+    tmp_path, keys, nodes, is_encrypted
+):
+    """Its owner reports the attempt, and records it when it stops."""
+    slow = {"    return Quote(5)": "    import asyncio\n    await asyncio.sleep(3600)"}
+    keyed = {'"hello")': '"hello").idempotency_key("private")'}
+    async with Hotel(tmp_path, encryption=keys if is_encrypted else None) as hotel:
+        await hotel.open(nodes, slow, keyed, runs={"new": 0, "quoted": 1})
+        owner = (await hotel.node().show("quoted")).owner - 1
+        edits = RENAMED_STEP, {"hello": "hi"}, {'"private")': f'"other"){MARK}'}
+        refused = [hotel.code(), *(hotel.code(keyed, edit) for edit in edits)]
+        marked = hotel.code(keyed, {'"hello")': f'"hi"){MARK}'})
+        assert not (await hotel.check(marked)).is_refused
+        for code in refused:
+            report = await hotel.check(code, (owner + 1) % nodes)
+            assert [each.key.id for each in report.incompatible] == ["quoted"]
+        with ZipFile(tmp_path / "stay.live") as copy:
+            assert any(b"private" in copy.read(each) for each in copy.namelist()) != is_encrypted
+        for code in refused:
+            assert named(await hotel.restart(code, owner)) == {"quoted"}
+        for pod in sorted(range(nodes), key=lambda each: each != owner):
+            assert not await hotel.restart(marked, pod)
+        await hotel.send("quoted", *SIGNALS[1:])
+        await hotel.node().reaches("quoted", "completed")
+        assert not (await hotel.check(hotel.code(keyed, {"private": "other"}))).warnings
+
+
+@run
+async def test_a_step_between_attempts_keeps_its_key_and_name(tmp_path, monkeypatch):
+    """That holds even if its failures are stored outside the history."""
+    monkeypatch.setattr(capacity, "omit_if_full", lambda *given: _omitted(given[-1]))
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(runs={"busy": 3, "arrived": 3})
+        keyed = hotel.code({"book, guest)": "book, guest).idempotency_key(guest)"})
+        (found,) = (await hotel.check(keyed)).incompatible
+        assert "another idempotency key" in found.reason
+        renamed = hotel.code({'"table"': '"desk"'})
+        assert len((await hotel.check(renamed)).incompatible) == 2
+        assert named(await hotel.restart(renamed)) == {"busy", "arrived"}
+
+
+def _omitted(event):
+    return event._replace(omitted=True) if isinstance(event, AttemptFailed) else event
+
+
+@run
+async def test_an_unread_message_keeps_its_name(tmp_path):
+    """Declaring the old name says that it may stay unread."""
+    update = {"Saga, ": "Saga, Update, ", "# accepted": 'yield from Update("extend", int, abs)'}
+    renamed = {'"leave"': '"depart"', '"extend"': '"prolong"'}
+    declared = {"since=1": 'since=1, signals={"leave": int}, updates={"extend": int}'}
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, update, runs={"new": 0, "signalled": 0, "updated": 0})
+        await hotel.send("signalled", "leave")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(hotel.node().update("updated", "extend", 1), 1)
+        assert named(await hotel.restart(hotel.code(update, renamed))) == {"signalled", "updated"}
+        assert not await hotel.restart(hotel.code(update, renamed, declared))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("is_encrypted", [True, False])
+@run
+async def test_the_input_of_a_schedule_must_fit(tmp_path, keys, is_encrypted):
+    """A paused schedule blocks no release."""
+    async with Hotel(tmp_path, encryption=keys if is_encrypted else None) as hotel:
+        await hotel.open(runs={})
+        await hotel.node().put_schedule("yearly", "stay", {"guest": "ann"}, when="@yearly")
+        renamed = hotel.code(SECOND, {"guest": "visitor"})
+        assert "input of schedule yearly" in (await hotel.check(renamed)).conflicts[0]
+        assert "input of schedule yearly" in await hotel.restart(renamed)
+        assert "schedule yearly starts stay" in await hotel.restart(
+            hotel.code({'"stay"': '"visit"'})
+        )
+        assert not await hotel.restart(hotel.code(HARMLESS))
+        await hotel.node().pause_schedule("yearly")
+        assert not await hotel.restart(renamed)
+
+
+@pytest.mark.long
+@run
+async def test_the_last_node_with_a_workflow_keeps_it_for_its_runs(tmp_path):
+    """The others may drop it. An override and a return to earlier code both start."""
+    async with Hotel(tmp_path) as hotel:
+        both, without = await hotel.open(3, WITH_TOUR, runs={}), hotel.code()
+        await hotel.node().start("tour", id="t")
+        assert [named(await hotel.restart(without, pod)) for pod in range(3)] == [
+            set(),
+            set(),
+            {"t"},
+        ]
+        forced = hotel.code(HARMLESS)
+        assert not await hotel.restart(forced, 2, allow_incompatible_runs=True)
+        assert not await hotel.restart(both, 2)
+        assert not await hotel.restart(forced, 2)
+        await hotel.node().terminate("t")
+        assert not await hotel.restart(without, 2)

@@ -16,15 +16,16 @@ from raftoral.errors import DefinitionRefused, Unavailable
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.cluster import management
 from raftoral.machines.commands import AcceptCode
-from raftoral.registry import accepted
+from raftoral.registry import accepted, catalog
 from raftoral.registry.definition import python_definition
 from raftoral.runtime.base.routing import retry_unavailable
 from raftoral.runtime.definitions.checking.batches import Batch, decrypt_batch
 from raftoral.runtime.definitions.checking.check import check_release
 from raftoral.runtime.definitions.checking.reading import NEEDS_UPGRADE
+from raftoral.runtime.definitions.checking.removals import Removal
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
+    from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.registry.loader import Loader
@@ -49,6 +50,7 @@ ABSENT_PEER_S: Final = 15.0
 UPGRADE_LINGER_S: Final = 3.0
 """How long it keeps voting before the upgrade is finished, when it cannot ask its peers."""
 
+_FORCED: Final = "this code is accepted only because of --allow-incompatible-runs:\n  %s"
 _ENCRYPTED: Final = (
     "`raftoral replay-check --fetch` shows the reason, which may quote encrypted values"
 )
@@ -74,6 +76,7 @@ class Admission:
         self._forced: set[str] = set()
         """The workflows whose refusal is overridden."""
         self._has_refused = False
+        self._names_at_start = loader.registry.editable
         # The local replica is enough, so a restart on unchanged code does not depend on group 0's leader.
         loader.unchecked = frozenset(
             name for name, functions in self._functions().items() if self._needs_check(functions)
@@ -87,8 +90,11 @@ class Admission:
     def _functions(self) -> dict[str, Functions]:
         return accepted.editable_functions(self._loader.declared_workflows())
 
+    def _digest_of(self, functions: Functions) -> str:
+        return accepted.digest_of(functions, self._activity_types, self._names_at_start)
+
     def _record_of(self, functions: Functions) -> accepted.Accepted | None:
-        name, digest = functions[0].name, accepted.digest_of(functions, self._activity_types)
+        name, digest = functions[0].name, self._digest_of(functions)
         return accepted.find(self._routing.topology, name, digest, self._routing.node)
 
     def _needs_check(self, functions: Functions) -> bool:
@@ -103,7 +109,8 @@ class Admission:
             await asyncio.sleep(POLL_S)  # The founder has yet to record the cluster's format.
         seen = {*self._routing.peers()}
         try:
-            await self._check(self._functions().values(), show_progress)
+            refused = await self._check_removals(show_progress)
+            await self._check(self._functions().values(), show_progress, refused)
         except DefinitionRefused:
             self._has_refused = True
             show_progress("its code is refused; it stops when the other nodes have checked theirs")
@@ -126,20 +133,60 @@ class Admission:
                 if function.since:
                     command = AcceptCode(
                         name,
-                        accepted.digest_of(functions, self._activity_types),
+                        self._digest_of(functions),
                         self._routing.node,
                         function.since,
                         function.version,
                         python_definition(function).source,
                         python_definition(function).helpers,
                         name in self._forced,
+                        name not in self._names_at_start,
                     ).encode()
                     await retry_unavailable(partial(self._routing.propose, MANAGEMENT, command))
 
-    async def _check(
-        self, workflows: Iterable[Functions], show_progress: Callable[[str], None]
-    ) -> None:
+    async def _check_removals(self, show_progress: Callable[[str], None]) -> list[str]:
+        """Return the lines of a refusal if new code takes a workflow that is in use from the last node that has it."""
+        if self._config.dev or all(map(self._record_of, self._functions().values())):
+            return []
         refused: list[str] = []
+        for name in sorted({*catalog.names(self._routing.topology)} - self._names()):
+            was_here = accepted.has_started_with(self._routing.topology, name, self._routing.node)
+            if not was_here or await self._is_on_other_node(name):
+                continue
+            removal = Removal(name)
+            async for batch in self._batches(name, show_progress):
+                removal.add(batch)
+                if batch.unreadable:
+                    log.warning("%s", batch.unreadable)
+            if removal.report.is_refused:
+                refused += removal.report.lines(LISTED_RUNS_MAX)
+        if refused and self._config.allow_incompatible_runs:
+            log.warning(_FORCED, "\n  ".join(refused))
+            return []
+        return refused
+
+    def _names(self) -> set[str]:
+        return {each.name for each in self._loader.declared_workflows()}
+
+    async def _is_on_other_node(self, name: str) -> bool:
+        """Return whether a member registers a workflow, or does not respond and has had it."""
+        await retry_unavailable(partial(self._routing.barrier, MANAGEMENT))
+        responses = await self._routing.call_all("check.pending", self._serve_pending, [])
+        topology = self._routing.topology
+        return any(
+            name in responses[each.id][1]
+            if each.id in responses
+            else accepted.has_started_with(topology, name, each.id)
+            for each in management.nodes(topology)
+        )
+
+    async def _check(
+        self,
+        workflows: Iterable[Functions],
+        show_progress: Callable[[str], None],
+        removed: Sequence[str] = (),
+    ) -> None:
+        refused = [*removed]
         for functions in filter(self._needs_check, workflows):
             name = functions[0].name
             if not self._routing.supports("since"):
@@ -172,7 +219,7 @@ class Admission:
                 f"the code was accepted with --allow-incompatible-runs, although {run}; {run.remedy}"
             )
         lines = "\n  ".join(report.lines(LISTED_RUNS_MAX))
-        log.warning("this code is accepted only because of --allow-incompatible-runs:\n  %s", lines)
+        log.warning(_FORCED, lines)
 
     async def _batches(
         self, name: str, show_progress: Callable[[str], None]
@@ -229,4 +276,4 @@ class Admission:
             await asyncio.sleep(POLL_S)
 
     async def _serve_pending(self) -> Value:
-        return [bool(self._loader.unchecked) and not self._has_refused]
+        return [bool(self._loader.unchecked) and not self._has_refused, [*sorted(self._names())]]

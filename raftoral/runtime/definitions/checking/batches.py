@@ -5,12 +5,13 @@ default; readers ignore the fields that they do not know.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, cast
 
 from raftoral.codec import DECODE_ERRORS, pack, pack_record, record_reader, unpack_trusted
 from raftoral.errors import CodecFailed, CorruptionError
-from raftoral.replay.history import without_secrets
+from raftoral.replay.history import sealed_in, without_secrets
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.execution.replays.trial_inputs import plain_events
 
@@ -44,6 +45,25 @@ class RunCopy:
     is_encrypted: bool = False
     unreadable: str = ""
     """Why it cannot be replayed on any code. This quotes no values."""
+    attempts: Sequence[bytes] = ()
+    """The events that its owner would record for the attempts in flight if it stopped now."""
+    updates: Sequence[str] = ()
+    """The names of its unread updates."""
+    file: str = ""
+    """The file of a saved history; empty for a run of the cluster."""
+
+
+class ScheduleCopy(NamedTuple):
+    """A schedule that will fire again. ``version`` is 0 unless it pins one, and ``input`` is packed."""
+
+    id: str
+    version: int
+    input: bytes
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the input is encrypted."""
+        return sealed_in(unpack_trusted(self.input)) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +80,16 @@ class Batch:
     """The number of failed runs by version."""
     unreadable: str = ""
     """Which runs are missing, and why."""
+    active_schedules: Sequence[ScheduleCopy] = ()
+    nodes: Sequence[int] = ()
+    """The members that have started with the workflow and ``since``. Only the first batch has them."""
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether it has encrypted values."""
+        return any(run.is_encrypted for run in self.runs) or any(
+            schedule.is_encrypted for schedule in self.active_schedules
+        )
 
     def encode(self) -> bytes:
         """Serialize the batch."""
@@ -84,7 +114,18 @@ def decode_batch(data: bytes) -> Batch:
 async def decrypt_batch(batch: Batch, get_sealer: Callable[[], Sealer]) -> Batch:
     """Return a batch in plaintext. A run that cannot be decrypted becomes ``unreadable``."""
     runs = [await _decrypt(run, get_sealer) if run.is_encrypted else run for run in batch.runs]
-    return replace(batch, runs=runs)
+    schedules = [await _decrypt_schedule(each, get_sealer) for each in batch.active_schedules]
+    return replace(batch, runs=runs, active_schedules=schedules)
+
+
+async def _decrypt_schedule(
+    schedule: ScheduleCopy, get_sealer: Callable[[], Sealer]
+) -> ScheduleCopy:
+    if schedule.is_encrypted:
+        with suppress(CodecFailed):
+            value = await get_sealer().open(unpack_trusted(schedule.input))
+            return schedule._replace(input=pack(value, floats=True))
+    return schedule
 
 
 async def _decrypt(run: RunCopy, get_sealer: Callable[[], Sealer]) -> RunCopy:
@@ -98,6 +139,7 @@ async def _decrypt(run: RunCopy, get_sealer: Callable[[], Sealer]) -> RunCopy:
                 (name, pack(await sealer.open(unpack_trusted(payload)), floats=True))
                 for name, payload in run.signals
             ],
+            attempts=await plain_events(sealer, run.attempts),
             is_encrypted=False,
         )
     except CodecFailed as error:

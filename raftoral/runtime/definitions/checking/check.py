@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import shlex
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,11 +19,11 @@ from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 from raftoral.registry.loader import Loader
 from raftoral.replay import compatibility
-from raftoral.replay.code_changes import FAILS_AT_ONCE
 from raftoral.replay.compatibility import Fit, Move, NewCode, ReusedHistory, Verdict
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import RunStarted, decode
 from raftoral.replay.rules import rules_of
+from raftoral.runtime.definitions.checking.remedies import NEVER_RECEIVED, remedy_for
 from raftoral.runtime.definitions.checking.reports import IncompatibleRun, Report
 from raftoral.runtime.execution.replays.guard import TRIAL, TooSlow
 from raftoral.runtime.execution.replays.watchdog import StepTooLong
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterable, Iterator, Sequence
 
     from raftoral.replay.effects import Workflow
-    from raftoral.runtime.definitions.checking.batches import Batch, RunCopy
+    from raftoral.runtime.definitions.checking.batches import Batch, RunCopy, ScheduleCopy
     from raftoral.runtime.execution.replays.guard import Guard
     from raftoral.runtime.execution.replays.watchdog import Watchdog
 
@@ -77,6 +78,7 @@ class _Check:
         self._unchecked: dict[str, list[str]] = {}
         self._diverged_completed: list[str] = []
         self._aborts = 0
+        self._newest_run = 0
 
     async def add(self, batch: Batch) -> None:
         for data, share in batch.versions:
@@ -88,6 +90,8 @@ class _Check:
                     f"schedule {schedule} starts {self._name} version {version}, which no function serves; "
                     f"change the schedule, or write since={version}"
                 )
+        for each in batch.active_schedules:
+            await self._check_schedule(each)
         self._failed.update(batch.failed)
         if batch.unreadable:
             self._report.warnings.append(batch.unreadable)
@@ -173,6 +177,39 @@ class _Check:
         examples = ", ".join(sorted(ids)[:EXAMPLES_MAX]) + ", ..." * (len(ids) > EXAMPLES_MAX)
         return f"{plural(len(ids), noun)} of {self._name} ({examples})"
 
+    # -------------------------------------------------------------- schedules
+    async def _check_schedule(self, schedule: ScheduleCopy) -> None:
+        """Refuse code that does not accept the input of a schedule's next run."""
+        code = self._served.get(schedule.version or self._newest.version)
+        if code is None or not code.since or not self._is_python(code.version):
+            return
+        skipped = f"the check skips the input of schedule {schedule.id}"
+        if schedule.is_encrypted:
+            self._report.warnings.append(f"{skipped}, which cannot be decrypted")
+            return
+        definition, given = python_definition(code), unpack_trusted(schedule.input)
+
+        def accepts(_: Watchdog) -> bool:
+            try:
+                self._loader.checked_input(definition, given, for_caller=True)
+            except StepTooLong:
+                raise
+            except (
+                BaseException
+            ):  # A validator may raise anything, and may quote an encrypted value.
+                return False
+            return True
+
+        try:
+            if not await self._guard.run_job((TRIAL, self._name, 0), accepts, STEP_LIMIT_S):
+                self._report.conflicts.append(
+                    f"the input of schedule {schedule.id} does not fit the parameters of {definition} "
+                    f"({_first_line(code)}); keep the old parameters and give new ones defaults, or pause the "
+                    "schedule and change its input after the release"
+                )
+        except TooSlow as error:
+            self._report.warnings.append(f"{skipped}: a validator {error.reason}")
+
     # -------------------------------------------------------------- runs
     def _select(self, run: RunCopy) -> bool:
         """Return whether a run must be replayed. Otherwise, record its result."""
@@ -183,7 +220,9 @@ class _Check:
             return False
         if run.is_completed:
             return is_served and bool(run.events)
-        self._in_use.add(version)
+        self._newest_run = max(self._newest_run, version)
+        if not run.file:
+            self._in_use.add(version)
         if not is_served:
             self._report.incompatible.append(self._without_code(run))
         elif run.unreadable:
@@ -207,7 +246,7 @@ class _Check:
                 f"keep {'since' if version < newest else 'version'}={version} until those runs have ended, or "
                 f"move them: `raftoral migrate {shlex.quote(self._name)} --from {version} --to {newest}`"
             )
-        return IncompatibleRun(run.key, reason, _first_line(code or self._newest), remedy)
+        return IncompatibleRun(run.key, reason, _first_line(code or self._newest), remedy, run.file)
 
     def _skip(self, run: RunCopy, reason: str) -> None:
         if not run.is_completed:
@@ -247,18 +286,34 @@ class _Check:
         new = NewCode(self._loader.start(code), partial(self._loader.check_started, code))
         try:
             verdict = compatibility.check(move, new, None)
+            if verdict.fits and run.attempts:
+                stopped = replace(
+                    move, events=[*run.events, *run.attempts], reused=(), replay_only=True
+                )
+                verdict = compatibility.check(stopped, new, None)
+            if verdict.fits and (why := self._why_never_received(run, code)):
+                return Verdict(Fit.DIFFERS, why)
             if verdict.fits and run.signals:
                 started = decode(run.events[0])
                 assert isinstance(started, RunStarted), "every history starts with RunStarted"
                 signals = [(name, unpack_trusted(payload)) for name, payload in run.signals]
                 if why := self._loader.why_set_aside(None, code, signals, rules_of(started.rules)):
-                    return Verdict(Fit.DIFFERS, why)
+                    return Verdict(Fit.DIFFERS, why, is_unreadable=True)
         except StepTooLong:
             raise
         except BaseException as error:  # Even a KeyboardInterrupt comes from the application here.
             name, message, _ = failure_of(error)
             return Verdict(Fit.CANNOT_TELL, f"the replay fails: {name!s}: {message!s}")
         return verdict
+
+    def _why_never_received(self, run: RunCopy, code: Definition) -> str:
+        """Describe an unread message whose name the code would refuse from a sender, or return ""."""
+        unread = {"signal": [name for name, _ in run.signals], "update": run.updates}
+        for noun, names in unread.items() if self._served[run.key.version].since else ():
+            for name in names:
+                if not self._loader.accepts_mail(code, noun, name):
+                    return f"{NEVER_RECEIVED} {noun} `{name}`"
+        return ""
 
     def _add_verdict(self, run: RunCopy, verdict: Verdict) -> None:
         if verdict.fits:
@@ -270,35 +325,17 @@ class _Check:
             reason = " ".join(map(str.strip, verdict.reason.splitlines()))
             line = verdict.line if verdict.line[-1:].isdecimal() else _first_line(code)
             remedy = self._remedy(verdict)
-            self._report.incompatible.append(IncompatibleRun(run.key, reason, line, remedy))
+            self._report.incompatible.append(
+                IncompatibleRun(run.key, reason, line, remedy, run.file)
+            )
 
     def _remedy(self, verdict: Verdict) -> str:
         version = max(
             max(self._deployed, default=0) + 1,
             self._newest.version,
-            *(each + 1 for each in self._in_use),
+            self._newest_run + 1,
         )
-        if verdict.crashes:
-            return (
-                "correct the line that raises the exception; "
-                "if the previous code raises it too, let the run park there first"
-            )
-        if verdict.is_compensation:
-            return (
-                "keep the deployed function unchanged until those runs have left their sagas; meanwhile, edit a "
-                f"copy with version={version}, since={version}"
-            )
-        guarded = f"write version={version}, and keep the old code for `run_version() < {version}`"
-        if verdict.divergence is not None and verdict.divergence.cause == "arguments":
-            return (
-                "if a `Compute` may keep its recorded result, add `.allow_changed_arguments()` to it; "
-                f"otherwise {guarded}"
-            )
-        if verdict.reason.startswith(FAILS_AT_ONCE):
-            return (
-                f"if the previous code fails such a run too, let it end there; otherwise {guarded}"
-            )
-        return f"if the change is intended, {guarded}"
+        return remedy_for(verdict, version, is_declared=version == self._newest.version)
 
 
 def _first_line(workflow: Workflow[Any, Any]) -> str:

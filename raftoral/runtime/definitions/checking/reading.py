@@ -17,16 +17,19 @@ from raftoral.codec import pack
 from raftoral.errors import InvalidInput, RaftoralError, Unavailable, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, NodeId, RunId
 from raftoral.machines import keyspace
+from raftoral.machines.cluster import management
 from raftoral.machines.records import counters, runs
 from raftoral.machines.runs import listing, mail, restored_runs
 from raftoral.machines.schedules import schedules
+from raftoral.owner.call_records import attempt_record
 from raftoral.owner.stalls import CRASH_REASON
-from raftoral.registry import catalog
+from raftoral.registry import accepted, catalog
 from raftoral.replay.code_changes import is_failing
 from raftoral.runtime.definitions.checking.batches import (
     Batch,
     RunCopy,
     RunKey,
+    ScheduleCopy,
     decode_batch,
     decrypt_batch,
 )
@@ -128,7 +131,9 @@ class BatchReader:
             for number in catalog.version_numbers(topology, name)
             if (deployed := catalog.find(topology, name, number))
         ]
-        return Batch(self.cursor_after(MANAGEMENT) if versions else "", versions)
+        members = (each.id for each in management.nodes(topology))
+        nodes = [node for node in members if accepted.has_started_with(topology, name, node)]
+        return Batch(self.cursor_after(MANAGEMENT) if versions else "", versions, nodes=nodes)
 
     async def _read_here(self, group: GroupId, name: str, last: str) -> Batch:
         self._routing.check_here([group])
@@ -140,10 +145,13 @@ class BatchReader:
         for states in await asyncio.gather(
             *(self._fetch_states(group, node, live) for node in {run.owner for run in live} if node)
         ):
-            for run_id, may_be_failing, pending, *_ in states:
+            for run_id, may_be_failing, pending, attempts, *_ in states:
                 copy = copies[run_id]
                 copies[run_id] = replace(
-                    copy, pending=pending, may_be_failing=copy.may_be_failing or may_be_failing
+                    copy,
+                    pending=pending,
+                    attempts=attempts,
+                    may_be_failing=copy.may_be_failing or may_be_failing,
                 )
         after = f"{group}/{last}" if last else self.cursor_after(group)
         return replace(batch, after=after, runs=[*copies.values(), *batch.runs])
@@ -159,21 +167,32 @@ class BatchReader:
         return []
 
     async def _serve_states(self, group: GroupId, owned: list[tuple[RunId, bytes]]) -> Value:
-        """Return `RunCopy.may_be_failing` and `RunCopy.pending` for runs, each given with its history's digest."""
+        """Return `RunCopy.may_be_failing`, ``pending`` and ``attempts`` for runs, given with their digests."""
         self._routing.check_here([group])
         reader, executor = self._routing.state(group), self._executors[group]
         states: list[Any] = []
+        to_encrypt: list[list[bytes]] = []
         for run_id, chain_digest in owned:
             run, cached = runs.find(reader, run_id), executor.cached.get(run_id)
             if run is None or run.chain != chain_digest or (cached and cached.core.is_catching_up):
-                states.append([run_id, True, {}])  # Its next event may be its failure.
+                states.append([run_id, True, {}, []])  # Its next event may be its failure.
                 continue
             steps = executor.pending_steps(run_id)
             attempts = live_runs.attempts(executor, run_id, steps)
             attempted = {each.path for each in attempts if each.error}
             pending = {each.path: each.name if each.path in attempted else "" for each in steps}
             replay = cached.core.replay if cached else None
-            states.append([run_id, replay is not None and is_failing(replay), pending])
+            records = []
+            if cached and replay is not None:
+                in_flight = filter(cached.core.is_in_flight, replay.waits)
+                records = [record for path in in_flight if (record := attempt_record(replay, path))]
+                records = records and [*replay.outbox, *records]
+            if run.encrypted and records:
+                to_encrypt.append(records)
+            states.append([run_id, replay is not None and is_failing(replay), pending, records])
+        for records in to_encrypt:  # Last, since the runs change while this waits.
+            sealer = self._routing.encryption.sealer()
+            records[:] = [await sealer.seal_event(each, ()) for each in records]
         return states
 
     async def _serve_batch(self, group: GroupId, name: str, last: str) -> Value:
@@ -206,12 +225,12 @@ def _group_summary(reader: Reader, name: str) -> Batch:
     )
     completed = {run.id: run for run in recent if (run.name, run.status) == (name, runs.COMPLETED)}
     small = (run for run in completed.values() if run.size <= BATCH_BYTES)
+    own = [(each, spec) for each in schedules.by_id(reader) if (spec := each.plan).name == name]
     return Batch(
         runs=[_copy_of(reader, run) for run in islice(small, COMPLETED_MAX)],
-        schedules=[
-            (each.id, spec.version)
-            for each in schedules.by_id(reader)
-            if (spec := each.plan).name == name and spec.version
+        schedules=[(each.id, spec.version) for each, spec in own if spec.version],
+        active_schedules=[
+            ScheduleCopy(each.id, spec.version, spec.input) for each, spec in own if each.due
         ],
         failed={
             version: count
@@ -255,4 +274,5 @@ def _copy_of(reader: Reader, run: runs.Run) -> RunCopy:
         ],
         may_be_failing=bool(run.fault) and not restored_runs.is_parked(run),
         is_encrypted=run.encrypted,
+        updates=sorted({update.name for _, update in mail.UPDATE.pending(reader, run.id)}),
     )

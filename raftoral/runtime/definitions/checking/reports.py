@@ -18,10 +18,13 @@ class IncompatibleRun(NamedTuple):
     reason: str
     line: str
     remedy: str
+    file: str = ""
 
     def __str__(self) -> str:
-        where = "" if f"{self.line.rpartition(':')[0]}:" in self.reason else f" ({self.line})"
-        return f"run {self.key.id} would not continue: {self.reason}{where}"
+        has_line = f"{self.line.rpartition(':')[0]}:" in self.reason
+        where = f" ({self.line})" if self.line and not has_line else ""
+        saved = self.file and f"; this is the saved history {self.file}"
+        return f"run {self.key.id} would not continue: {self.reason}{where}{saved}"
 
 
 @dataclass(slots=True)
@@ -55,4 +58,6 @@ class Report:
             yield f"and {more:,} more; `raftoral replay-check --fetch` lists them all"
         for remedy in dict.fromkeys(each.remedy for each in self.incompatible):
             yield f"help: {remedy}"
+        if any(each.file for each in self.incompatible):
+            yield "help: if no live run is like a saved history, delete its file or save it again"
         yield from self.conflicts

@@ -1,0 +1,60 @@
+"""The advice that follows a refusal of the release check."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.codec import unpack_trusted
+from raftoral.replay.code_changes import FAILS_AT_ONCE
+
+if TYPE_CHECKING:
+    from raftoral.replay.compatibility import Verdict
+    from raftoral.replay.divergence import Divergence
+
+NEVER_RECEIVED: Final = "the code would never receive its unread"
+
+
+def remedy_for(verdict: Verdict, version: int, *, is_declared: bool) -> str:
+    """Return how to release an edit. No run has ``version`` yet; it ``is_declared`` if the code already has it."""
+    if verdict.crashes:
+        return (
+            "correct the line that raises the exception; "
+            "if the previous code raises it too, let the run park there first"
+        )
+    if verdict.is_compensation:
+        return (
+            "keep the deployed function unchanged until those runs have left their sagas; meanwhile, edit a "
+            f"copy with version={version}, since={version}"
+        )
+    if verdict.is_unreadable:
+        return (
+            "keep the names and types of the parameters, fields and messages that those runs have stored; "
+            "add new ones beside them, with defaults"
+        )
+    guarded = f"keep the old code for `run_version() < {version}`"
+    if not is_declared:
+        guarded = f"write version={version}, and {guarded}"
+    if verdict.reason.startswith(NEVER_RECEIVED):
+        return (
+            f"{guarded}; or, to leave such a message unread, keep its name in "
+            "`@workflow(signals=..., updates=...)`"
+        )
+    if verdict.divergence is not None and _has_other_arguments(verdict.divergence):
+        return (
+            "if a `Compute` may keep its recorded result, add `.allow_changed_arguments()` to it; "
+            f"otherwise {guarded}"
+        )
+    if verdict.reason.startswith(FAILS_AT_ONCE):
+        return f"if the previous code fails such a run too, let it end there; otherwise {guarded}"
+    return f"if the change is intended, {guarded}"
+
+
+def _has_other_arguments(divergence: Divergence) -> bool:
+    """Return whether a completed step calls the same activity with other arguments."""
+    if divergence.cause != "arguments" or not divergence.rows:
+        return False
+    row = divergence.rows[divergence.at]
+    was, now = row.recorded, row.yielded
+    if was is None or now is None or was.kind != "compute":
+        return False
+    return str(unpack_trusted(was.arguments)[0]) == str(unpack_trusted(now.arguments)[0])

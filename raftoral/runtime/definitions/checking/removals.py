@@ -1,0 +1,42 @@
+"""Finds what still needs a workflow with ``since`` that a release has renamed or no longer registers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.registry.definition import Definition
+from raftoral.runtime.definitions.checking.reports import IncompatibleRun, Report
+
+if TYPE_CHECKING:
+    from raftoral.runtime.definitions.checking.batches import Batch
+
+
+class Removal:
+    """Builds the ``report`` of a workflow without code from its batches, which may be encrypted."""
+
+    def __init__(self, name: str) -> None:
+        self.report = Report(name)
+        self._python_versions: set[int] = set()
+        """Includes 0, for an unpinned schedule, if one of them takes new runs."""
+
+    def add(self, batch: Batch) -> None:
+        """Add the next batch."""
+        for data, share in batch.versions:
+            if (deployed := Definition.decode(data)).kind == "python":
+                self._python_versions |= {deployed.version, 0} if share else {deployed.version}
+        name = self.report.name
+        reason = f"the code has no workflow {name}"
+        remedy = (
+            f'keep `@workflow("{name}", ...)` in the registry until its runs have ended; '
+            "a workflow with another name does not continue them"
+        )
+        self.report.incompatible += [
+            IncompatibleRun(run.key, reason, "", remedy)
+            for run in batch.runs
+            if not run.is_completed and run.key.version in self._python_versions
+        ]
+        self.report.conflicts += [
+            f"schedule {each.id} starts {name}, which the code lacks; keep it, or pause or drop the schedule"
+            for each in batch.active_schedules
+            if each.version in self._python_versions
+        ]
