@@ -8,13 +8,16 @@ It is recorded too, so that the previous release replays what a marked edit has 
 from __future__ import annotations
 
 from contextvars import copy_context
+from copy import copy
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from raftoral.codec import pack, unpack_first, unpack_trusted
 from raftoral.errors import NonDeterminismError
+from raftoral.replay.arguments import copy_step
 from raftoral.replay.attempt_outcomes import is_in_doubt
 from raftoral.replay.describe import describe_call
-from raftoral.replay.effects.compute import compensation_for, needs_result
+from raftoral.replay.effects.compute import UndoStep, Work, compensation_for, needs_result
 from raftoral.replay.effects.versions import current_version
 from raftoral.replay.history import ActivityEnded, AttemptClaimed, AttemptFailed, RunAsked, is_kind
 from raftoral.replay.muting import LogFields, current_log_fields
@@ -24,13 +27,13 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from raftoral.ids import Position, RunId
-    from raftoral.replay.effects import Work
     from raftoral.replay.history import Event
     from raftoral.replay.rules import Rules
     from raftoral.replay.waits import ComputeWait, WorkWait
 
 Attempt: TypeAlias = AttemptFailed | AttemptClaimed
 E = TypeVar("E", bound="Event")
+W = TypeVar("W", bound="Work[Any]")
 
 
 class ChangedCall(NonDeterminismError):
@@ -127,10 +130,11 @@ def build_compensation(
     context = copy_context()
     context.run(current_version.set, version)
     context.run(current_log_fields.set, log_fields or (lambda: None))
-    return context.run(compensation_for, wait.effect.options.undo, result)
+    built = context.run(compensation_for, wait.effect.options.undo, result)
+    return copy_step(built) if wait.rules.copies_arguments and isinstance(built, Work) else built
 
 
-def compensation_in_doubt(wait: ComputeWait, version: int) -> Work[Any] | None:
+def compensation_in_doubt(wait: WorkWait, version: int) -> Work[Any] | None:
     """Return the compensation of a step in doubt, with None for its result; None if only that could build it."""
     undo = wait.effect.options.undo
     if undo is None or (callable(undo) and needs_result(undo)):
@@ -139,6 +143,19 @@ def compensation_in_doubt(wait: ComputeWait, version: int) -> Work[Any] | None:
         return build_compensation(wait, None, version)
     except Exception:  # The saga raises it if it ever needs this compensation.
         return None
+
+
+def with_built_compensation(step: W, wait: WorkWait, version: int) -> W:
+    """Return the step of a wait that its code leaves without a result.
+
+    A function that needs no result builds the compensation now, before the variables that it reads change.
+    """
+    if not (wait.rules.copies_arguments and callable(step.options.undo)):
+        return step
+    if isinstance(built := compensation_in_doubt(wait, version), Work):
+        step = copy(step)
+        step.options = replace(step.options, undo=UndoStep(built))
+    return step
 
 
 def changed_compensation(

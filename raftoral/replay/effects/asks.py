@@ -11,7 +11,7 @@ from raftoral.errors import UsageError
 from raftoral.replay import child_ids
 from raftoral.replay.effects.activities import Invocation
 from raftoral.replay.effects.base import check_key, declared
-from raftoral.replay.effects.compute import RESULT, Options, Work, undo_of
+from raftoral.replay.effects.compute import RESULT, Options, UndoStep, Work, undo_of
 from raftoral.replay.effects.definitions import Workflow
 
 if TYPE_CHECKING:
@@ -83,11 +83,10 @@ class Ask(Work[T]):
 
     def as_undo(self) -> Callable[[Any], Work[Any]]:
         """Return the function that builds this ask as the compensation of a step."""
-        if self.payload is not RESULT:
-            return lambda _: self
-        return lambda result: Ask(
-            None, self.verb, self.target, self.name, result, self.kind, self.start
-        )
+        return UndoStep(self, Ask._with_payload if self.payload is RESULT else None)
+
+    def _with_payload(self, payload: object) -> Ask[T]:
+        return Ask(None, self.verb, self.target, self.name, payload, self.kind, self.start)
 
     def __repr__(self) -> str:
         return f"RunRef({self.target!r}).{self.verb}({repr(self.name) if self.name else ''})"

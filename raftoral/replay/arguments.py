@@ -1,0 +1,54 @@
+"""Copies the values of a step that are read after the workflow's code has run again, and may have changed them."""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftoral.convert import PRIMITIVE_TYPES, fast
+from raftoral.replay.effects import RESULT, Ask, Invocation
+from raftoral.replay.effects.compute import UndoStep
+
+if TYPE_CHECKING:
+    from raftoral.replay.effects import Work
+
+T = TypeVar("T")
+W = TypeVar("W", bound="Work[Any]")
+
+
+def copy_value(value: T) -> T:
+    """Return a deep copy, or the value itself if it has none. Storing it decides whether it is valid."""
+    if type(value) in PRIMITIVE_TYPES or value is RESULT:
+        return value
+    try:
+        return fast.deep_copy(value)
+    except Exception:
+        return value
+
+
+def copy_call(call: Invocation) -> Invocation:
+    """Return a call that shares no mutable argument with ``call``."""
+    if not call.kwargs and all(type(each) in PRIMITIVE_TYPES for each in call.args):
+        return call
+    kwargs = tuple((name, copy_value(each)) for name, each in call.kwargs)
+    return replace(call, args=tuple(map(copy_value, call.args)), kwargs=kwargs)
+
+
+def copy_step(step: W) -> W:
+    """Return a step with its own copies of its arguments, and of those that ``compensate`` was given."""
+    call, undo = copy_call(step.call), step.options.undo
+    if isinstance(undo, Invocation):
+        undo = copy_call(undo)
+    elif isinstance(undo, UndoStep):
+        undo = replace(undo, step=copy_step(undo.step))
+    if call is step.call and undo is step.options.undo:
+        return step
+    own = copy(step)
+    own.call = call
+    if undo is not step.options.undo:
+        own.options = replace(step.options, undo=undo)
+    if isinstance(own, Ask):
+        own.payload = copy_value(own.payload)
+        own.start = own.start and own.start._replace(given=copy_value(own.start.given))
+    return own
