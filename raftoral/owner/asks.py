@@ -13,7 +13,14 @@ from raftoral.machines.retry import reuse
 from raftoral.owner.decisions import STOPPED, Decision, Later, MarkCallback, Settle
 from raftoral.replay.asks import FEATURE
 from raftoral.replay.effects.sagas import UNDO
-from raftoral.replay.history import AskEnded, AttemptOutcome, RunAsked, decode, sealed_in
+from raftoral.replay.history import (
+    AskDetached,
+    AskEnded,
+    AttemptOutcome,
+    RunAsked,
+    decode,
+    sealed_in,
+)
 from raftoral.replay.waits import AskWait, describe_waiting
 
 if TYPE_CHECKING:
@@ -24,6 +31,9 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Failure
     from raftoral.replay.waits import Wait
     from raftoral.values import Value
+
+BLOCKING_MS_MAX: Final = 10_000
+"""How long a cancelled ask with a compensation blocks its branch, and so the older compensations."""
 
 UPGRADE_POLL_MS: Final = 2_000
 """How often a run checks whether the upgrade that its ask needs is finished."""
@@ -57,12 +67,19 @@ def decide(
         if core.decrypted is not None and (sealed := sealed_in(value)):
             value = core.decrypted.payload(sealed)  # type: ignore[arg-type]
         is_stopped = wait.cancelling and ask.outcome == AttemptOutcome.NOT_STARTED
+        is_stopped |= wait.is_detached and not ask.ok  # The code never sees this failure.
         return _end(wait, value, ask.outcome, ok=ask.ok, is_stopped=is_stopped)
     if not wait.cancelling:
         return Later()
     if wait.effect.options.undo is None:
         return _stop(wait, may_have_effect=ask.verb != "result")
-    return Later() if ask.is_withdrawn else MarkCallback(abandoned=True)
+    until = None
+    if not wait.is_detached:
+        # The response may depend on what the code does next, such as releasing another seat of the same pool.
+        until = wait.detach_at = wait.detach_at or Millis(core.now() + BLOCKING_MS_MAX)
+        if core.now() >= until:
+            return Settle(AskDetached(wait.path))
+    return Later(until) if ask.is_withdrawn else MarkCallback(abandoned=True, until=until)
 
 
 def _decide_unsent(core: RunOwner, reader: Reader, wait: AskWait, stored_call: bytes) -> Decision:

@@ -336,6 +336,8 @@ def _title_and_detail(event: h.Event, name: str, notation: Notation) -> tuple[st
         case h.Remembered():
             value = part_text(event, notation, VALUE_WIDTH)
             return f"{name} remembered a part", f"{without_digests(event.part)} = {value}"
+        case h.AskDetached():
+            return f"Its cancelled branch stopped waiting for {name}", ""
         case h.RunAsked():
             return f"Run {event.target} was asked: {name}", text(event.value) if event.name else ""
         case h.ActivityEnded() | h.ChildEnded() | h.CallbackEnded():

@@ -328,9 +328,26 @@ def asking() -> Flow[str]:
     return me.id
 
 
+@workflow("golden.hesitating", version=1)
+def hesitating() -> Flow[None]:
+    """Respond after an hour."""
+    update = yield from Update("add", int).later()
+    yield from Sleep("1h")
+    yield from update.respond()
+    yield from Sleep("1h")
+
+
+@workflow("golden.detaching", version=1)
+def detaching() -> Flow[None]:
+    """Leave a race before the response to its update, which is compensated afterwards."""
+    other = RunRef("other")
+    held = other.update("add", 1, start="golden.hesitating").compensate(other.cancel("undone"))
+    yield from Race("brief", held, Sleep("1m"))
+
+
 registry = Registry(
     workflows=[
         values, failing, undoing, waiting, child, branches, restarting, leaving, long, remembering,
-        types, responding, asking,
+        types, responding, asking, hesitating, detaching,
     ],
 )  # fmt: skip

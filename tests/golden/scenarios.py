@@ -176,6 +176,7 @@ SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "generation": partial(recorded, "golden.restarting", [0]),
     "long": _long,
     "asking": partial(recorded, "golden.asking", []),
+    "detaching": partial(recorded, "golden.detaching", []),
     "leaving": partial(recorded, "golden.leaving", ["x"]),
     "remembering": partial(recorded, "golden.remembering", ["x"]),
     "responding": partial(recorded, "golden.responding", [], plan=_updated),

@@ -44,12 +44,13 @@ def test_an_error_has_the_class_that_a_client_gets(runs, kind):
     assert errors._errors_by_code(errors.RaftoralError)[WorkflowFailed.code] is WorkflowFailed
 
 
-def test_a_mock_responds_in_its_own_time():
-    """The update that loses its race is awaited and compensated."""
-    mock = MockRun({"take": lambda seat: Takes("1m", seat.upper())}, result={"text": "done"})
+@pytest.mark.parametrize(("delay", "position"), [("12s", 1), ("1m", 3)])
+def test_a_mock_responds_in_its_own_time(delay, position):
+    """The update that loses its race is compensated, and blocks the winner for ten seconds at most."""
+    mock = MockRun({"take": lambda seat: Takes(delay, seat.upper())}, result={"text": "done"})
     tested = run(asker, "d", ["briefly hold", "cancel", "result"], runs={"d": mock})
     assert tested.result == "['late', None, Note(text='done', weight=0.5)]"
-    assert tested.asks[1] == Call("signal", "d", "give", "SEAT")
+    assert tested.asks[position] == Call("signal", "d", "give", "SEAT")
 
 
 def test_a_missing_mock_is_named():

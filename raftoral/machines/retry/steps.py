@@ -12,6 +12,7 @@ from raftoral.machines.retry.lanes import Lane, LaterEvents, lanes_of
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     ActivityEnded,
+    AskDetached,
     AskEnded,
     BranchesOpened,
     BranchProgress,
@@ -42,7 +43,7 @@ def is_cancellation(event: Event) -> bool:
     """Return whether an event ends a step because its branch was cancelled."""
     if isinstance(event, AskEnded):
         return event.is_stopped
-    return isinstance(event, ChildAbandoned) or (
+    return isinstance(event, ChildAbandoned | AskDetached) or (
         isinstance(event, ActivityEnded) and failure_name(event) == "Cancelled"
     )
 

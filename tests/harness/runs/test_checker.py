@@ -55,6 +55,7 @@ EXEMPT = {
     "Ask.as_undo": "builds no effect; `compensate` calls it",
     "Compute.as_undo": "builds no effect; `compensate` calls it",
     "event HeartbeatNoted": "activities do send heartbeats, but these are stored outside the history",
+    "event AskDetached": "the servers of stories respond sooner; see tests/runtime/control/test_detached_asks.py",
     "event HistoryFull": "needs 20,000 events, the time of a hundred stories",
 }
 """What no story uses, and why. A name also stands for the methods and parameters below it."""
