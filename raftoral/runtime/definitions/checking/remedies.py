@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack_trusted
 from raftoral.replay.code_changes import FAILS_AT_ONCE
@@ -57,4 +57,5 @@ def _has_other_arguments(divergence: Divergence) -> bool:
     was, now = row.recorded, row.yielded
     if was is None or now is None or was.kind != "compute":
         return False
-    return str(unpack_trusted(was.arguments)[0]) == str(unpack_trusted(now.arguments)[0])
+    calls: list[Any] = [unpack_trusted(step.arguments) for step in (was, now)]
+    return len({str(activity) for activity, *_ in calls}) == 1
