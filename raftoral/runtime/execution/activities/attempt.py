@@ -70,6 +70,7 @@ class Attempt:
         "interruption",
         "is_probe",
         "is_task_cancelled",
+        "is_unreadable",
         "is_withdrawn",
         "job",
         "observed",
@@ -125,6 +126,8 @@ class Attempt:
         """Why a remote attempt has ended without an outcome; see `raftoral.owner.interruptions`."""
         self.is_probe = False
         """Whether this call only consults the table of a transactional step, and is no attempt of the step."""
+        self.is_unreadable = False
+        """Whether it was taken from its owner, and its arguments do not fit the types in this process."""
         self.is_withdrawn = False
         """Whether it was ended while it still waited for an activity process or a thread."""
         self.observed: AttemptOutcome | None = None

@@ -227,9 +227,13 @@ class JobServer:
             function = context.memory.activity = _find(*location)
             args, kwargs = split_arguments(job.arguments)
             _check_binds(function, args, kwargs)
-            args, kwargs = read_arguments(
-                function, rules, args, kwargs, by_name=job.by_name, plain=plain
-            )
+            try:
+                args, kwargs = read_arguments(
+                    function, rules, args, kwargs, by_name=job.by_name, plain=plain
+                )
+            except Exception:
+                self._send(encode_frame("unreadable"))
+                raise
             call = partial(function, *args, **kwargs)
             value = (
                 django_support.with_request_cleanup(call)() if django_support.in_use() else call()

@@ -94,6 +94,7 @@ class Job:
         "done",
         "has_started",
         "is_terminated",
+        "is_unreadable",
         "location",
         "on_exit",
         "on_start",
@@ -124,6 +125,7 @@ class Job:
         self.trace = ""
         self.has_started = False
         self.is_terminated = False
+        self.is_unreadable = False
         self.process: _Process | None = None
 
 
@@ -425,6 +427,8 @@ class _Process(asyncio.Protocol):
                 self._pool.spawn(self._respond(job, *fields))
             case "trace" if job is not None:
                 job.trace = fields[0].decode("utf-8", "replace")
+            case "unreadable" if job is not None:
+                job.is_unreadable = True
             case "ready":
                 self.is_ready = True
                 return IDLE_S

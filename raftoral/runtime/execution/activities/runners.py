@@ -266,6 +266,7 @@ class ProcessRunner(Runner):
             error = as_error(cast("Failure", value)[:3]) if job.trace else None
             if error is not None:
                 error.add_note(job.trace)
+            attempt.is_unreadable = job.is_unreadable and bool(attempt.arguments)
             ended = attempt, Outcome(ok, value, error)
             if job.is_terminated and not attempt.stopping:
                 # A service manager may have signalled this node too, which then starts to stop; see `is_terminated`.

@@ -4,7 +4,7 @@ Nothing here is stored, so an attempt ends with its owner.
 
 Invariants:
 
-- A job is given to one session, once.
+- A job is given to one session, once. An attempt gets another job only if its activity was not called.
 - A job's turn and permit are released only at its `Exit`, or `MARGIN_S` after its taker's lease has ended.
 - A refused request changes nothing, and renews no lease.
 """
@@ -13,11 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+from collections import Counter, OrderedDict, deque
 from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
+from raftoral.codec import unpack_trusted
+from raftoral.convert import holds_objects
 from raftoral.errors import Forbidden, SessionEnded, Unavailable
 from raftoral.owner import interruptions
 from raftoral.runtime.execution.activities.runners import Runner
@@ -42,6 +44,7 @@ RESERVED_S: Final = 0.05
 
 LINGER_S: Final = 0.02
 INVITATION_S: Final = 0.1
+REFUSED_RUNS_MAX: Final = 10_000
 SESSIONS_MAX: Final = 4_096
 OUTBOX_BYTES_MAX: Final = 64 * 1024 * 1024
 
@@ -63,6 +66,11 @@ class Dispatcher(Runner):
         self.backlogs: dict[Shape, Backlog] = {}
         self.refused: set[str] = set()
         """The activities of which a taker has refused a step."""
+        self.resume_times: deque[float] = deque()
+        """When to offer parked runs again, in ascending order."""
+        self._refused_runs: OrderedDict[str, int] = OrderedDict()
+        """The runs that will be handed over for a refusal, each with the ``_openings`` at that time."""
+        self._openings = 0
         self._attempts, self._loop = attempts, attempts.loop
         self._unique, self._invite = unique, invite
         self._numbers = count(1)
@@ -108,10 +116,53 @@ class Dispatcher(Runner):
             self._share(job)
 
     def _share(self, job: RemoteJob) -> None:
+        if job.unreadable_at:
+            self._reserve_for_reader(job)
+            return
         backlog = self.backlog_of(job.shape)
         job.move_to(backlog.jobs)
         for each in backlog.sessions:
             each.announce(job.shape)
+
+    def _possible_readers(self, job: RemoteJob) -> list[Session]:
+        sessions = self.backlog_of(job.shape).sessions
+        return [each for each in sessions if each.key not in job.unreadable_at]
+
+    def _reserve_for_reader(self, job: RemoteJob) -> None:
+        """Reserve a job for the least loaded taker that has not returned it. Each tick chooses again."""
+        if not (sessions := self._possible_readers(job)):
+            self._attempts.withdraw(job.attempt)
+            return
+        job.move_to(None)
+        best = min(sessions, key=lambda each: (each.is_silent, each.is_slow, each.load(job.shape)))
+        job.move_to(best.reserved[best.pool_of(job.shape)])
+        best.announce(job.shape)
+
+    def _on_unreadable(self, session: Session, report: protocol.Done) -> None:
+        """Pass an attempt on to another taker. After the last one, raw data is invalid, and objects park the run."""
+        job = session.jobs[report.job]
+        attempt, request = job.attempt, job.request
+        job.unreadable_at |= {session.key}
+        if attempt.is_probe:
+            session.apply(report)
+        elif attempt.context.pulse.cancelled or job.is_abandoned:
+            session.apply(protocol.Interrupted(job.number, "withdrawn"))
+        elif self._possible_readers(job):
+            job.has_ended, attempt.begun_at = True, None
+            attempt.job = RemoteJob(next(self._numbers), attempt, request.arguments, job.shape)
+            attempt.job.unreadable_at = job.unreadable_at
+            self._reserve_for_reader(attempt.job)
+        elif request.by_name and not holds_objects(unpack_trusted(request.arguments)):
+            session.apply(report)
+        else:
+            # The failure may quote a value, and a reason is not encrypted.
+            reason = (
+                f"activity {request.activity} (step `{request.path}`) has arguments that no connected worker or "
+                f"node can read, as the log of {session.name} explains; the run resumes when one starts with "
+                "classes that fit"
+            )
+            self._note_refusal(job)
+            session.apply(protocol.Refused(job.number, reason, ran=False))
 
     def measures_limits(self, attempt: Attempt) -> bool:
         """Return True unless it is a probe: the taker knows when the function was called."""
@@ -150,6 +201,22 @@ class Dispatcher(Runner):
             for part in sorted({*parts} - job.blocked_parts):
                 job.blocked_parts.add(part)
                 job.session.send(protocol.EndAt(job.number, part))
+
+    # -------------------------------------------------------------- refusals
+    def _note_refusal(self, job: RemoteJob) -> None:
+        self.refused.add(job.shape.activity)
+        self._refused_runs.setdefault(job.request.run_id, self._openings)
+        if len(self._refused_runs) > REFUSED_RUNS_MAX:  # A run may end before its handover.
+            self._refused_runs.popitem(last=False)
+
+    def on_handover(self, run_id: str) -> None:
+        """Resume a run if a worker has started since its refusal, while its other steps were finishing."""
+        if self._refused_runs.pop(run_id, self._openings) != self._openings:
+            self.resume_later()
+
+    def resume_later(self) -> None:
+        """Have parked runs offered again, after the handovers that are in flight."""
+        self.resume_times.append(self._loop.time() + self.lease_s)
 
     # -------------------------------------------------------------- turns
     def backlog_of(self, shape: Shape) -> Backlog:
@@ -210,6 +277,15 @@ class Dispatcher(Runner):
             for job in session.jobs.values():
                 if job.has_ended:
                     session.check_awaited(job)
+        reserved = [
+            (job, session)
+            for session in self.sessions.values()
+            for jobs in session.reserved
+            for job in jobs
+            if job.unreadable_at
+        ]
+        for job, session in reserved:
+            self._end_reservation(job, session)
         for shape, backlog in [*self.backlogs.items()]:
             if backlog.needs_taker:
                 self._invite(shape)
@@ -233,6 +309,7 @@ class Dispatcher(Runner):
                 f"this node serves {SESSIONS_MAX:,} workers, which is the limit"
             ).quoting("")
         key = self._unique()
+        self._openings += not node
         session = self.sessions[key] = Session(key, request, caller, node, self._sink)
         for backlog in self.backlogs.values():
             if session.accepts(backlog.shape):
@@ -284,8 +361,11 @@ class Dispatcher(Runner):
         session.last, session.last_orders, session.is_slow = request, None, False
         for report in reports:
             if isinstance(report, protocol.Refused):
-                self.refused.add(session.jobs[report.job].shape.activity)
-            session.apply(report)
+                self._note_refusal(session.jobs[report.job])
+            if isinstance(report, protocol.Done) and report.is_unreadable:
+                self._on_unreadable(session, report)
+            else:
+                session.apply(report)
         if request.state != "open":
             self._drain(session)
 

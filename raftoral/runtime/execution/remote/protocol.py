@@ -227,6 +227,8 @@ class Done(NamedTuple):
     data: bytes
     is_partial: bool = False
     is_unstarted: bool = False
+    is_unreadable: bool = False
+    """Whether the taker could not read the arguments, so that another one may still run the attempt."""
 
 
 class Refused(NamedTuple):

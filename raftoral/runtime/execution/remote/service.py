@@ -95,6 +95,10 @@ class RemoteSteps:
     def tick(self, *, leaves_cluster: bool) -> None:
         """Do the periodic work."""
         self.dispatcher.tick()
+        resume_times = self.dispatcher.resume_times
+        while resume_times and resume_times[0] <= self._attempts.loop.time():
+            resume_times.popleft()
+            self._resume_parked()
         if leaves_cluster:
             self._may_take = False
             if self.taker is not None:
@@ -197,6 +201,7 @@ class RemoteSteps:
                 if not (node or dispatcher.refused.isdisjoint(session.offers)):
                     dispatcher.refused.difference_update(session.offers)
                     self._resume_parked()  # The new worker may have the fix.
+                    dispatcher.resume_later()
                 is_encrypted = self._routing.encryption.is_on
                 return pack_record(
                     protocol.Opened(session.key, int(dispatcher.lease_s * 1000), is_encrypted)

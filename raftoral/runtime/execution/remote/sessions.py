@@ -55,6 +55,8 @@ class RemoteJob:
         self.is_awaited = True
         self.parts = {*context.memory.earlier_names()}
         self.blocked_parts: set[str] = set()
+        self.unreadable_at: frozenset[str] = frozenset()
+        """The keys of the sessions that have returned its attempt, because they cannot read the arguments."""
 
     @property
     def since(self) -> int:
@@ -291,8 +293,10 @@ class Session:
 
     def _exit(self, job: RemoteJob) -> None:
         del self.jobs[job.number]
-        job.session = job.attempt.job = None
-        self._sink.report_exit(job.attempt)
+        job.session = None
+        if job.attempt.job is job:  # Otherwise the attempt has been passed on.
+            job.attempt.job = None
+            self._sink.report_exit(job.attempt)
 
     def interrupt_all(self, cause: str) -> None:
         """End all jobs, because the taker no longer runs them."""

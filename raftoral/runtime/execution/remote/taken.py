@@ -178,7 +178,8 @@ class TakenJob:
             data = data or pack(outcome.value, floats=True, bytes_max=EVENT_BYTES_MAX)
             is_partial = outcome.ok and attempt.observed is AttemptOutcome.PARTIAL
             is_unstarted = not outcome.ok and attempt.observed is AttemptOutcome.NOT_STARTED
-            self._end(protocol.Done(self.number, outcome.ok, data, is_partial, is_unstarted))
+            flags = is_partial, is_unstarted, attempt.is_unreadable
+            self._end(protocol.Done(self.number, outcome.ok, data, *flags))
         elif attempt.refusal is not None and attempt.refusal.ran and is_exiting():
             self._link.taker.stop_taking()  # Another taker can run it, so its run must not park.
             self._end(protocol.Interrupted(self.number, "stopped"))

@@ -116,8 +116,9 @@ def _check_fields(report: protocol.Report) -> None:
         case protocol.Convert(_, _, data, function):
             if function is not None:
                 _value(data, EVENT_BYTES_MAX, DEPTH_MAX)
-        case protocol.Done(_, ok, data, is_partial, is_unstarted):
-            _require(not (is_unstarted if ok else is_partial), "an outcome contradicts itself")
+        case protocol.Done(_, ok, data, is_partial, is_unstarted, is_unreadable):
+            contradicts = (is_unstarted or is_unreadable) if ok else is_partial
+            _require(not contradicts, "an outcome contradicts itself")
             if ok:
                 _value(data, VALUE_BYTES_MAX)
             else:
