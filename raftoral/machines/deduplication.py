@@ -123,6 +123,11 @@ def start_digest(options: Sequence[Value], given: bytes) -> str:
     return "".join([blake2b(each, digest_size=size).hexdigest() for each in parts])
 
 
+def input_digest(sent: str) -> str:
+    """Return the part of a `start_digest` that covers the input."""
+    return sent[START_DIGEST_LENGTH // 2 :]
+
+
 def is_same_start(stored: str, sent: str, *, same_input: bool) -> bool:
     """Return whether two `start_digest` results describe one request. ``same_input``: the validated inputs match.
 

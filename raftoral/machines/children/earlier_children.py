@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import pack_record, unpack, unpack_record
+from raftoral.codec import pack_record, trim_defaults, unpack, unpack_record
 from raftoral.ids import Index, Millis, RunId
 from raftoral.kv import Overlay
 from raftoral.machines import commands, keyspace, outbox
@@ -45,6 +45,8 @@ class EarlierChild(NamedTuple):
 
     request: bytes
     since: Index
+    has_changed: bool = False
+    """Whether the step made another call earlier, whose child may never have been replaced. From format 5 on."""
 
 
 def _decode(data: bytes | None) -> EarlierChild | None:
@@ -104,7 +106,9 @@ def store(context: CommandContext, run: Run, events: Sequence[Event], cut: trunc
         if not continues:
             context.txn.delete(key)
         elif record is None or record.request != request:
-            context.txn.put(key, pack_record(EarlierChild(request, context.index)))
+            has_changed = record is not None and context.supports("inputs_as_sent")
+            record = EarlierChild(request, context.index, has_changed)
+            context.txn.put(key, pack_record(trim_defaults(record)))
 
 
 def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut) -> list[str]:
@@ -143,6 +147,14 @@ def must_exist(reader: Reader, begin: Begin) -> bool:
     if record is None or record.since > parent.asked:
         return False
     return record.request == outcomes.request_digest(_as_request(begin, parent.path))
+
+
+def has_one_call(reader: Reader, begin: Begin) -> bool:
+    """Return whether the retries of a parent have recorded exactly one call for the step of ``begin``."""
+    parent = children.parent_of(begin.parent)
+    assert parent is not None, "only a parent resumes a run"
+    record = _decode(reader.get(keyspace.earlier_child_key(RunId(parent.id), parent.path)))
+    return record is not None and not record.has_changed
 
 
 def _as_request(begin: Begin, path: str) -> ChildRequested:

@@ -144,7 +144,7 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
         or (command.policy == commands.RETRY_FAILED and existing.status != runs.COMPLETED)
     ):
         handlers[commands.StartRun](context, command)
-    elif starting.has_same_input(existing, command):
+    elif starting.has_same_input(context, existing, command):
         starting.join(context, existing, command, parent)
 
 

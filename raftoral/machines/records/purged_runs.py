@@ -26,7 +26,7 @@ class Tombstone(NamedTuple):
 
     ``work`` is the `work_digest` of its workflow and input, and ``request`` is the digest of the request that
     started it. The id is released when the group's age (its total uptime) reaches ``free_at``. A run that was
-    ``deleted`` did not expire; a user deleted it.
+    ``deleted`` did not expire; a user deleted it. ``sent`` is its `sent_digest`, from format 5 on.
     """
 
     work: bytes
@@ -35,6 +35,7 @@ class Tombstone(NamedTuple):
     generation: int
     free_at: Millis
     deleted: bool = False
+    sent: bytes = b""
 
 
 def digest(text: str) -> bytes:
@@ -47,22 +48,31 @@ def work_digest(name: str, input_hash: bytes) -> bytes:
     return blake2b(pack_record([name, input_hash]), digest_size=8).digest()
 
 
+def sent_digest(name: str, sent: str) -> bytes:
+    """Return the `work_digest` for the input in a `StartRun.sent`, or empty bytes if that is empty."""
+    return work_digest(name, sent[runs.START_DIGEST_LENGTH // 2 :].encode()) if sent else b""
+
+
 def _id_digest(run_id: RunId) -> bytes:
     return blake2b(run_id.encode(), digest_size=16).digest()
 
 
-def add_tombstone(txn: Transaction, run: Run, *, deleted: bool = False) -> None:
+def add_tombstone(
+    txn: Transaction, run: Run, *, deleted: bool = False, keeps_sent: bool = False
+) -> None:
     """Store a tombstone for a run that is being purged, if its id stays reserved for longer than its history.
 
     The id of a ``deleted`` run stays reserved for as long as it would have been without the deletion.
     """
     if "/" in run.id or run.unstarted or (run.id_retention <= run.retention and not deleted):
         return
-    work, request = work_digest(run.name, run.input_hash), digest(runs.split_start(run.request)[0])
+    request_id, sent = runs.split_start(run.request)
+    work, request = work_digest(run.name, run.input_hash), digest(request_id)
     free_at = Millis(run.ended_age + run.id_retention)
     if deleted:
         free_at = max(free_at, runs.expiry(run, run.ended_age))
-    tombstone = Tombstone(work, request, run.status, run.generation, free_at, deleted)
+    as_sent = sent_digest(run.name, sent) if keeps_sent else b""
+    tombstone = Tombstone(work, request, run.status, run.generation, free_at, deleted, as_sent)
     txn.put(keyspace.REMOVED_IDS + _id_digest(run.id), pack_record(trim_defaults(tombstone)))
     txn.put(keyspace.FREE_IDS + keyspace.u64(free_at) + _id_digest(run.id), b"")
 

@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 
-def is_superseded(child: Run, start: commands.StartRun) -> bool:
+def is_superseded(context: CommandContext, child: Run, start: commands.StartRun) -> bool:
     """Return whether ``start`` must wait to replace a live child."""
     if start.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return False
-    if not child.live or starting.has_same_input(child, start):
+    if not child.live or starting.has_same_input(context, child, start):
         return False
     old, new = children.parent_of(child.parent), children.parent_of(start.parent)
     is_later = old is not None and new is not None and old.asked < new.asked

@@ -1,0 +1,129 @@
+"""The same start stays the same when a release adds or changes a default."""
+
+import pytest
+
+from raftoral import Registry, ResultExpired, RunConflict, activity
+from raftoral.codec import unpack
+from raftoral.machines import deduplication
+from raftoral.transactions.outbox import start_message
+from tests.runtime.definitions.releases import Project
+
+BODY = (
+    "yield from Compute('a', 'book', guest)\nyield from Compute('b', 'send', 'card')\nreturn nights"
+)
+WAITING = "yield from ReceiveSignal('go')"
+PARENT = """
+@workflow("parent", version=1, since=1)
+def parent():
+    return (yield from CallWorkflow("stay", "flow", "ada"))
+"""
+FIRST = BODY, "version=1, since=1", "guest, nights=2"
+ADDED = BODY, "version=2, since=1", "guest, nights=2, pets=0"
+CHANGED = BODY, "version=2, since=1", "guest, nights=3, pets=0"
+
+
+@pytest.fixture(params=["plain", pytest.param("encrypted", marks=pytest.mark.long)])
+def app(request, tmp_path):
+    """A project on one node."""
+    return Project(tmp_path, encrypted=request.param == "encrypted")
+
+
+@pytest.mark.parametrize("has_digest", [True, False])
+def test_a_retried_parent_keeps_its_child(app, monkeypatch, has_digest):
+    """Whether that has failed or completed since, and also if it started before children had a digest."""
+
+    @app.play
+    async def _():
+        app.fail("card")
+        await app.release(*FIRST, PARENT)
+        with monkeypatch.context() as patch:
+            if not has_digest:
+                patch.setattr(deduplication, "start_digest", lambda *_: "")
+            for run in "rs":
+                assert (await app.start("parent", id=run)).status == "failed"
+        await app.release(*CHANGED, PARENT)
+        app.fail()
+        for run in ("r", "s/0/stay", "s"):
+            await app.node.retry(run)
+            assert (await app.view(run)).result == 2
+        assert (app.calls.count("book ada"), len({*app.keys})) == (2, 4)
+
+
+def test_an_old_child_is_replaced_if_the_start_of_its_replacement_was_refused(
+    tmp_path, monkeypatch
+):
+    """The parent then repeats its last call, which is not the one that started the child."""
+    app = Project(tmp_path)
+    parent = """
+    @workflow("parent", version=1, since=1)
+    def parent():
+        def body():
+            guest = yield from Compute("guest", "next_guest").compensate("undo", RESULT)
+            return (yield from CallWorkflow("stay", "flow", guest))
+        return (yield from Saga(body()))
+    """
+    guests, registry_of = iter([1, "bo", "bo"]), app.registry
+
+    @activity("next_guest")
+    async def next_guest():
+        return next(guests)
+
+    app.registry = lambda module: Registry(
+        workflows=[module.flow, module.parent],
+        activities=[next_guest, *registry_of(module).activities.values()],
+    )
+
+    @app.play
+    async def _():
+        app.fail("card")
+        await app.release(BODY, FIRST[1], "guest: int, nights=2", parent)
+        with monkeypatch.context() as patch:
+            patch.setattr(deduplication, "start_digest", lambda *_: "")
+            await app.start("parent")
+        await app.node.retry("r")
+        assert (await app.view()).error.name == "InvalidInput"
+        app.fail()
+        await app.release(*ADDED, parent)
+        await app.node.retry("r")
+        assert (await app.view()).status == "completed"
+        assert app.calls[-2:] == ["book bo", "send card"]
+
+
+def test_a_repeated_start_finds_its_run(app):
+    """Also that of an outbox, and after the run's history is gone."""
+
+    async def start_from_outbox(module):
+        given = unpack(start_message(module.flow, ["bo"], "row").payload)
+        await app.node.start_run("flow", given, id="row")
+
+    @app.play
+    async def _():
+        await start_from_outbox(await app.release(*FIRST))
+        await app.start("flow", "ada")
+        await start_from_outbox(await app.release(*CHANGED))
+        assert (await app.start("flow", "ada")).result == 2
+        for other in (["bo"], ["ada", 3], ["ada", 2, 1]):
+            with pytest.raises(RunConflict):
+                await app.start("flow", *other)
+        await app.node.delete("r")
+        with pytest.raises(ResultExpired):
+            await app.node.start("flow", "ada", id="r")
+        with pytest.raises(RunConflict):
+            await app.node.start("flow", "bo", id="r")
+        assert len(app.calls) == 4
+
+
+def test_a_start_in_another_form_joins_despite_a_new_parameter(app):
+    """The run was started by position, or by a signal."""
+
+    @app.play
+    async def _():
+        await app.release(WAITING, *FIRST[1:])
+        await app.node.signal("s", "go", start="flow", input=["ada"])
+        await app.start("flow", "ada")
+        await app.release(WAITING, *ADDED[1:])
+        for run in "rs":
+            await app.node.start_run("flow", {"guest": "ada"}, id=run)
+            assert (await app.view(run)).version == 1
+            with pytest.raises(RunConflict):
+                await app.node.start_run("flow", {"guest": "ada", "pets": 1}, id=run)
