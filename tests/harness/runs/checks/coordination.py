@@ -13,6 +13,7 @@ from tests.harness.runs.checks.accounting import whole_runs
 from tests.harness.runs.flows import UNDOABLE
 from tests.harness.runs.reading import ASK_ID
 from tests.harness.runs.record import NEVER, arguments, is_within
+from tests.harness.runs.story import ON_DEMAND
 
 RECEIPTS = h.SignalReceived | h.UpdateAnswered | h.UpdateAccepted
 PROMPT_MS = 400
@@ -116,6 +117,19 @@ def responses_never_change(record):
             if _response_to(request) not in (None, message.response):
                 detail = f"{request.run} {request.value!r}, not {message.response}"
                 yield "accounting/a response changes", detail
+
+
+def refused_work_is_not_done(record):
+    """After clean-up has refused an update, only a retry with new keys takes the code to the end of its work."""
+    for run in dict(whole_runs(record)):
+        is_allowed = any("new_keys" in each.action for each in record.inherited(run, "retry"))
+        refused = set()
+        for history in () if is_allowed or record.replacements(run) else record.histories[run]:
+            for each in history.of(h.UpdateResponded):
+                if each.update_id in refused and not each.cleanup:
+                    yield "accounting/a retry does refused work", f"{run} {each.update_id}"
+                if each.cleanup and not each.ok:
+                    refused.add(each.update_id)
 
 
 def callers_get_true_outcomes(record):
@@ -231,6 +245,25 @@ def asks_get_true_outcomes(record):
                 yield "accounting/an ask has a false outcome", f"{run} {ask.verb} {ask.id} {end}"
 
 
+def results_skip_no_generation(record):
+    """A step that waits for a result gets the first one, if it is older than every message that could restart its target."""
+    whole = dict(whole_runs(record)) if record.is_exact and not record.outages else {}
+    for history in (
+        each for run in whole if not run.startswith("f") for each in record.histories[run][:1]
+    ):
+        for ask, end in _ended_asks([history]):
+            # Steps send messages with start only to `ON_DEMAND`.
+            if ask.verb == "result" and end.ok and ask.target in whole.keys() - {ON_DEMAND}:
+                arrived_at = history.times[history.events.index(ask)] + PROMPT_MS
+                starts = [each.started for each in record.with_start(ask.target)]
+                first = next(
+                    (each for each in record.histories[ask.target] if each.completed), None
+                )
+                is_due = first and arrived_at < min(starts, default=0)
+                if is_due and end.value != first.events[-1].value:
+                    yield "accounting/a result skips a generation", f"{ask.target} {end}"
+
+
 def asks_take_effect_once(record):
     """Through all retries, a step delivers a second message only after the first was refused or compensated."""
     whole = dict(whole_runs(record))
@@ -293,10 +326,12 @@ def forks_leave_other_children_alone(record):
 LAWS = (
     ids_are_received_once,
     responses_never_change,
+    refused_work_is_not_done,
     callers_get_true_outcomes,
     abandoned_updates_end,
     updates_with_start_are_received,
     asks_get_true_outcomes,
+    results_skip_no_generation,
     asks_take_effect_once,
     granted_asks_are_compensated,
     forks_leave_other_children_alone,
