@@ -246,7 +246,7 @@ def asks_get_true_outcomes(record):
 
 
 def results_skip_no_generation(record):
-    """A step that waits for a result gets the first one, if it is older than every message that could restart its target."""
+    """A step gets the first result of its target, if it is older than every message with start."""
     whole = dict(whole_runs(record)) if record.is_exact and not record.outages else {}
     for history in (
         each for run in whole if not run.startswith("f") for each in record.histories[run][:1]
