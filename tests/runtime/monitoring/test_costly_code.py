@@ -10,10 +10,11 @@ from raftoral import BlockingNode, Flow, ReceiveSignal, Registry, workflow
 from raftoral.cli import main
 from raftoral.codec import pack, unpack
 from raftoral.runtime.execution.driver.cache_budget import MB
-from raftoral.runtime.execution.replays.guard import QUERY, RUN, SlowCode
+from raftoral.runtime.execution.replays.guard import QUERY, RUN, TRIAL, SlowCode
 from raftoral.runtime.monitoring.costly_code import code_warnings, slow_rows
 from raftoral.runtime.monitoring.symptoms import Symptoms
 from tests.runtime import executors
+from tests.runtime.execution.slow_code import compute, watched_node
 from tests.runtime.virtual_node import virtual_node
 
 
@@ -79,3 +80,18 @@ def test_an_operator_finds_and_ends_a_run_that_loops(monkeypatch, capsys):
         assert (main(advice), main([*advice[:-1], "--yes"])) == (0, 0)
         assert node.show("r").status == "terminated"
         assert "raftoral_cache_limit_bytes 7.340032e+06" in node.metrics()
+
+
+@pytest.mark.parametrize(("step_s", "is_reported"), [(0.01, False), (0.2, True)])
+@executors.run
+async def test_a_job_is_blamed_only_for_its_long_steps(step_s, is_reported):
+    """One delayed step does not make the check of many runs count as slow code."""
+    async with watched_node(greedy) as (node, watchdog):
+        guard, watchdog.seconds = node.engine._guard, iter([0.2] + [step_s] * 119)
+
+        def job(watchdog):
+            for _ in watchdog.each(range(120)):
+                compute()
+
+        await guard.run_job((TRIAL, "greedy", 0), job)
+        assert bool(slow_rows(guard.slow_code())) == is_reported

@@ -63,6 +63,8 @@ class Watchdog:
         """How often the current block was aborted."""
         self.line = ""
         """Where the last block was aborted, or else was seen last. Empty if no two checks have seen one step."""
+        self.long_s = 0.0
+        """The total time between checks that have seen the same step."""
         self.crashes: ReplayCrashes | None = None
         """Where to note the code that is running. Set only if the node's last process crashed."""
         self._lock = threading.Lock()
@@ -172,6 +174,8 @@ class Watchdog:
             checks = self._checks = self._checks + 1
             if checks == 1:
                 self._cpu_at_first_check = self._cpu_time()
+            else:
+                self.long_s += self.interval_s
             if (checks > 1 or self.is_cancelled) and self._must_abort(checks):
                 # Restart the count: the step's exception handlers may also compute for too long.
                 self._checks = 0
