@@ -9,7 +9,7 @@ today. `render` shows the two side by side in a table.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final
 
@@ -103,16 +103,18 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     ``begin`` starts the workflow's code, given the run's first event.
     """
     events = [decode(data) for data in history]
+    hints: Sequence[str] = ()
     try:
         advance(run_id, begin, history)
     except ChangedCall as error:
         return Divergence("arguments", error.reason, (), (), 0, error.where, ended=False)
     except UnreadableValue as error:
         return Divergence("unreadable", str(error), (), (), 0, "", ended=False)
-    except NonDeterminismError:
-        pass  # Comparing the steps gives a better explanation.
+    except NonDeterminismError as error:
+        hints = getattr(error, "__notes__", ())  # Comparing the steps explains the rest better.
     yielded, ended, bugs = yielded_steps(run_id, begin, history)
-    return compare(recorded_steps(events), yielded, ended=ended, bugs=bugs)
+    found = compare(recorded_steps(events), yielded, ended=ended, bugs=bugs)
+    return found and replace(found, words="; ".join((found.words, *hints)))
 
 
 def compare(

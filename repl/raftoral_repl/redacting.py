@@ -83,7 +83,11 @@ class _Redactor:
             self._bugs = len(replay.bugs)
 
     def _replay(self, run_id: RunId, events: Sequence[h.Event]) -> Replay:
-        known = [h.encode(e, floats=True) for e in events if isinstance(e, h.ChildRequested)]
+        known = [
+            h.encode(e, floats=True)
+            for e in events
+            if isinstance(e, h.ChildRequested | h.BranchesOpened)
+        ]
         return Replay(run_id, self._trace.code.begin(), known=known)
 
     def _collect(self, masker: Masker) -> Masker:

@@ -16,7 +16,7 @@ PAGE = ROOT / "docs/ship/changes.md"
 APP = """
 from dataclasses import dataclass
 
-from raftoral import Compute, Flow, Log, ReceiveSignal, Registry, activity, run_version, workflow
+from raftoral import Compute, Flow, ForEach, Log, ReceiveSignal, Registry, activity, run_version, workflow
 
 @dataclass
 class Customer:
@@ -31,6 +31,7 @@ def mail(step, text):
 
 @workflow("trial", version=1, since=1)
 def trial(customer: Customer) -> Flow[str]:
+    yield from ForEach("checks", "xy", lambda text: mail("check", text), limit=2)
     sent = yield from mail("first", "a")
     sent += yield from mail("second", "b")
     yield from ReceiveSignal("go").timeout("14d")
@@ -60,6 +61,7 @@ SIGN = 'text += yield from Compute(f"sign-{step}", send, "!")'
 ROWS = {
     "an activity's body": Row({"return text": "return text.upper()"}, {}, "abC", "ABC"),
     "a retry policy or a timeout": Row({"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"),
+    "the `limit` of a `ForEach`": Row({"limit=2": "limit=1"}, {}, "abc", "abc"),
     "a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
     "the name of a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
     "the name of an activity's function": Row(
@@ -157,7 +159,7 @@ def released(tmp_path_factory):
     project = Project(tmp_path_factory.mktemp("first_release"))
     with project.node() as node:
         node.start("trial", {"name": "ann"}, id="live")
-        until(lambda: len(node.history("live").events) == 4)
+        until(lambda: len(node.history("live").events) == 8)
     return project.folder / "data"
 
 

@@ -1,7 +1,8 @@
 """Plays a story on a function with ``since``, which is edited or rolled back whenever a node restarts.
 
 The first release marks nothing. Each later one passes its own ``wording`` to the steps without a compensation, and to
-the compensations that `undone_by` builds, and marks them. Version 2 stays a function of its own.
+the compensations that `undone_by` builds, and marks them. The third also raises the limits of groups.
+Version 2 stays a function of its own.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ def _reworded(tree, wording):
         options = {**options, "wording": wording}
     elif "undo" in options:
         options = {**options, "undo_edit": {"wording": wording}}
+    elif "limit" in options and wording == "third":
+        options = {**options, "limit": options["limit"] + 1}
     return [kind, name, options, *(_reworded(part, wording) for part in parts)]
 
 
