@@ -25,6 +25,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
+UPDATE_DEFAULTS = {
+    "wait": "response",
+    "start": None,
+    "input": {},
+    "version": None,
+    "queue": None,
+    "key": "",
+    "priority": 5,
+}
 CHILD = "p/0/k[1]/b"
 
 
@@ -80,7 +89,11 @@ SOME = Some()
         (lambda c: c.resume("a b"), ("resume", ("a b",), {"request": SOME}), None),
         (
             lambda c: c.update("r", "add it", 3, id="u1", timeout=2),
-            ("update", ("r", "add it", 3), {"id": "u1", "timeout": pytest.approx(2, abs=0.5)}),
+            (
+                "update",
+                ("r", "add it", 3),
+                {"id": "u1", "timeout": pytest.approx(2, abs=0.5), **UPDATE_DEFAULTS},
+            ),
             {"total": 3},
         ),
         (

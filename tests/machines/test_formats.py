@@ -52,7 +52,9 @@ def test_every_feature_that_the_source_asks_for_is_in_a_table() -> None:
     source = "\n".join(path.read_text() for path in Path(raftoral.__file__).parent.rglob("*.py"))
     asked = {*re.findall(r'\bsupports\(\s*(?:[^"\n]+, )?"([^"]+)"\s*\)', source)}
     asked |= {f"rwf:{form}" for form in re.findall(r'new_forms\.add\("([^"]+)"', source)}
-    asked |= {f"rwf:{form}" for form in verify._NEW_STATEMENTS.values()}
+    asked |= {
+        f"rwf:{form}" for form in (*verify._NEW_STATEMENTS.values(), *verify._REQUESTS.values())
+    }
     assert FEATURES.keys() <= asked <= FEATURES.keys() | NEEDS.keys()
     assert not FEATURES.keys() & NEEDS.keys()
     assert [supports(number, "idle_frames") for number in (2, 3, NEWEST)] == [False, True, True]
