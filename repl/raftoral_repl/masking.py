@@ -25,10 +25,11 @@ from raftoral.tagged import (
     tagged,
 )
 from raftoral.values import Money, instant_of
+from raftoral_repl.substrings import Substrings
 from raftoral_repl.trace import path_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftoral_repl.choices import Choices
 
@@ -46,8 +47,7 @@ _VALUE_FIELDS: Final = (
     "signal_id",
     "update_id",
 )
-SUBSTRING_MIN: Final = 4
-"""Secrets at least this long are also replaced inside other strings. Shorter ones would match by accident."""
+_NUMBER_TAGS: Final = ("$int", "$float", "$decimal")
 
 _DATE: Final = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:[\d:.+Z-]+)?")
 _TIME: Final = re.compile(r"\d\d:\d\d:[\d:.+Z-]+")
@@ -67,8 +67,7 @@ class Masker:
         self._names, self._choices, self._keeps_key = names, choices, keeps_key
         self._masks: dict[str, str] = {"": ""}
         self._byte_masks: dict[bytes, bytes] = {}
-        self._substrings: re.Pattern[str] | None = None
-        self._byte_substrings: re.Pattern[bytes] | None = None
+        self._substrings = Substrings()
 
     def finish(self) -> None:
         """Finish collecting secrets. From now on they are also replaced inside other strings and bytes."""
@@ -76,10 +75,36 @@ class Masker:
             with suppress(UnicodeDecodeError):
                 self._mask_text(data.decode())
         self._byte_masks |= {text.encode(): mask.encode() for text, mask in self._masks.items()}
-        if long := _longest_first(self._masks):
-            self._substrings = re.compile("|".join(long))
-        if long := _longest_first(self._byte_masks):
-            self._byte_substrings = re.compile(b"|".join(long))
+        for text, mask in self._masks.items():
+            self._substrings.add(text, mask)
+        for data, dummy in self._byte_masks.items():
+            if data.decode(errors="replace") not in self._masks:
+                self._substrings.add(data, dummy)
+
+    def add_derived(self, recorded: Any, regenerated: Any) -> None:
+        """Treat as secrets the strings and bytes that the code no longer produces from the dummy values.
+
+        Each is masked by its counterpart, if it has one, so that a result that echoes an argument still equals it.
+        """
+        old, new = [*self._texts(recorded)], [*self._texts(regenerated)]
+        kept = {*new}
+        for at, text in enumerate(old):
+            if text in kept:
+                continue
+            if len(old) == len(new) and isinstance(text, str) == isinstance(new[at], str):
+                self._substrings.add(text, new[at])
+            else:
+                self._substrings.add(text, self._dummy(text))
+
+    def _texts(self, value: Any) -> Iterator[str | bytes]:
+        """Yield the strings and bytes in a stored value, except numbers and choices."""
+        if isinstance(value, dict | list | tuple):
+            for item in value.items() if isinstance(value, dict) else value:
+                yield from self._texts(item)
+        elif isinstance(value, str | bytes) and not (
+            _inner_tag(value) in _NUMBER_TAGS or self._choices.like(value)
+        ):
+            yield value
 
     def event(self, event: Any) -> h.Event:
         """Return a copy of an event with its secrets masked."""
@@ -135,12 +160,11 @@ class Masker:
                 return _retagged(value, [self.value(item, secret=secret) for item in value])
             case _ if secret:
                 return self._dummy(value)
-            case str() if self._substrings is not None and not choices:
-                text = self._substrings.sub(lambda match: self._masks[match[0]], value)
-                return _retagged(value, str.__str__(text))
-            case bytes() if self._byte_substrings is not None:
-                data = self._byte_substrings.sub(lambda match: self._byte_masks[match[0]], value)
-                return _retagged(value, bytes(data))
+            case str() if not choices:
+                data = self._substrings.replace(value.encode())
+                return _retagged(value, data.decode(errors="replace"))
+            case bytes():
+                return _retagged(value, self._substrings.replace(bytes(value)))
             case _:
                 return value
 
@@ -181,7 +205,7 @@ class Masker:
 
     def _dummy(self, value: Any) -> Any:
         match value:
-            case str() if _inner_tag(value) in ("$int", "$float", "$decimal"):
+            case str() if _inner_tag(value) in _NUMBER_TAGS:
                 return _retagged(value, "1")
             case str():
                 return _retagged(value, self._mask_text(value, getattr(value, "tag", "")))
@@ -202,11 +226,6 @@ class Masker:
                 return instant_of(0)
             case _:
                 return value
-
-
-def _longest_first(secrets: dict[Any, Any]) -> list[Any]:
-    long = (each for each in secrets if len(each) >= SUBSTRING_MIN)
-    return [*map(re.escape, sorted(long, key=len, reverse=True))]
 
 
 def _inner_tag(value: Any) -> str:

@@ -4,6 +4,7 @@ A mock returns its outcomes in call order, and branches may make their calls in 
 on a cluster. The generated test is therefore run repeatedly, and its mocks are reordered to match the calls that
 it made, until every step ends as it did in the history and every message reaches the same run. The test then
 asserts the calls that it made, except for arguments that differ from the history's, such as a callback's token.
+As a last resort, it also omits the checkpoints that differ, such as a deadline.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from raftoral_repl.rwf import RwfCode, read_source
 from raftoral_repl.rwf_asks import AskLines
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from raftoral.ids import RunId
     from raftoral.replay.waits import Wait
@@ -117,8 +118,11 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     )
     expected = _outcomes(tree.settled, tree)
     # From the simplest test to the most specific one.
-    for (timed, by_arguments), selects, spread in product(
-        ((False, False), (True, False), (True, True)), writer.child_selections(), (False, True)
+    for omits, (timed, by_arguments), selects, spread in product(
+        (False, True) if isinstance(code, RwfCode) else (False,),
+        ((False, False), (True, False), (True, True)),
+        writer.child_selections(),
+        (False, True),
     ):
         calls, events_to_send = (
             tree.timed_calls() if timed else tree.calls(tree.settled),
@@ -132,7 +136,12 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
                 mocks[tree.mocked_steps[call.step].name].append(call)
             mocks = {name: its_calls for name, its_calls in mocks.items() if its_calls}
             passed, settled = writer.attempt(
-                title, mocks, events_to_send, by_arguments=by_arguments, selects=selects
+                title,
+                mocks,
+                events_to_send,
+                by_arguments=by_arguments,
+                selects=selects,
+                omits=omits,
             )
             if passed and _outcomes(settled, tree) == expected:
                 return writer.finish()
@@ -408,8 +417,12 @@ class _TestBlockWriter:
         *,
         by_arguments: bool,
         selects: bool,
+        omits: bool,
     ) -> tuple[bool, SettledEvents]:
-        """Generate and run the test without its calls. Return whether it passes, and the events of its runs."""
+        """Generate and run the test without its calls. Return whether it passes, and the events of its runs.
+
+        With ``omits``, it does not assert the checkpoints to which the run's own code gives other values in a test.
+        """
         unit, source = self._inspector.unit, self._inspector.source
         units = compile_source(source, self._inspector.imported.get).units
         is_newest = all(each.version <= unit.version for each in units if each.name == unit.name)
@@ -422,6 +435,10 @@ class _TestBlockWriter:
             *(self._event_line(each, selects=selects) for each in events_to_send),
             *self._expect_lines(),
         ]
+        in_test = {}
+        if omits and not self._file_difference():
+            in_test = _checkpoints(map(h.decode, self._run(self._lines)[1].history))
+        self._lines += self._checkpoint_lines(in_test)
         verdict = self._run(self._lines)[1]
         self._calls = verdict.calls
         return verdict.passed, verdict.settled
@@ -559,10 +576,20 @@ class _TestBlockWriter:
             yield f"expect failure {fields.removesuffix('()')}"
         elif last.value is not None:
             yield f"expect result == {self._text(Typed(last.value, workflow.output))}"
-        checkpoints = {each.path: each.value for each in events if isinstance(each, h.CellSet)}
-        for name, checkpoint in workflow.cells.items():
-            if checkpoints.get(name) is not None and name not in ("result", "failure", "elapsed"):
-                yield f"expect {name} == {self._text(Typed(checkpoints[name], checkpoint.type))}"
+
+    def _checkpoint_lines(self, in_test: Mapping[str, Any]) -> Iterator[str]:
+        recorded = _checkpoints(self._tree.top.newest.trace.events)
+        for name, checkpoint in self._inspector.workflow.cells.items():
+            if (value := recorded.get(name)) is None or name in ("result", "failure", "elapsed"):
+                continue
+            if in_test.get(name, value) == value:
+                yield f"expect {name} == {self._text(Typed(value, checkpoint.type))}"
+            else:
+                yield f"# `{name}` is not checked: it differs in a test, which has its own clock and run id."
+
+
+def _checkpoints(events: Iterable[h.Event]) -> dict[str, Any]:
+    return {each.path: each.value for each in events if isinstance(each, h.CellSet)}
 
 
 def _code_of(run: History) -> RwfCode:

@@ -2,7 +2,8 @@
 
 Only values that originated outside the code are replaced. The code is then replayed on them to regenerate the
 rest: arguments, checkpoints, log lines, responses to updates and the result. This also removes everything that it
-derived from a secret.
+derived from a secret. A string that the code no longer produces is such a value, so it is also replaced in later
+results, errors and messages.
 
 A stored map does not say whether its keys are data or field names, so replays determine which must stay.
 """
@@ -12,7 +13,7 @@ from __future__ import annotations
 import re
 from contextlib import closing
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from raftoral.errors import NonDeterminismError, UsageError
 from raftoral.ids import RunId
@@ -20,7 +21,7 @@ from raftoral.owner.decisions import Settle, decide
 from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.recorded_calls import Attempt, as_called
-from raftoral.replay.waits import AskWait, UpdateWait, WorkWait
+from raftoral.replay.waits import AskWait, ComputeWait, UpdateWait, WorkWait
 from raftoral_repl.choices import Choices
 from raftoral_repl.masking import Masker
 from raftoral_repl.trace import path_of
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.owner.decisions import RunState
+    from raftoral.replay.waits import Wait
     from raftoral_repl.trace import Trace
 
 
@@ -75,11 +77,17 @@ class _Redactor:
         definition = trace.code.definition
         declared = re.findall(r"(\w+)\s*:", definition.source) if definition.kind == "rwf" else ()
         self._fields = {*declared}
+        self._calls: list[dict[str, object]] = []
+        """For each event, the `_outgoing` values of the steps that it leads the code to open, by path."""
+        seen: set[str] = set()
         with closing(self._replay(trace.run_id, trace.events)) as replay:
             for event, data in zip(trace.events, trace.history, strict=True):
                 if (wait := replay.waits.get(path_of(event))) is not None:
                     self._choices.add_wait(wait)
                 replay.feed(data)
+                opened = sorted(replay.waits.keys() - seen)
+                seen.update(opened)
+                self._calls.append({path: _outgoing(replay.waits[path]) for path in opened})
             self._bugs = len(replay.bugs)
 
     def _replay(self, run_id: RunId, events: Sequence[h.Event]) -> Replay:
@@ -112,17 +120,42 @@ class _Redactor:
         masker.finish()
         events = [*map(masker.event, self._trace.events)]
         run_id = RunId(masker.value(self._trace.run_id))
+        paths = {path: masker.value(path) for calls in self._calls for path in calls}
         written: list[bytes] = []
         with closing(self._replay(run_id, events)) as replay:
             try:
-                for event in events:
+                for at, recorded in enumerate(self._trace.events):
+                    event: Any = masker.event(recorded)
+                    if hasattr(event, "path"):  # A derived value may equal the name of a step.
+                        event = event._replace(path=path_of(events[at]))
                     written.append(_regenerate(event, replay, masker))
                     replay.feed(written[-1])
+                    masker.add_derived(_produced(recorded), _produced(h.decode(written[-1])))
+                    for path, values in self._calls[at].items():
+                        masker.add_derived(values, _outgoing(replay.waits.get(paths[path])))
             except NonDeterminismError as error:
                 raise _diverged(replay, error.position) from None
             if len(replay.bugs) > self._bugs:
                 raise _diverged(replay, len(events))
         return run_id, written
+
+
+def _outgoing(wait: Wait | None) -> object:
+    """Return the stored form of what an activity receives. Its event may have only a digest."""
+    if not isinstance(wait, ComputeWait):
+        return None
+    call = wait.effect.call
+    given, full = wait.rules.values.fingerprint(call.args, dict(call.kwargs))
+    return full or given, wait.effect.options.token
+
+
+def _produced(event: h.Event) -> object:
+    """Return the values in an event that the code has produced."""
+    if isinstance(event, h.UpdateAnswered):
+        return event.answer
+    if isinstance(event, h.RunAsked):
+        return event.target, event.value, event.input
+    return event if isinstance(event, h.Yielded) else None
 
 
 def _diverged(replay: Replay, position: int) -> _DivergedError:

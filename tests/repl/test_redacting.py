@@ -12,7 +12,18 @@ from typing import Literal, TypedDict
 
 import pytest
 
-from raftoral import Compute, Registry, Sleep, Update, WorkflowFailed, activity, workflow
+from raftoral import (
+    CallWorkflow,
+    Checkpoint,
+    Compute,
+    ReceiveSignal,
+    Registry,
+    Sleep,
+    Update,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
 from raftoral.runtime.history.rhx import read_rhx, write_rhx
 from raftoral.testing import World, replay
 from tests.runtime.virtual_node import compiled
@@ -183,3 +194,37 @@ def test_rwf_keeps_the_fields_of_records_and_replaces_cases_and_keys(export):
     events = b"".join(read_rhx(data).events)
     assert b"second" in events
     assert not [each for each in (b"Negative", b"Positive", b"Insulin") if each in events]
+
+
+@workflow("echo", version=1)
+def echo(text: str):
+    """Return the input."""
+    yield from Sleep("1s")
+    return text
+
+
+@workflow("derive", version=1)
+def derive(name: str):
+    """Get derived values back from an activity, a child and a reader of a checkpoint."""
+    long = name.lower() * 500
+    form = yield from Compute("print", print_form, long)
+    assert form.endswith(long.encode())
+    yield from Compute("public", print_form, "no secret")
+    yield from CallWorkflow("child", echo, name.swapcase())
+    yield from Checkpoint("parts", name.split("n", 1))
+    return (yield from ReceiveSignal("seen", str))
+
+
+def test_a_derived_value_is_redacted_where_it_comes_back(export):
+    """That includes arguments that are recorded only as a digest."""
+    world = World(Registry(workflows=[derive, echo], activities=[print_form]))
+    world.choose = lambda _name, function: function
+    world.start("derive", ["Ann Lee"])
+    world.signal("run", "seen", "saw n Lee")
+    world.run()
+    _, data = export(world, "name")
+    for secret in (b"ann lee", b"aNN lEE", b"saw n Lee"):
+        assert secret in Path("all.rhx").read_bytes()
+        assert secret not in data
+    assert b"form of no secret" in data
+    replay("safe.rhx", derive)
