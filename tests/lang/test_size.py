@@ -128,3 +128,17 @@ def test_what_clauses_add_is_counted(clauses: str) -> None:
 def test_the_bound_is_that_of_histories() -> None:
     """The checker names it without importing what runs."""
     assert size.HISTORY_EVENTS_MAX == history.HISTORY_EVENTS_MAX
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "await bid as b where b.n > 0",
+        "for i in [1, 2] { if i > 1 { await bid as b where b.n > i timeout 1h } }",
+        "race { on bid as b where b.n > 0 { log 1 } after 1h { log 2 } }",
+    ],
+)
+def test_discarded_signals_come_on_top(body):
+    """The source does not bound their number."""
+    text = f"workflow w version 1 () {{ signal bid(n: int)\n{body} }}"
+    assert largest(text).endswith("events, plus 1 per signal that `where` discards")

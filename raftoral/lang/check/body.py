@@ -102,6 +102,8 @@ class Body(Expressions):
         """`narrowed` at the end of the last block. ``slot.=`` marks a variable that was assigned a non-none value."""
         self.nullable_assignments: dict[int, Span] = {}
         """The first assignment of a possibly-none value to each variable, by slot."""
+        self.without_result: dict[Span, str] = {}
+        """The activity of each named step that has no result, by the span of that name."""
         self.uninferred: dict[Span, tuple[ast.Ident, Type, Type | None]] = {}
         """Variables whose type cannot be inferred: the name, the initial type, and the type assigned later."""
         self.statement_count = 0
@@ -294,6 +296,11 @@ class Body(Expressions):
             name = variable.name
             if variable.last < 0:
                 variable.last = max(0, self.statement_count - 1)
+            if activity := self.without_result.get(name.span):
+                if variable.used:
+                    label = "this names only the step, so it cannot be read"
+                    self.error("RWF0210", f"`{activity}` returns no value", name.span, label)
+                continue
             if variable.used or not name.text or name.text.startswith("_"):
                 continue
             if variable.role in ("let", "var"):

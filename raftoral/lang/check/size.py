@@ -4,8 +4,8 @@ The bound is exact if all loop bounds are constant. A loop with an unknown numbe
 count per iteration. Retried attempts write an event for each of the first ten failures, and then only for those
 whose number is a power of two.
 
-Not counted are external requests (cancel, pause), values that an activity remembers, signals that `where`
-discards, and the repeated attempts of a compensation that is retried until it succeeds.
+Not counted are external requests (cancel, pause), values that an activity remembers, refused
+updates, and the repeated attempts of a compensation that is retried until it succeeds.
 
 The IR (intermediate representation) of a block is a list of statements, each ``[operation, operands...]``.
 """
@@ -54,10 +54,14 @@ class Loop(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """An upper bound: ``events``, plus a count per iteration of each of ``loops``."""
+    """An upper bound: ``events``, plus a count per iteration of each of ``loops``.
+
+    If the code ``discards`` signals with `where`, each of those adds an event.
+    """
 
     events: int = 0
     loops: tuple[Loop, ...] = ()
+    discards: bool = False
 
     @property
     def turns(self) -> tuple[tuple[str, int], ...]:
@@ -66,7 +70,9 @@ class Size:
 
     def __add__(self, other: Size) -> Size:
         """Return the size of two parts that run in sequence."""
-        return Size(self.events + other.events, self.loops + other.loops)
+        return Size(
+            self.events + other.events, self.loops + other.loops, self.discards or other.discards
+        )
 
     def __or__(self, other: Size) -> Size:
         """Return the size of two alternatives, which is the larger of the two."""
@@ -77,19 +83,21 @@ class Size:
                 loops[index] = loop._replace(lines=loops[index].lines + loop.lines)
             else:
                 loops.append(loop)
-        return Size(max(self.events, other.events), tuple(loops))
+        return Size(max(self.events, other.events), tuple(loops), self.discards or other.discards)
 
     def times(self, count: int | None, name: str, line: int | None) -> Size:
         """Return the size of ``count`` iterations of the loop in ``line``. None means an unknown number."""
         if count is not None:
             inner = tuple(loop._replace(events=loop.events * count) for loop in self.loops)
-            return Size(self.events * count, inner)
+            return Size(self.events * count, inner, self.discards)
         outer = Loop(name, self.events, () if line is None else (line,))
-        return Size(0, (outer, *self.loops) if self.events else self.loops)
+        return Size(0, (outer, *self.loops) if self.events else self.loops, self.discards)
 
     def __str__(self) -> str:
         """Format the bound for `raftoral check`."""
         extra = [f"{loop.events:,} per iteration of {loop}" for loop in self.loops]
+        if self.discards:
+            extra.append("1 per signal that `where` discards")
         return ", plus ".join([f"{self.events:,} events", *extra])
 
 
@@ -150,7 +158,7 @@ def _statement_size(node: Node, lines: Iterator[int]) -> Size:
         case ["receive", _, _, _, block]:
             return Size(2) + _block_size(block, lines)
         case ["receive_where", _, _, _, timeout, block]:
-            return Size(1 if timeout is None else 5) + _block_size(block, lines)
+            return Size(1 if timeout is None else 5, discards=True) + _block_size(block, lines)
         case ["call_within" | "call_in", *_]:
             return Size(7)
         case ["if", arms, otherwise]:
@@ -190,7 +198,7 @@ def _loop_size(
         _LONG_EVENTS + 1 + iteration.events
     )  # The last false result, and then up to the true one.
     if (count is None or size.events > most) and _stops_when_long(block):
-        return Size(most, iteration.loops)
+        return Size(most, iteration.loops, iteration.discards)
     return size
 
 
@@ -230,6 +238,8 @@ def _race_size(arms: Node, lines: Iterator[int]) -> Size:
 
 
 def _wait_size(source: Node) -> Size:
+    if source[0] == "signal":
+        return Size(1, discards=len(source) > 3)
     return Size(0 if source[0] == "callback" else 1)  # `callback` already counted both events
 
 

@@ -78,11 +78,10 @@ def compute(checker: Body, node: ast.ComputeStmt) -> Node | None:
             checker.error("RWF0210", message, node.type.span)
     slot = key = None
     if node.name is not None:
-        if activity.result == NOTHING:
-            message = f"`{activity.name.text}` returns no value"
-            checker.error("RWF0210", message, node.name.span, "remove the name")
         checker.step(node.name)
         slot, key = checker.declare(node.name, kind, "compute").slot, node.name.text
+        if activity.result == NOTHING:
+            checker.without_result[node.name.span] = activity.name.text
     undo = None
     if node.compensate is not None:
         undo = checker.compensation(node.compensate)
