@@ -200,8 +200,8 @@ def has_pending_timer(events: Iterable[Event]) -> bool:
     return bool(pending)
 
 
-def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> str:
-    """Describe an unread signal of a `.rwf` run whose type ``code`` changes, or return "".
+def _changed_unread_message(http: Client, history: HistoryView, code: Code) -> str:
+    """Describe an unread signal or update of a `.rwf` run that ``code`` removes or changes, or return "".
 
     Only the run's node has the payload, so a migration can still accept such a run.
     """
@@ -210,21 +210,22 @@ def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> st
 
     if history.kind != "rwf" or not (isinstance(code, Definition) and code.kind == "rwf"):
         return ""
-    for name in _changed_signals(history.ir, code.ir):
+    for noun, name in _changed_messages(history.ir, code.ir):
         with suppress(ResultExpired, UnknownRun):
             if any(
-                each.startswith(f"signal {name} (") for each in http.show(history.run_id).unread
+                each.startswith(f"{noun} {name} (") for each in http.show(history.run_id).unread
             ):
-                return f"its unread signal `{name}` may be set aside, because the new code changes its type"
+                result = "set aside" if noun == "signal" else "refused"
+                return f"its unread {noun} `{name}` may be {result}, because the new code changes or removes it"
     return ""
 
 
 @lru_cache(maxsize=16)
-def _changed_signals(old: bytes, new: bytes) -> list[str]:
-    from raftoral.lang.differences import changed_signals
+def _changed_messages(old: bytes, new: bytes) -> list[tuple[str, str]]:
+    from raftoral.lang.differences import changed_messages
     from raftoral.lang.verify import decode
 
-    return changed_signals(decode(old), decode(new))
+    return changed_messages(decode(old), decode(new))
 
 
 def replay_by_shape(
@@ -233,7 +234,7 @@ def replay_by_shape(
     """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
 
     Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
-    With ``http``, so does code that changes the type of a live run's unread signal.
+    With ``http``, so does code that removes a live run's unread message, or changes its type.
     """
     from raftoral.replay.compatibility import FITS
     from raftoral.replay.history import decode
@@ -247,7 +248,7 @@ def replay_by_shape(
         for history, runs, run in histories:
             verdict = check_history(history, code, run, watchdog)
             divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
-            if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
+            if http and not divergence and (unread := _changed_unread_message(http, history, code)):
                 divergence, verdict = [unread], FITS
             events = [*map(decode, history.events)]
             steps = _steps_of(events)

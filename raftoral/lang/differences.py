@@ -74,13 +74,18 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
     return sorted(changes, key=lambda difference: (not difference.breaks, difference.text))
 
 
-def changed_signals(old: Unit, new: Unit) -> list[str]:
-    """Return the signals of both versions that have a breaking change, also in a record or an enum inside them."""
+def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
+    """Return the noun and the name of each signal and update that is removed, or whose payload has a breaking change.
+
+    That may be in a record or an enum inside it.
+    """
     breaking = {each.text for each in differences(old, new) if each.breaks}
     tables = _by_name([*old.records, *old.enums])
     names = []
-    for name, fields, *_ in old.signals:
-        prefixes, seen, todo = [f"signal {name}:"], set[str](), [fields]
+    kept = {"signal": _by_name(new.signals), "update": _by_name(new.updates)}
+    rows = [("signal", row) for row in old.signals] + [("update", row) for row in old.updates]
+    for noun, (name, fields, *_) in rows:
+        prefixes, seen, todo = [f"{noun} {name}:"], set[str](), [fields]
         while todo:
             match todo.pop():
                 case ["record" | "enum", str(kind)] if kind in tables.keys() - seen:
@@ -91,10 +96,8 @@ def changed_signals(old: Unit, new: Unit) -> list[str]:
                     todo += parts
                 case _:
                     pass
-        if name in _by_name(new.signals) and any(
-            each.startswith((*prefixes,)) for each in breaking
-        ):
-            names.append(name)
+        if name not in kept[noun] or any(each.startswith((*prefixes,)) for each in breaking):
+            names.append((noun, name))
     return names
 
 

@@ -550,19 +550,24 @@ def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[
     """
     messages = (
         (seen.log_index, f"{kind.noun} {seen.name} ({mail_id})")
-        for kind in (SIGNAL, UPDATE)
-        for mail_id, seen in kind.pending(reader, run.id)
-        if kind is SIGNAL or run.live or seen.ok or seen.accepted
+        for kind, mail_id, seen in _unread(reader, run)
     )
     return [text for _, text in sorted(islice(messages, limit), key=itemgetter(0))]
 
 
-def unread_signals(reader: Reader, run_id: RunId) -> Iterator[tuple[str, Value]]:
-    """Yield the name and the stored payload of each signal in a run's mailboxes."""
-    for _, seen in SIGNAL.pending(reader, run_id):
-        data = reader.get(SIGNAL.mail_key(run_id, seen.name, seen.number))
+def unread_messages(reader: Reader, run: Run) -> Iterator[tuple[str, str, Value]]:
+    """Yield the noun, the name and the stored payload of each message that `describe_unread` lists."""
+    for kind, _, seen in _unread(reader, run):
+        data = reader.get(kind.mail_key(run.id, seen.name, seen.number))
         assert data is not None, "a pending message is in its mailbox"
-        yield seen.name, unpack(unpack_record(data)[1])
+        yield kind.noun, seen.name, unpack(unpack_record(data)[1])
+
+
+def _unread(reader: Reader, run: Run) -> Iterator[tuple[_Kind, str, _MessageRecord]]:
+    for kind in (SIGNAL, UPDATE):
+        for mail_id, seen in kind.pending(reader, run.id):
+            if kind is SIGNAL or run.live or seen.ok or seen.accepted:
+                yield kind, mail_id, seen
 
 
 def is_late(reader: Reader, run: Run, signal_id: str) -> bool:

@@ -6,9 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftoral import Compute, Registry, RunConflict, Saga, activity, current_attempt, workflow
+from raftoral.cli.compatibility import Sample, replay_by_shape
 from raftoral.cli.lifecycle import _key_warnings
+from tests.runtime.definitions.editing import Hotel
 from tests.runtime.executors import run
-from tests.runtime.virtual_node import virtual_node
+from tests.runtime.virtual_node import compiled, virtual_node
 
 LOST, DENIED, DOWN = ConnectionResetError, ValueError, ConnectionRefusedError
 
@@ -69,11 +71,16 @@ async def test_a_retry_warns_before_an_unknown_outcome_gets_a_new_key(is_cleanup
     assert ("`send` is unknown" in warnings) == (error is LOST)
 
 
+def source(version, body):
+    """Return a version of the workflow ``w``."""
+    head = "activity send(what: string) -> int timeout 9s idempotent\n"
+    return f"{head}workflow w version {version} () {{\n{body}\n}}\n"
+
+
 async def start(node, *bodies):
     """Start run ``r`` on the first body, and deploy the others as later versions."""
-    head = "activity send(what: string) -> int timeout 9s idempotent\n"
     for version, body in enumerate(bodies, 1):
-        await node.deploy(f"{head}workflow w version {version} () {{\n{body}\n}}\n")
+        await node.deploy(source(version, body))
         if version == 1:
             await node.start("w", id="r")
     await asyncio.sleep(1)
@@ -133,3 +140,53 @@ async def test_skip_takes_the_path_of_a_resolution():
         assert step.path == "undo/sent#outcome"
         await node.skip("r", step.path)
         await node.reaches("r", "failed")
+
+
+@run
+async def test_a_step_with_an_unknown_outcome_keeps_its_arguments():
+    """The service would return the result of the old ones. A retry only warns of that."""
+    changed = PATIENT.replace('""', '"more"')
+    async with bank(LOST) as (node, keys):
+        await start(node, PATIENT, changed)
+        sample = Sample(await node.history("r"), 1, await node.show("r"))
+        (shape,) = replay_by_shape([sample], *compiled(source(2, changed)))
+        assert "unknown outcome" in "".join(shape.divergence)
+        with pytest.raises(RunConflict, match=r"`sent` has an unknown outcome.*another call"):
+            await node.migrate("r", 2, other_undo=True)
+        await node.terminate("r")
+        assert "earlier result" in _key_warnings(await node.show("r"), on_other_code=True)
+        await node.retry("r", version=2)
+        await node.reaches("r", "completed", 30)
+    assert len(keys) == 2
+
+
+@pytest.mark.parametrize(
+    ("body", "moves"),
+    [
+        ('compute sent = send("more") key "k"', False),
+        ('compute sent = send("") key "other"', False),
+        ('compute paid = send("")', False),
+        ('compute paid = send("") key "k"', True),
+    ],
+)
+@run
+async def test_an_attempt_that_is_lost_with_its_owner_has_an_unknown_outcome(tmp_path, body, moves):
+    """It has no event. The next owner finds amended code before it repeats the attempt."""
+    calls = []
+
+    @activity("send")
+    async def send(what: str) -> int:
+        calls.append((what, current_attempt().idempotency_key))
+        await asyncio.sleep(8)
+        return 0
+
+    registry = Registry(activities=[send])
+    async with Hotel(tmp_path, groups=1) as pods:
+        await pods.add(0, registry=registry)
+        await start(node := pods.node(), f'{STEP} key "k"')
+        await node.amend(*compiled(source(1, body)), (await node.definition("w", 1)).meaning_hash)
+        await pods.stop(0)
+        await pods.add(0, registry=registry)
+        await pods.node().reaches("r", "completed", 30)
+        assert (b"paid" in b"".join((await pods.node().history("r")).events)) == moves
+    assert calls == [("", "k")] * 2

@@ -35,8 +35,8 @@ class RunCopy:
     """Its history, and then the events of its open steps that are stored outside it."""
     reused: Sequence[tuple[Sequence[bytes], Sequence[str]]] = ()
     """The fields of each `ReusedHistory`."""
-    signals: Sequence[tuple[str, bytes]] = ()
-    """The name and the packed payload of each unread signal."""
+    messages: Sequence[tuple[str, str, bytes]] = ()
+    """The noun, the name and the packed payload of each unread signal and update."""
     pending: Mapping[str, str] = field(default_factory=dict)
     """As in `CodeChange`."""
     may_be_failing: bool = False
@@ -47,8 +47,6 @@ class RunCopy:
     """Why it cannot be replayed on any code. This quotes no values."""
     attempts: Sequence[bytes] = ()
     """The events that its owner would record for the attempts in flight if it stopped now."""
-    updates: Sequence[str] = ()
-    """The names of its unread updates."""
     file: str = ""
     """The file of a saved history; empty for a run of the cluster."""
 
@@ -135,9 +133,9 @@ async def _decrypt(run: RunCopy, get_sealer: Callable[[], Sealer]) -> RunCopy:
             run,
             events=await plain_events(sealer, run.events),
             reused=[(await plain_events(sealer, events), steps) for events, steps in run.reused],
-            signals=[
-                (name, pack(await sealer.open(unpack_trusted(payload)), floats=True))
-                for name, payload in run.signals
+            messages=[
+                (noun, name, pack(await sealer.open(unpack_trusted(payload)), floats=True))
+                for noun, name, payload in run.messages
             ],
             attempts=await plain_events(sealer, run.attempts),
             is_encrypted=False,

@@ -18,12 +18,13 @@ from raftoral.ids import RunId
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 from raftoral.registry.loader import Loader
+from raftoral.registry.unread import NEVER_RECEIVED, why_lost
 from raftoral.replay import compatibility
 from raftoral.replay.compatibility import Fit, Move, NewCode, ReusedHistory, Verdict
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import RunStarted, decode
 from raftoral.replay.rules import rules_of
-from raftoral.runtime.definitions.checking.remedies import NEVER_RECEIVED, remedy_for
+from raftoral.runtime.definitions.checking.remedies import remedy_for
 from raftoral.runtime.definitions.checking.reports import IncompatibleRun, Report
 from raftoral.runtime.execution.replays.guard import TRIAL, TooSlow
 from raftoral.runtime.execution.replays.watchdog import StepTooLong
@@ -291,14 +292,8 @@ class _Check:
                     move, events=[*run.events, *run.attempts], reused=(), replay_only=True
                 )
                 verdict = compatibility.check(stopped, new, None)
-            if verdict.fits and (why := self._why_never_received(run, code)):
-                return Verdict(Fit.DIFFERS, why)
-            if verdict.fits and run.signals:
-                started = decode(run.events[0])
-                assert isinstance(started, RunStarted), "every history starts with RunStarted"
-                signals = [(name, unpack_trusted(payload)) for name, payload in run.signals]
-                if why := self._loader.why_set_aside(None, code, signals, rules_of(started.rules)):
-                    return Verdict(Fit.DIFFERS, why, is_unreadable=True)
+            if verdict.fits and run.messages:
+                return self._check_messages(run, code)
         except StepTooLong:
             raise
         except BaseException as error:  # Even a KeyboardInterrupt comes from the application here.
@@ -306,14 +301,17 @@ class _Check:
             return Verdict(Fit.CANNOT_TELL, f"the replay fails: {name!s}: {message!s}")
         return verdict
 
-    def _why_never_received(self, run: RunCopy, code: Definition) -> str:
-        """Describe an unread message whose name the code would refuse from a sender, or return ""."""
-        unread = {"signal": [name for name, _ in run.signals], "update": run.updates}
-        for noun, names in unread.items() if self._served[run.key.version].since else ():
-            for name in names:
-                if not self._loader.accepts_mail(code, noun, name):
-                    return f"{NEVER_RECEIVED} {noun} `{name}`"
-        return ""
+    def _check_messages(self, run: RunCopy, code: Definition) -> Verdict:
+        """Check a run's unread messages. Code without ``since`` is fixed, so it cannot have dropped a name."""
+        started = decode(run.events[0])
+        assert isinstance(started, RunStarted), "every history starts with RunStarted"
+        for noun, name, payload in run.messages:
+            message = noun, name, unpack_trusted(payload)
+            why = why_lost(self._loader, None, code, message, rules_of(started.rules))
+            is_declared = not why.startswith(NEVER_RECEIVED)
+            if why and (is_declared or self._served[run.key.version].since):
+                return Verdict(Fit.DIFFERS, why, is_unreadable=is_declared)
+        return compatibility.FITS
 
     def _add_verdict(self, run: RunCopy, verdict: Verdict) -> None:
         if verdict.fits:

@@ -269,10 +269,9 @@ def _copy_of(reader: Reader, run: runs.Run) -> RunCopy:
         [*events, *runs.events_outside_history(reader, run)],
         [(each.events, sorted(each.retried)) for each in histories_to_reuse(reader, run)],
         [
-            (name, pack(payload, floats=True, bytes_max=sys.maxsize))
-            for name, payload in mail.unread_signals(reader, run.id)
+            (noun, name, pack(payload, floats=True, bytes_max=sys.maxsize))
+            for noun, name, payload in mail.unread_messages(reader, run)
         ],
         may_be_failing=bool(run.fault) and not restored_runs.is_parked(run),
         is_encrypted=run.encrypted,
-        updates=sorted({update.name for _, update in mail.UPDATE.pending(reader, run.id)}),
     )

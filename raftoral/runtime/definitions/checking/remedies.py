@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from raftoral.codec import unpack_trusted
+from raftoral.registry.unread import NEVER_RECEIVED
 from raftoral.replay.code_changes import FAILS_AT_ONCE
 
 if TYPE_CHECKING:
     from raftoral.replay.compatibility import Verdict
     from raftoral.replay.divergence import Divergence
-
-NEVER_RECEIVED: Final = "the code would never receive its unread"
 
 
 def remedy_for(verdict: Verdict, version: int, *, is_declared: bool) -> str:

@@ -10,11 +10,11 @@ from raftoral.machines.runs import mail
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 
-    from raftoral.ids import RunId
     from raftoral.kv import Reader
+    from raftoral.machines.records.runs import Run
+    from raftoral.registry.unread import Message
     from raftoral.replay.compatibility import ReusedHistory
     from raftoral.runtime.base.sealing import Sealer
-    from raftoral.values import Value
 
 EVENTS_PER_TURN: Final = 100
 """How many events are decrypted before the loop gets a turn."""
@@ -39,9 +39,9 @@ async def plain_histories(
     return [each._replace(events=await plain_events(sealer, each.events)) for each in [*stored]]
 
 
-async def unread_signals(
-    sealer: Sealer | None, state: Callable[[], Reader], run_id: RunId
-) -> AsyncIterator[tuple[str, Value]]:
-    """Yield the name and the plaintext payload of each signal that is unread when the iteration starts."""
-    for name, stored in [*mail.unread_signals(state(), run_id)]:
-        yield name, stored if sealer is None else await sealer.open(stored)
+async def unread_messages(
+    sealer: Sealer | None, state: Callable[[], Reader], run: Run
+) -> AsyncIterator[Message]:
+    """Yield each signal and update that is unread when the iteration starts."""
+    for noun, name, stored in [*mail.unread_messages(state(), run)]:
+        yield noun, name, stored if sealer is None else await sealer.open(stored)
