@@ -35,10 +35,13 @@ def copy_call(call: Invocation) -> Invocation:
     return replace(call, args=tuple(map(copy_value, call.args)), kwargs=kwargs)
 
 
-def copy_step(step: W) -> W:
-    """Return a step with its own copies of its arguments, and of those that ``compensate`` was given."""
+def copy_step(step: W, *, with_undo: bool = True) -> W:
+    """Return a step with its own copies of its arguments and, ``with_undo``, of those of its compensating activity.
+
+    Code without ``since`` may rely on references there, as in a list that it fills after the step.
+    """
     call, undo = copy_call(step.call), step.options.undo
-    if isinstance(undo, Invocation):
+    if isinstance(undo, Invocation) and with_undo:
         undo = copy_call(undo)
     elif isinstance(undo, UndoStep):
         undo = replace(undo, step=copy_step(undo.step))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from raftoral.codec import pack, unpack_first, unpack_trusted
 from raftoral.errors import NonDeterminismError
-from raftoral.replay.arguments import copy_step
+from raftoral.replay.arguments import copy_step, copy_value
 from raftoral.replay.attempt_outcomes import is_in_doubt
 from raftoral.replay.describe import describe_call
 from raftoral.replay.effects.compute import UndoStep, Work, compensation_for, needs_result
@@ -120,18 +120,26 @@ def as_called(event: E, call: bytes) -> E:
 
 # ------------------------------------------------------------------ compensations
 def build_compensation(
-    wait: WorkWait, result: object, version: int, log_fields: LogFields | None = None
+    wait: WorkWait,
+    result: object,
+    version: int,
+    log_fields: LogFields | None = None,
+    *,
+    keeps_references: bool = False,
 ) -> Work[Any]:
     """Return the compensation of a step. A function that builds it can call `run_version`.
 
-    Without ``log_fields``, its `logging` is muted.
+    Without ``log_fields``, its `logging` is muted. With ``keeps_references``, only the result is copied.
     """
     assert wait.effect.options.undo is not None
     context = copy_context()
     context.run(current_version.set, version)
     context.run(current_log_fields.set, log_fields or (lambda: None))
+    copies = wait.rules.copies_arguments
+    if copies and keeps_references:
+        result, copies = copy_value(result), False
     built = context.run(compensation_for, wait.effect.options.undo, result)
-    return copy_step(built) if wait.rules.copies_arguments and isinstance(built, Work) else built
+    return copy_step(built) if copies and isinstance(built, Work) else built
 
 
 def compensation_in_doubt(wait: WorkWait, version: int) -> Work[Any] | None:

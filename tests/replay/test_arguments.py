@@ -111,13 +111,17 @@ def test_each_wait_for_a_callback_gets_its_result():
     assert run(twice, callbacks={"reply": {"items": [1]}}).result == {"items": [1]}
 
 
-@pytest.mark.parametrize(("rules", "items"), [(CURRENT, []), (RELEASE_0_5, [1])])
-def test_a_run_of_release_0_5_keeps_references(rules, items):
-    """Its history may hold the changed call, and must replay."""
+@pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_5])
+@pytest.mark.parametrize("is_closure", [False, True])
+def test_code_without_since_keeps_references(rules, is_closure):
+    """A program of release 0.5 may collect what one compensation releases."""
 
     def body():
-        held = []
-        yield from Compute("pack", "pack").compensate("unpack", held)
+        held, step = [], Compute("pack", "pack")
+        if is_closure:
+            yield from step.undone_by(lambda _: Compute(None, "unpack", held))
+        else:
+            yield from step.compensate("unpack", held)
         held.append(1)
         raise WorkflowFailed("Lost")
 
@@ -125,4 +129,16 @@ def test_a_run_of_release_0_5_keeps_references(rules, items):
         yield from Saga(body())
 
     events, _ = play(saga, "pack", "undo", rules=rules)
-    assert events[2].call == call_bytes(Compute(None, "unpack", items))
+    assert events[2].call == call_bytes(Compute(None, "unpack", [1]))
+
+
+@workflow("parcel", version=1)
+def parcel():
+    """Like `shipment`, without ``since``."""
+    yield from Saga(_ship("result", is_ask=False))
+
+
+def test_the_result_is_copied_without_since():
+    """`RESULT` has always stood for what the step returned."""
+    tested = run(parcel, mocks={"pack": {"items": ["tea"]}, "unpack": None})
+    assert tested.activities[-1] == Call("unpack", {"items": ["tea"]})
