@@ -185,7 +185,8 @@ def test_no_row_of_a_narrow_table_blocks_another_or_merges_with_it(new_backend, 
     attempt(backend.write, "??")
     registry = Registry(workflows=[paint], databases=[backend.sql])
     with BlockingNode(registry, listen="127.0.0.1:0", groups=1) as node:
-        until(lambda: not backend.query("select 1 from raftoral_outbox where state = 'pending'"))
+        untried = "select 1 from raftoral_outbox where state = 'pending' and error is null"
+        until(lambda: not backend.query(untried))
         assert [run.id for run in node.list()] == ["b?"]
         assert backend.purge(node, "0s") == 0
     invalid, *mangled = backend.query("select error from raftoral_outbox order by id")
