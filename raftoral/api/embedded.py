@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import os
 import threading
 from concurrent import futures
@@ -17,6 +18,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
+from raftoral.api import gunicorn
 from raftoral.api.exits import ExitHook
 from raftoral.api.gunicorn import POLL_INTERVAL_S, StopDeadline, current_worker
 from raftoral.api.roles import Startup, choose_startup, is_setting_up_tests, options_for_tests
@@ -43,6 +45,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")
+
+log = logging.getLogger("raftoral.workers")
 
 
 class Node(SharedNode):  # noqa: D101
@@ -117,6 +121,24 @@ def _with_signature_of(
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Copy the signature of ``model`` to a method that forwards its arguments, for `help` and type checkers."""
     return functools.wraps(model, assigned=())
+
+
+def _skipped_in_refused_reload(
+    method: Callable[Concatenate[Any, P], T],
+) -> Callable[Concatenate[Any, P], T]:
+    """Skip a call that belongs to a refused release, if its error would end a gunicorn that is serving."""
+
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if (worker := gunicorn.replacement_worker()) is None or worker.booted:
+            return method(self, *args, **kwargs)
+        attempt = functools.partial(getattr(self.node, method.__name__), *args, **kwargs)
+        result = self._wait(self.node._unless_refused(attempt))  # noqa: SLF001
+        if result is None:
+            log.error("`%s` is skipped, because this code is refused", method.__name__)
+        return cast("T", result)
+
+    return call
 
 
 class BlockingNode(BlockingCalls):
@@ -328,6 +350,7 @@ class BlockingNode(BlockingCalls):
                 futures.wait([call], POLL_INTERVAL_S)
         return call.result()
 
+    put_schedule = _skipped_in_refused_reload(BlockingCalls.put_schedule)
     schemas = blocking(Node.schemas)
     leave = blocking(Node.leave)
     check_certificate = blocking(Node.check_certificate)

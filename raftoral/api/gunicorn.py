@@ -1,4 +1,4 @@
-"""Stop the node of a gunicorn worker in time, even if a request does not end.
+"""Inspect this process's gunicorn worker, and stop its node in time, even if a request does not end.
 
 A stopping worker waits for its requests, and gunicorn kills it after `graceful_timeout`, so `atexit` never runs. A
 request that relays a stream in turn waits for the node. Gunicorn has no hook for the start of a graceful stop, so a
@@ -30,6 +30,18 @@ def current_worker() -> Any:
     arbiter = getattr(sys.modules.get("gunicorn.arbiter"), "Arbiter", None)
     worker = main_thread_locals(getattr(arbiter, "spawn_worker", None)).get("worker")
     return worker if getattr(worker, "pid", None) == os.getpid() else None
+
+
+def replacement_worker() -> Any:
+    """Return `current_worker`, unless it is one of those with which the server started.
+
+    A worker that fails to boot ends the whole server. At the start that stops a rollout; later it is an outage.
+    """
+    if (worker := current_worker()) is None:
+        return None
+    # `age` counts the workers so far. It is not enough if the reload has raised their number.
+    is_reload = main_thread_locals(sys.modules["gunicorn.arbiter"].Arbiter.reload)
+    return worker if is_reload or worker.age > worker.cfg.workers else None
 
 
 def request_grace_s(graceful_timeout_s: float, stop_grace_s: float) -> float:

@@ -22,6 +22,7 @@ from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontex
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from raftoral.api import gunicorn
 from raftoral.api.exits import announcing_stop, server_drain_s, wait_for_sibling
 from raftoral.errors import (
     CorruptionError,
@@ -55,7 +56,7 @@ from raftoral.transport import unix
 from raftoral.transport.unix import UNIX
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
     from pathlib import Path
     from typing import Any
 
@@ -313,11 +314,23 @@ class SharedNode(node.Node):
         if self.role == "client" or self._can_only_forward():
             await self._connect()
             return
+        is_replacement = gunicorn.replacement_worker() is not None
+        try:
+            await self._become_node_or_worker(may_change_settings=is_replacement)
+        except DefinitionRefused as error:
+            if not is_replacement:
+                raise
+            log.error("this process serves its requests without a node: %s", error)  # noqa: TRY400
+            self._failure = error
+            self._supervise()
+
+    async def _become_node_or_worker(self, *, may_change_settings: bool) -> None:
+        """With ``may_change_settings``, the holder's may differ. This process's apply when it takes over."""
         self._reopen_after_s = REOPEN_AFTER_S
         started, log_after_s, last_note = time.monotonic(), LOG_AFTER_S, ""
         while (held := await self._try_to_become_node()) is not None:
             holder = self._get_holder()
-            if held.note != self._note:
+            if held.note != self._note and not may_change_settings:
                 # Require the same note twice, because the first may be left over from the previous holder.
                 if held.note and held.note == last_note:
                     raise UsageError(
@@ -338,6 +351,18 @@ class SharedNode(node.Node):
                 log.warning("this process is waiting: %s", reason)
             await asyncio.sleep(POLL_INTERVAL_S)
         self._supervise()
+
+    async def _unless_refused(self, call: Callable[[], Awaitable[T]]) -> T | None:
+        """Repeat an idempotent call across a takeover. Return None if this process's code is refused."""
+        while not isinstance(self._failure, DefinitionRefused):
+            may_take_over = self._forwards and self._successor is not None
+            try:
+                return await call()
+            except Unavailable:
+                if not may_take_over:
+                    raise
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return None
 
     def _can_only_forward(self) -> bool:
         """Return whether this Python cannot open the data folder. Raises `UsageError` if no node serves it either."""
