@@ -46,6 +46,12 @@ ENVIRONMENT: Final = Rule(
     "pass it in the run's input, or read it in an activity: "
     '`yield from Compute("key", function, ...)`',
 )
+DJANGO: Final = Rule(
+    "RPY12",
+    "is part of Django, so it may depend on the settings, the active language or time zone, the clock, or I/O",
+    'call it in an activity: `yield from Compute("key", function, ...)`; if it is a pure function, '
+    "allow it at its import: `# raftoral: allow RPY12 because ...`",
+)
 OUTPUT: Final = Rule(
     "RPY12",
     "writes its output again on every replay and every node",
@@ -111,7 +117,7 @@ _FORBIDDEN: Final[dict[str, Rule]] = {
             *("imaplib", "poplib", "sqlite3", "dbm", "shelve", "webbrowser", "zipfile", "tarfile"),
             *("requests", "httpx", "aiohttp", "urllib3", "websockets", "grpc", "paramiko"),
             *("boto3", "botocore", "psycopg", "psycopg2", "asyncpg", "pymysql", "sqlalchemy"),
-            *("redis", "pymongo", "kafka", "pika", "django"),
+            *("redis", "pymongo", "kafka", "pika"),
         ),
         IO,
     ),
@@ -134,6 +140,8 @@ _FORBIDDEN: Final[dict[str, Rule]] = {
         ),
         THREADS,
     ),
+    "django": DJANGO,
+    "django.db": IO,
     "zoneinfo": ZONES,
     **dict.fromkeys(("importlib", "ctypes"), DYNAMIC),
 }

@@ -339,6 +339,14 @@ def test_the_node_is_a_client_until_it_is_started(project_node, capsys):
     assert raised.value.returncode == 3
 
 
+def test_replay_check_finds_the_project(project_node, tmp_path, monkeypatch, capsys):
+    """It needs no pyproject.toml."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "histories").mkdir()
+    call_command("raftoral", "replay-check")
+    assert "order version 1: no histories" in capsys.readouterr().out
+
+
 @workflow("report", version=1)
 def old_report() -> Flow[None]:
     """The version of the old release, which has no parameter."""

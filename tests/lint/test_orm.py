@@ -65,3 +65,14 @@ def test_a_query_is_a_warning(statement, warns, tmp_path):
     reports = check_paths([tmp_path / "app.py"]).reports
     found = [(each.code, each.severity) for report in reports for each in report.diagnostics]
     assert found == [("RPY32", "warning")] * warns
+
+
+@pytest.mark.parametrize("comment", ["", "  # raftoral: allow RPY12 because it is pure"])
+def test_a_helper_of_django_gets_its_own_reason_and_can_be_allowed(comment, tmp_path):
+    """Not all of Django performs I/O."""
+    (tmp_path / "shop.py").write_text(MODELS)
+    source = f"from django.utils.html import escape{comment}{WORKFLOW.format('escape(1)')}"
+    (tmp_path / "app.py").write_text(source)
+    reports = check_paths([tmp_path / "app.py"]).reports
+    found = ["part of Django" in each.message for report in reports for each in report.diagnostics]
+    assert found == ([] if comment else [True])

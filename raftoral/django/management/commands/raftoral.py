@@ -15,6 +15,7 @@ from raftoral import cli
 from raftoral.cli import start
 from raftoral.django import project
 from raftoral.errors import UsageError
+from raftoral.registry.pyproject import find_application
 from raftoral.transport.unix import UNIX, socket_of
 
 if TYPE_CHECKING:
@@ -79,8 +80,11 @@ def _run(words: Sequence[str], *, ends_process: bool) -> int:
         os.environ.setdefault("RAFTORAL_NODE", f"{UNIX}{socket_of(options['data'])}")
     if isinstance(options.get("encryption"), str | Path):
         os.environ.setdefault("RAFTORAL_ENCRYPTION", str(options["encryption"]))
+    defaults = _DEFAULTS
+    if [*words[:1]] == ["replay-check"] and find_application() is None:
+        defaults = {"replay-check": {"paths": [REGISTRY, "histories"]}}
     token = start.project.set({"http": None, **options, "app": REGISTRY})
     try:
-        return cli.main(words, defaults=_DEFAULTS, ends_process=ends_process)
+        return cli.main(words, defaults=defaults, ends_process=ends_process)
     finally:
         start.project.reset(token)
