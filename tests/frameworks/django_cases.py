@@ -341,10 +341,16 @@ def test_the_node_is_a_client_until_it_is_started(project_node, capsys):
 
 def test_replay_check_finds_the_project(project_node, tmp_path, monkeypatch, capsys):
     """It needs no pyproject.toml."""
+
+    @workflow("edited", version=1, since=1)
+    def edited() -> Flow[None]:
+        yield from ()
+
+    project.registry().add_workflow(edited)
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "histories").mkdir()
-    call_command("raftoral", "replay-check")
-    assert "order version 1: no histories" in capsys.readouterr().out
+    monkeypatch.setenv("RAFTORAL_NODE", project_node.start().url)
+    call_command("raftoral", "replay-check", "--fetch")
+    assert "edited: 0 of 0 runs continue" in capsys.readouterr().out
 
 
 @workflow("report", version=1)
