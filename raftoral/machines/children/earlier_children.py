@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import pack_record, trim_defaults, unpack, unpack_record
+from raftoral.codec import is_tagged, pack_record, trim_defaults, unpack, unpack_record
 from raftoral.ids import Index, Millis, RunId
 from raftoral.kv import Overlay
 from raftoral.machines import commands, keyspace, outbox
@@ -20,7 +20,7 @@ from raftoral.machines.outbox import Begin
 from raftoral.machines.records import runs
 from raftoral.machines.retry import deferred, outcomes, truncation
 from raftoral.replay import child_ids
-from raftoral.replay.history import ChildEnded, ChildRequested
+from raftoral.replay.history import ChildEnded, ChildRequested, encode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -47,6 +47,8 @@ class EarlierChild(NamedTuple):
     since: Index
     has_changed: bool = False
     """Whether the step made another call earlier, whose child may never have been replaced. From format 5 on."""
+    event: bytes = b""
+    """The encoded request, if it may contain a model (`raftoral.owner.repeated_calls`). From format 5 on."""
 
 
 def _decode(data: bytes | None) -> EarlierChild | None:
@@ -102,13 +104,30 @@ def store(context: CommandContext, run: Run, events: Sequence[Event], cut: trunc
             keyspace.earlier_child_key(run.id, event.path),
             outcomes.request_digest(event),
         )
-        record = _decode(context.txn.get(key))
+        record = stored = _decode(context.txn.get(key))
         if not continues:
             context.txn.delete(key)
-        elif record is None or record.request != request:
+            continue
+        if record is None or record.request != request:
             has_changed = record is not None and context.supports("inputs_as_sent")
             record = EarlierChild(request, context.index, has_changed)
+        if context.supports("inputs_as_sent"):
+            data = encode(event, floats=True)
+            record = record._replace(event=data if run.encrypted or is_tagged(data) else b"")
+        if record != stored:
             context.txn.put(key, pack_record(trim_defaults(record)))
+
+
+def request_of(reader: Reader, run: Run, path: str) -> bytes:
+    """Return the `EarlierChild.event` of a step; empty if it has no record."""
+    record = _decode(reader.get(keyspace.earlier_child_key(run.id, path)))
+    return b"" if record is None else record.event
+
+
+def events_of(reader: Reader, run: Run) -> list[bytes]:
+    """Return all events that `request_of` can return."""
+    stored = reader.scan(keyspace.earlier_child_key(run.id, "")) if run.retried else ()
+    return [record.event for _, data in stored if (record := _decode(data)) and record.event]
 
 
 def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut) -> list[str]:

@@ -14,9 +14,17 @@ one, the run reuses nothing. A *part* is a result that an activity recorded with
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
-from raftoral.codec import normalize_packed, pack_record, trim_defaults, unpack_record
+from raftoral.codec import (
+    Sealed,
+    may_be_sealed,
+    normalize_packed,
+    pack_record,
+    trim_defaults,
+    unpack_record,
+    unpack_trusted,
+)
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.machines.retry.steps import path_of
@@ -219,6 +227,17 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
         for key, data in reader.scan(prefix)
     )
     return [data for data in events if data]
+
+
+def sealed_calls(reader: Reader, run: Run) -> list[Sealed]:
+    """Return all encrypted calls that `call_of` can return."""
+    prefix = keyspace.dropped_step_key(run.id, "")
+    calls = (
+        ReusableStep(*unpack_record(data)).call
+        for key, data in (reader.scan(prefix) if run.encrypted and run.retried else ())
+        if b"\0" not in key[len(prefix) :]
+    )
+    return [cast("Sealed", unpack_trusted(call)) for call in calls if may_be_sealed(call)]
 
 
 def _parts_prefix(run: Run, path: str) -> bytes:

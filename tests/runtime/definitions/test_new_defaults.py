@@ -127,3 +127,86 @@ def test_a_start_in_another_form_joins_despite_a_new_parameter(app):
             assert (await app.view(run)).version == 1
             with pytest.raises(RunConflict):
                 await app.node.start_run("flow", {"guest": "ada", "pets": 1}, id=run)
+
+
+SAGA = """
+from dataclasses import dataclass
+from raftoral import StartWorkflow
+
+@dataclass
+class Stay:
+    guest: str
+    floor: int = 1
+    %s
+
+@workflow("parent", version=1, since=1)
+def parent(stay: Stay):
+    def body():
+        yield from Compute("room", "book", "room").compensate("undo", RESULT)
+        yield from Compute("mail", "send", "mail", stay)
+        yield from StartWorkflow("detached", "flow", "taxi", stay).on_close("abandon")
+        yield from CallWorkflow("done", "flow", "table", stay)
+        yield from %s
+    yield from Saga(body())
+"""
+CHILD = (
+    "yield from Compute('a', 'book', 'for', what)\nyield from Compute('b', 'send', what, stay)",
+    FIRST[1],
+    "what, stay: 'Stay'",
+)
+PAY = 'Compute("pay", "send", "card", stay)'
+PAY_IN_CHILD = 'CallWorkflow("pay", "flow", "card", stay)'
+
+
+@pytest.mark.parametrize(
+    ("last", "fields"),
+    [
+        (PAY, ["nights: int = 2", "nights: int = 3"]),
+        (PAY_IN_CHILD, ["nights: int = 3", "nights: int = 2"]),
+    ],
+)
+def test_retries_keep_children_and_keys_if_the_default_of_a_field_changes(app, last, fields):
+    """The value was the old default, or is the new one. Only the compensated step gets new keys."""
+
+    def keys():
+        return {key for key in app.keys if not key.endswith("room")}
+
+    @app.play
+    async def _():
+        app.fail("card")
+        await app.release(*CHILD, SAGA % (fields[0], last))
+        await app.start("parent", {"guest": "ada", "nights": 2})
+        before = keys()
+        await app.release(*CHILD, SAGA % (fields[1], last))
+        await app.node.retry("r")
+        assert (await app.view()).status == "failed"
+        app.fail()
+        await app.node.retry("r")
+        assert (await app.view()).status == "completed"
+        assert keys() == before
+        assert sorted(map(app.keys.count, before))[-2:] == [1, 3]
+
+
+def test_a_changed_value_of_a_field_replaces_the_child(app):
+    """Although the earlier value was the default."""
+    nights = '(yield from Compute("n", "count").compensate("undo", RESULT))'
+    call = f'CallWorkflow("pay", "flow", "card", Stay("ada", nights={nights}))'
+    registry_of, results = app.registry, iter([2, 3])
+
+    @activity("count")
+    async def count():
+        return next(results)
+
+    app.registry = lambda module: Registry(
+        workflows=[module.flow, module.parent],
+        activities=[count, *registry_of(module).activities.values()],
+    )
+
+    @app.play
+    async def _():
+        app.fail("card")
+        await app.release(*CHILD, SAGA % ("nights: int = 2", call))
+        await app.start("parent", {"guest": "ada"})
+        await app.node.retry("r")
+        await app.view()
+        assert app.calls.count("book for card") == 2

@@ -20,6 +20,7 @@ from raftoral.errors import CorruptionError, ResultExpired, StorageFailed, Unkno
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
+from raftoral.machines.retry import reuse
 from raftoral.owner.core import RunOwner
 from raftoral.owner.stalls import CRASH_REASON
 from raftoral.replay import transactional
@@ -194,11 +195,12 @@ class Terminations:
         if run.encrypted:
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)
         vault = cached.vault
+        calls = reuse.sealed_calls(self._port.reader if job.dropped is None else job.dropped, run)
         for delay_s in DELAYS_S:
             if self._fences.is_closed:
                 return []
             cached.definition = job.code or self._port.definition(run)
-            if cached.definition and (vault is None or vault.ensure_decrypted(events)):
+            if cached.definition and (vault is None or vault.ensure_decrypted([*events, *calls])):
                 return events if vault is None else [*map(vault.event, events)]
             await asyncio.sleep(delay_s)
         raise TimeoutError

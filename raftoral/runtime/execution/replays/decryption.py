@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import unpack_trusted
 from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines.asks import asks
+from raftoral.machines.children import earlier_children
 from raftoral.machines.records import runs
 from raftoral.machines.retry import outcomes, reuse
 from raftoral.owner.protocol import Committed
@@ -113,14 +114,16 @@ class Decryptor:
 
 
 def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
-    """Return whether all events that a new replay reads are decrypted. If not, start decrypting them."""
+    """Return whether all events and calls that a new replay reads are decrypted. If not, start decrypting them."""
     run = cached.core.run
     others = (
         *runs.events_outside_history(reader, run),
         *reuse.events_of(reader, run),
         *outcomes.events_of(reader, run),
+        *earlier_children.events_of(reader, run),
     )
-    return vault.ensure_decrypted((*runs.live_history(reader, cached.id), *others))
+    calls = reuse.sealed_calls(reader, run)
+    return vault.ensure_decrypted([*runs.live_history(reader, cached.id), *others, *calls])
 
 
 def plain_history(reader: Reader, cached: CachedRun) -> list[bytes]:

@@ -15,7 +15,7 @@ from collections import deque
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from raftoral.codec import Sealed
+from raftoral.codec import Sealed, may_be_sealed, pack, unpack_trusted
 from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
 from raftoral.machines.commands import Settle
 from raftoral.replay.history import VALUE_KINDS, extend_chain, filter_history_events, is_beside
@@ -161,6 +161,11 @@ class Vault:
     def call(self, plain: bytes) -> bytes:
         """Return the keyed digest by which the group identifies a packed call. `VALUE_KINDS` stay in plaintext."""
         return plain if plain in map(str.encode, VALUE_KINDS) else self.sealer.bare(plain)
+
+    def plain_call(self, stored: bytes) -> bytes:
+        """Return the plaintext of one of the decrypted `reuse.sealed_calls`; empty for any other bytes."""
+        sealed: Any = unpack_trusted(stored) if may_be_sealed(stored) else None
+        return pack(self._plain[sealed], floats=True) if sealed in self._plain else b""
 
     # -------------------------------------------------------------- encryption
     def seal_inline(self, settle: Settle) -> Settle | None:

@@ -1,0 +1,58 @@
+"""Records a call that a retry repeats in the form that it had before the retry.
+
+The group identifies a call without the fields that hold their defaults, so a changed default makes it look like another
+one. Only the owner, which has the code and the plaintext, can tell that it is the same. A replay accepts both forms.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftoral.errors import LimitExceeded
+from raftoral.machines.children import earlier_children
+from raftoral.machines.retry import outcomes, reuse
+from raftoral.replay.history import ActivityEnded, ChildRequested, RunAsked, decode, encode
+from raftoral.replay.packing import is_same_call
+from raftoral.tagged import is_equivalent
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader
+    from raftoral.owner.core import RunOwner
+    from raftoral.replay.waits import WorkWait
+
+
+def earlier_form(core: RunOwner, reader: Reader, path: str, wait: WorkWait) -> bytes:
+    """Return the plaintext call that the step at ``path`` made before a retry if ``wait`` repeats it, else its own."""
+    earlier = reuse.call_of(reader, core.run, path)
+    if core.decrypted is not None:
+        earlier = core.decrypted.plain_call(earlier)
+    is_repeated = earlier and is_same_call(wait.effect, wait.call, earlier, wait.rules)
+    return earlier if is_repeated else wait.call
+
+
+def with_earlier_call(core: RunOwner, reader: Reader, wait: WorkWait, data: bytes) -> bytes:
+    """Return an encoded answer with the `earlier_form` of its call, by which the next retry finds the step's key."""
+    call = earlier_form(core, reader, wait.path, wait)
+    if call != wait.call and isinstance(event := decode(data), ActivityEnded | RunAsked):
+        with suppress(LimitExceeded):
+            return encode(event._replace(call=call), floats=True)
+    return data
+
+
+def with_earlier_input(core: RunOwner, reader: Reader, data: bytes) -> bytes:
+    """Return an encoded `ChildRequested` with the input of the step's earlier child, if that has the same values."""
+    request = decode(data)
+    assert isinstance(request, ChildRequested)
+    if not (stored := earlier_children.request_of(reader, core.run, request.path)):
+        return data
+    earlier = decode(stored if core.decrypted is None else core.decrypted.event(stored))
+    assert isinstance(earlier, ChildRequested)
+    if (
+        earlier.name == request.name
+        and outcomes.request_digest(earlier) != outcomes.request_digest(request)
+        and is_equivalent(request.input, earlier.input)
+    ):
+        with suppress(LimitExceeded):
+            return encode(request._replace(input=earlier.input), floats=True)
+    return data
