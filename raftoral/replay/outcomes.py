@@ -10,6 +10,9 @@ from __future__ import annotations
 import errno
 import re
 import sys
+from contextlib import suppress
+from http import HTTPStatus
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay.frames import is_library
@@ -28,6 +31,14 @@ FAILED: Final = "failed"
 
 _ERRORS_MAX: Final = 1_000
 """The maximum number of related exceptions to inspect. With more, the verdict is `UNKNOWN`."""
+
+_STATUS_ATTRIBUTES: Final = ("http_status", "status_code", "status", "response.status_code", "code")
+"""Where SDKs keep the HTTP status of an error."""
+
+_SERVERS: Final = frozenset(
+    {"aiohttp", "falcon", "litestar", "ninja", "raftoral", "rest_framework", "sanic", "starlette"}
+)
+"""Packages whose errors have a status to send, not one that was received."""
 
 
 def outcome_of(error: BaseException) -> str:
@@ -88,14 +99,33 @@ def _classify(error: BaseException, *, connecting: bool) -> str:
                 return ""
             if verdict := rule if isinstance(rule, str) else rule(error):
                 return verdict
-    return "" if connecting else next(filter(None, map(_classify_by_name, kinds)), "")
+    if connecting:
+        return ""
+    of_libraries = [*filter(_is_of_library, kinds)]
+    by_name = next(filter(None, map(_classify_by_name, of_libraries)), "")
+    packages = {kind.__module__.partition(".")[0] for kind in of_libraries}
+    is_of_sdk = packages.isdisjoint(_SERVERS) and not packages <= sys.stdlib_module_names
+    return by_name or (_classify_sdk_error(error) if is_of_sdk else "")
+
+
+def _is_of_library(kind: type) -> bool:
+    module = sys.modules.get(kind.__module__)
+    return is_library(kind.__module__, getattr(module, "__file__", None) or "")
+
+
+def _classify_sdk_error(error: BaseException) -> str:
+    """Classify an error of an unlisted client library by its HTTP status; empty if it has none."""
+    for name in _STATUS_ATTRIBUTES:
+        with suppress(Exception):  # The attribute is missing, or its property raises.
+            status = attrgetter(name)(error)
+            # A plain number in `code` is often the library's own.
+            if isinstance(status, HTTPStatus if name == "code" else int):
+                return _classify_status(status)
+    return ""
 
 
 def _classify_by_name(kind: type) -> str:
     """Classify an error of an unlisted client library by common patterns in class names."""
-    module = sys.modules.get(kind.__module__)
-    if not is_library(kind.__module__, getattr(module, "__file__", None) or ""):
-        return ""
     if re.search(r"(Connect|Connection|Pool)Time(d?[Oo])ut|ConnectError", kind.__name__):
         return UNREACHED
     lost = r"Time(d?[Oo])ut|DeadlineExceeded|Disconnect|Connection(Closed|Lost|Reset)"

@@ -4,9 +4,12 @@ import asyncio
 import contextlib
 import socket
 import struct
+import sys
 import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from types import SimpleNamespace
 
 import grpc
 import httpx
@@ -245,3 +248,24 @@ def test_a_saga_refunds_a_charge_whose_response_was_lost(attempts, responses, re
         world.result()
     assert (left, len(refunded)) == ([], refunds)
     assert failed.value.details == ({"outcome": "unknown"} if len(responses) > 1 else {})
+
+
+@pytest.mark.parametrize(
+    ("file", "attributes", "outcome"),
+    [
+        ("site-packages/sdk", {"http_status": 504}, UNKNOWN),
+        ("site-packages/sdk", {"status_code": 429}, UNREACHED),
+        ("site-packages/sdk", {"status": 402}, FAILED),
+        ("site-packages/sdk", {"status": "", "response": httpx.Response(502)}, UNKNOWN),
+        ("site-packages/sdk", {"code": HTTPStatus.BAD_GATEWAY}, UNKNOWN),
+        ("site-packages/sdk", {"code": 502}, FAILED),
+        ("site-packages/starlette", {"status_code": 502}, FAILED),
+        ("src/shop", {"status": 504}, FAILED),
+    ],
+)
+def test_the_status_of_an_sdk_error_counts(file, attributes, outcome, monkeypatch):
+    """That of a web framework's error, or of the application's own, was not received from a service."""
+    module = f"{file.partition('/')[2]}.problems"
+    monkeypatch.setitem(sys.modules, module, SimpleNamespace(__file__=f"/{file}/problems.py"))
+    kind = type("StripeError", (Exception,), {"__module__": module, **attributes})
+    assert outcome_of(_chain(ValueError(), kind(), "cause")) == outcome
