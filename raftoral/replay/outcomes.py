@@ -26,6 +26,12 @@ UNKNOWN: Final = "unknown"
 UNREACHED: Final = "unreached"
 """The request was never processed, so the error says nothing about earlier attempts."""
 
+INCONCLUSIVE: Final = "inconclusive"
+"""The response says nothing about earlier attempts, and the service may repeat it forever."""
+
+INDETERMINATE: Final = "indeterminate"
+"""Like `INCONCLUSIVE`, but this attempt may have taken effect too."""
+
 FAILED: Final = "failed"
 """The attempt did not take effect."""
 
@@ -42,7 +48,7 @@ _SERVERS: Final = frozenset(
 
 
 def outcome_of(error: BaseException) -> str:
-    """Return `UNKNOWN`, `UNREACHED` or `FAILED` for an exception, with its causes and group members."""
+    """Return the verdict for an exception, with its causes and group members."""
     verdicts, seen = set[str](), set[int]()
     stack = [(error, False)]
     while stack and len(seen) < _ERRORS_MAX:
@@ -62,7 +68,8 @@ def outcome_of(error: BaseException) -> str:
         stack += [(related, connecting or verdict == UNREACHED) for related in inner]
     if stack:
         return UNKNOWN
-    return UNREACHED if UNREACHED in verdicts else FAILED
+    ranked = INDETERMINATE, UNREACHED, INCONCLUSIVE
+    return next((each for each in ranked if each in verdicts), FAILED)
 
 
 def _declared_outcome(error: BaseException) -> str:
@@ -134,7 +141,15 @@ def _classify_by_name(kind: type) -> str:
 
 def _classify_status(status: object) -> str:
     """Classify an HTTP status: 502 and 504 mean a lost response; 408, 429 and 503 an unprocessed request."""
+    if status in (409, 500):
+        return INCONCLUSIVE
     return UNKNOWN if status in (502, 504) else UNREACHED if status in (408, 429, 503) else FAILED
+
+
+def _classify_stripe(error: Any) -> str:
+    """Classify an error of Stripe's SDK, which resends a request after a lost response and reports only the last."""
+    verdict = _classify_status(error.http_status)
+    return INDETERMINATE if verdict == INCONCLUSIVE else verdict
 
 
 def _classify_response(error: Any) -> str:
@@ -156,6 +171,8 @@ def _classify_grpc(error: Any) -> str:
     if code == "UNAVAILABLE":
         return _message_rule("failed to connect|resol(ution|ving)|lookup failed")(details)
     lost = code in ("DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details
+    if not lost and code in ("ABORTED", "ALREADY_EXISTS", "INTERNAL", "UNKNOWN"):
+        return INCONCLUSIVE
     return UNKNOWN if lost else UNREACHED if code == "RESOURCE_EXHAUSTED" else FAILED
 
 
@@ -258,6 +275,7 @@ _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
         "ConnectTimeout ProxyError",
         HTTPError=_classify_response,
     ),
+    "stripe": _make_rules(StripeError=_classify_stripe),
     "urllib3": _make_rules(
         "TimeoutError ProtocolError", "ConnectTimeoutError EmptyPoolError ProxyError"
     ),

@@ -6,6 +6,7 @@ import socket
 import struct
 import sys
 import threading
+import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
@@ -16,7 +17,14 @@ import httpx
 import pytest
 
 from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, workflow
-from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of
+from raftoral.replay.outcomes import (
+    FAILED,
+    INCONCLUSIVE,
+    INDETERMINATE,
+    UNKNOWN,
+    UNREACHED,
+    outcome_of,
+)
 from raftoral.testing.world import World
 
 PATIENT, IMPATIENT = 30, 0.2
@@ -120,7 +128,8 @@ def test_http_clients(client):
     expected = {
         **dict.fromkeys(["silent", "hangs up", "resets", "breaks off", "502", "504"], UNKNOWN),
         **dict.fromkeys(["refuses", "429", "503"], UNREACHED),
-        **dict.fromkeys(["402", "500"], FAILED),
+        "402": FAILED,
+        "500": INCONCLUSIVE,
     }
     assert {how: outcome_of(_http_error(client, how)) for how in expected} == expected
 
@@ -220,6 +229,8 @@ def test_bases_causes_and_members(error, outcome):
         (1, ["hangs up", "ok"], 1),
         (1, ["hangs up", "refuses", "503", "ok"], 1),
         (2, ["hangs up", "refuses", "ok"], 1),
+        (2, ["hangs up", "409", "500", "ok"], 1),
+        (1, ["409"], 0),
         (1, ["hangs up", "402"], 0),
         (1, ["refuses"], 0),
     ],
@@ -260,6 +271,7 @@ def test_a_saga_refunds_a_charge_whose_response_was_lost(attempts, responses, re
         ("site-packages/sdk", {"code": HTTPStatus.BAD_GATEWAY}, UNKNOWN),
         ("site-packages/sdk", {"code": 502}, FAILED),
         ("site-packages/starlette", {"status_code": 502}, FAILED),
+        ("site-packages/stripe", {"http_status": 409}, INDETERMINATE),
         ("src/shop", {"status": 504}, FAILED),
     ],
 )
@@ -269,3 +281,25 @@ def test_the_status_of_an_sdk_error_counts(file, attributes, outcome, monkeypatc
     monkeypatch.setitem(sys.modules, module, SimpleNamespace(__file__=f"/{file}/problems.py"))
     kind = type("StripeError", (Exception,), {"__module__": module, **attributes})
     assert outcome_of(_chain(ValueError(), kind(), "cause")) == outcome
+
+
+@pytest.mark.parametrize(("since", "error"), [(1, "CompensationFailed"), (None, "HTTPError")])
+@pytest.mark.parametrize("cycle", [[500], [503, 409]])
+def test_a_saga_stops_asking_a_service_that_never_tells(since, error, cycle):
+    """An outage in between neither counts nor restarts the count."""
+    left = [504, *11 * cycle, 402]
+
+    @activity("charge")
+    def charge() -> None:
+        raise urllib.error.HTTPError("/charges", left.pop(0), "", None, None)
+
+    @workflow("pay", version=1, since=since)
+    def pay():
+        yield from Saga(Compute("charge", charge).compensate("refund"))
+
+    world = World(Registry(workflows=[pay], activities=[charge]))
+    world.start("pay")
+    world.run()
+    with pytest.raises(WorkflowFailed) as failed:
+        world.result()
+    assert (left, failed.value.name) == ([402], error)
