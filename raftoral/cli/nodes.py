@@ -16,6 +16,7 @@ import typer
 
 from raftoral.cli.deletion import count_of
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, has_subcommand
+from raftoral.errors import UnknownNode, UsageError
 from raftoral.storage.disk_space import format_size
 
 if TYPE_CHECKING:
@@ -67,7 +68,13 @@ def nodes(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fal
 
 @app.command()
 def remove(
-    which: Annotated[str, typer.Argument(metavar="NODE", help="The node's id or name.")],
+    which: Annotated[
+        str,
+        typer.Argument(
+            metavar="NODE",
+            help="The node's id or name. If a number could be either, write id=N or name=N.",
+        ),
+    ],
     no_wait: NoWait = False,
     timeout: Timeout = None,
     node: Url = DEFAULT_URL,
@@ -80,7 +87,7 @@ def remove(
     """
     with client(node) as http:
         views = http.nodes()
-        leaving = next((each for each in views if which in (str(each.id), each.name)), None)
+        which, leaving = _select(views, which)
         http.remove_node(which, grace=_parse_grace(grace))
         if leaving is None:
             print(f"node {which} has left the cluster")
@@ -101,6 +108,33 @@ def leave(
         leaving = next(each for each in views if each.this)
         http.remove_node(leaving.id, grace=_parse_grace(grace))
         _await_removal(node, http, views, leaving, no_wait=no_wait, timeout=timeout)
+
+
+def _select(views: Sequence[NodeView], which: str) -> tuple[str, NodeView | None]:
+    """Return the id or name to send, and its node unless that has left. Refuse a number that could mean two nodes.
+
+    The id of a node that has left counts too, so that repeating a command never removes a second node.
+    """
+    by_name = {each.name: each for each in views}  # The newest node of a name wins, as in the API.
+    match = re.fullmatch(r"(?:(id|name)=)?([0-9]{1,200})", which)
+    if match is None or (match[1] and which in by_name):
+        return which, by_name.get(which)
+    kind, digits = match.groups()
+    named = by_name.get(digits)
+    numbered = next((each for each in views if each.id == int(digits)), None)
+    is_id = 0 < int(digits) <= max(each.id for each in views)
+    if kind == "name" or (not kind and named is not None and not is_id):
+        if named is None:
+            raise UnknownNode(f"no node has the name {digits}; see `raftoral nodes`")
+        return str(named.id), named
+    if named is not None and not is_id:
+        raise UnknownNode(f"no node has the id {digits}; see `raftoral nodes`")
+    if not kind and named is not None and named is not numbered:
+        other = "a node that has left" if numbered is None else f"the node named {numbered.name!r}"
+        raise UsageError(
+            f"{digits} is the name of node {named.id}, and the id of {other}; write name={digits} or id={digits}"
+        )
+    return digits, numbered
 
 
 def _parse_grace(text: str | None) -> str | timedelta | None:

@@ -413,6 +413,29 @@ def test_a_removal_is_waited_for_unless_told_otherwise(
     assert "up, leaving" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("other_id", "name", "which", "code", "removed"),
+    [
+        (2, "1", "1", 2, []),
+        (2, "1", "name=1", 0, ["2"]),
+        (2, "1", "id=1", 0, ["1"]),
+        (2, "1", "name=2", 3, []),
+        (2, "2", "2", 0, ["2"]),
+        (2, "70", "70", 0, ["2"]),
+        (2, "70", "id=70", 3, []),
+        (3, "2", "2", 2, []),
+    ],
+)
+def test_a_number_that_could_mean_two_nodes_removes_neither(
+    served, other_id, name, which, code, removed
+):
+    """Also if one of them has left."""
+    other = NodeView(other_id, name, "127.0.0.1:7401", "", True, False, "voter", [1], owned_runs=0)
+    served.node.others = [other]
+    assert main(["nodes", "remove", which, "--no-wait"]) == code
+    assert served.node.removed == removed
+
+
 def test_a_removal_that_cannot_be_is_told(
     served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
