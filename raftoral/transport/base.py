@@ -125,7 +125,7 @@ class Transport(Protocol):
         """Call ``method`` on a node and return the response. ``target`` is a node id or ``host:port``.
 
         A node may call itself by id, which invokes the handler directly. ``timeout`` is in seconds. For an
-        address, it limits connecting, the handshake and the response separately.
+        address, it limits connecting, the handshake and the response separately, and a node of any cluster may respond.
 
         Raises the handler's own error, `Unavailable` if the request was not sent, or `ProposalUnknown` if it was
         sent and no response arrived.

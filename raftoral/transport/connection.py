@@ -346,7 +346,9 @@ class Connection(asyncio.Protocol):
         """
         if self._channel is None:
             return None
-        known = None if hello.node == NO_NODE else self._owner.name_of(hello.node)
+        # Another cluster gives the same ids to other nodes.
+        is_foreign = is_caller and hello.cluster != self._owner.local.cluster
+        known = None if hello.node == NO_NODE or is_foreign else self._owner.name_of(hello.node)
         return identity_mismatch(hello, self._channel.peer, known, is_caller=is_caller)
 
     def _refuse(self, reason: str) -> None:

@@ -261,7 +261,7 @@ class TcpTransport:
         return await self.rpc.call(connection, method, body, timeout)
 
     async def _call_address(self, address: str, method: str, body: Value, timeout: float) -> Value:
-        unidentified = Local(self._local.cluster, NO_NODE, self._local.name)
+        unidentified = Local("", NO_NODE, self._local.name)
         connection = await self._connect(address, unidentified, timeout)
         try:
             return await self.rpc.call(connection, method, body, timeout)

@@ -55,6 +55,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from raftoral.codec import pack_record, unpack_record
@@ -239,6 +240,11 @@ def departed_nodes(reader: Reader) -> dict[NodeId, Node]:
 def is_gone(reader: Reader, node_id: NodeId) -> bool:
     """Return whether the node was in the cluster and has left."""
     return reader.get(b"x/" + node_id.to_bytes(4, "big")) is not None
+
+
+def has_had_one_node(reader: Reader) -> bool:
+    """Return whether no node has joined the first one since the cluster was bootstrapped, restored or recovered."""
+    return len([*islice(reader.scan(b"j/"), 2)]) == 1
 
 
 def may_vote(reader: Reader) -> list[NodeId]:

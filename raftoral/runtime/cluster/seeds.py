@@ -87,7 +87,7 @@ class Seeds:
 
     async def _query_one(self, address: str) -> SeedInfo | RaftoralError:
         me = self.me
-        body: Value = None if me is None else [*me]
+        body: Value = None if me is None or self._transport.local.cluster else [*me]
         try:
             match await self._transport.call(address, METHOD, body, CALL_TIMEOUT_S):
                 case [str(cluster), int(node), str(advertised), str(promised), *_]:

@@ -1,0 +1,74 @@
+"""Keep querying the seeds, the ``--join`` addresses, while a node runs.
+
+That finds peers that have all moved, and seeds that are in another cluster. The check at startup misses the latter if
+they are down or starting, as when one backup is restored on several machines that start together.
+
+A restored or recovered node that no other has joined then stops. Any other node only reports an error, since a stray
+process at a seed's address must not stop an established cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import UsageError
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.cluster import management
+from raftoral.runtime.cluster.joining import FOUNDER
+from raftoral.runtime.cluster.seeds import SeedInfo
+from raftoral.runtime.views import WarningView
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.runtime.cluster.seeds import Seeds
+    from raftoral.transport.base import Local
+
+POLL_EVERY_S: Final = 1.0
+"""The pause between queries while group 0 has no known leader, or a restored node is alone."""
+RECHECK_EVERY_S: Final = 30.0
+"""The pause at other times."""
+TIE_BREAK_POLLS: Final = 3
+"""How long the node with the smallest cluster id waits for the others to stop first, so that one is left."""
+
+_CODE: Final = "two_clusters"
+_HINT: Final = (
+    "Both may execute the same runs. Keep one: stop the nodes of the other, move the contents of their data "
+    "folders elsewhere (runs that they have accepted are only there), and start them again. If the clusters are "
+    "meant to be separate, correct --join"
+)
+
+
+async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[WarningView]) -> None:
+    """Keep an error in ``warnings`` while a seed is in another cluster. Raises `UsageError` if this node must stop."""
+    clock = asyncio.get_running_loop().time
+    due, conflicts = clock(), 0
+    while True:
+        if clock() >= due or not host.groups[MANAGEMENT].leader or _is_restored_and_alone(host):
+            foreign = {
+                seed: response.cluster
+                for seed, response in (await seeds.query()).items()
+                if isinstance(response, SeedInfo) and response.cluster not in ("", local.cluster)
+            }
+            due = clock() + RECHECK_EVERY_S
+            conflicts = conflicts + 1 if foreign else 0
+            warnings[:] = [each for each in warnings if each.code != _CODE]
+            if foreign:
+                text = f"this node is in cluster {local.cluster}, but " + " and ".join(
+                    f"{seed} of --join is in cluster {other}" for seed, other in foreign.items()
+                )
+                waits = local.cluster < min(foreign.values()) and conflicts <= TIE_BREAK_POLLS
+                if not waits and _is_restored_and_alone(host):
+                    raise UsageError(f"{text}; each restore or recovery creates a new one. {_HINT}")
+                warnings.append(WarningView(_CODE, "error", text, _HINT))
+        await asyncio.sleep(POLL_EVERY_S)
+
+
+def _is_restored_and_alone(host: Host) -> bool:
+    """Ids are never reused, so only a restore or a recovery gives the first node another id than `FOUNDER`."""
+    topology = host.groups[MANAGEMENT].state
+    return (
+        host.node != FOUNDER
+        and management.has_had_one_node(topology)
+        and management.node(topology, host.node) is not None
+    )
