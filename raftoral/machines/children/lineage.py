@@ -51,6 +51,16 @@ def of_run(run: Run) -> str:
     return f"{first}@{run.restarted_at}" if run.restarted_at else first
 
 
+def of_restart_by_ask(start: StartRun) -> int:
+    """Return what replaces the time in `Run.restarted_at` if another run's step has sent ``start``, else 0.
+
+    A restored cluster repeats that step by itself at a later time, and the target must find its rows.
+    """
+    if not start.request.startswith(f"{_PREFIX}ask-"):
+        return 0
+    return 1 + int.from_bytes(blake2b(start.request.encode(), digest_size=5).digest(), "big")
+
+
 def is_inherited(run: Run) -> bool:
     """Return whether a run was given its lineage. A child that started before format 4 was not."""
     return run.request.startswith(_PREFIX)

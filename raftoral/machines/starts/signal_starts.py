@@ -19,6 +19,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import Index
 from raftoral.machines import commands, keyspace, outbox
+from raftoral.machines.children import lineage
 from raftoral.machines.context import (
     Refused,
     check_sealed,
@@ -27,6 +28,7 @@ from raftoral.machines.context import (
     unpack_canonical,
     unpack_value,
 )
+from raftoral.machines.events import Parked
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs, search
 from raftoral.machines.runs import lifecycle, mail, open_updates, owners
@@ -74,6 +76,8 @@ def send(context: CommandContext, command: _Message) -> Result:
         if _is_duplicate(txn, run, command):
             return ["ok", "seen", 0 if stored is None else stored.marked_at]
         marked_at = context.index if stored is None else stored.marked_at
+        if start.restored and not run.restored and context.supports(commands.AskRun.tag):
+            run = _mark_restored(context, run)
         if run.live:
             outcome = "delivered"
             if isinstance(command, commands.SignalWithStart):
@@ -94,6 +98,15 @@ def send(context: CommandContext, command: _Message) -> Result:
     else:
         mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
     return ["ok", outcome, marked_at]
+
+
+def _mark_restored(context: CommandContext, run: Run) -> Run:
+    """Give a run the mark of a message's sender, since a lost cluster may have handled that message."""
+    marked = run._replace(restored=True)
+    runs.put(context.txn, marked, run)
+    if run.live:
+        context.events.append(Parked(marked))  # Its owner needs the new record.
+    return marked
 
 
 def _is_duplicate(reader: Reader, run: Run, command: _Message) -> bool:
@@ -154,7 +167,8 @@ def _restart_completed(
     starting.check_capacity(context.txn)
     mail.refuse_updates(context.txn, run.id, of_any_format=True)
     mail.refuse_late_signals(context, run)
-    given = {"newest": False, "restarted_at": context.log_time}
+    by_ask = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
+    given = {"newest": False, "restarted_at": by_ask or context.log_time}
     if history.sealed_in(unpack_value(start.input)) and not mail.describe_unread(
         context.txn, run, 1
     ):
