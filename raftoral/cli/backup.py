@@ -260,7 +260,9 @@ def _print_next_steps(data: Path, identity: Identity) -> None:
         f"It has no API tokens; `raftoral tokens create --scope all --node {folder}` makes one\n"
         "Live runs park before their next at_most_once step, because it may already have run; "
         f"`raftoral list --status parked --node {folder}` lists them, and "
-        f"`raftoral resume RUN --node {folder}` runs the step"
+        f"`raftoral resume RUN --node {folder}` runs the step\n"
+        "Before you admit new signals and updates, send the lost ones again in their original order. Otherwise a step "
+        "for a new message can get the default idempotency key of a lost one, and a service would drop its call"
     )
 
 

@@ -1,0 +1,140 @@
+"""Skips a compensation, or an ``at_most_once`` step that a lost cluster has done.
+
+The second needs the step's call and result type, which only a replay has. So the run's owner builds the settlement,
+and the skip carries it to the group. The history gets an ordinary result.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from raftoral.codec import pack_value, unpack
+from raftoral.errors import InvalidInput, Unavailable, UsageError, WorkflowFailed
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.ids import NodeId
+from raftoral.machines.commands import Settle, SkipStep
+from raftoral.machines.records import runs
+from raftoral.machines.runs import restored_runs
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.packing import pack_result
+from raftoral.replay.waits import ComputeWait
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftoral.ids import GroupId, RunId
+    from raftoral.machines.records.runs import Run
+    from raftoral.owner.core import RunOwner
+    from raftoral.registry.definition import Definition
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.control.starts import Starts
+    from raftoral.runtime.execution.driver.executor import Executor
+    from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.values import Value
+
+_FEATURE: Final = "skip.settlement"
+
+
+class Skips:
+    """One node's service for `skip`. All methods must be called on the node's loop."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        starts: Starts,
+        lookup: Lookup,
+        executors: Mapping[GroupId, Executor],
+        unique: Callable[[], str],
+    ) -> None:
+        self._routing = routing
+        self._starts = starts
+        self._lookup = lookup
+        self._executors = executors
+        self._unique = unique
+        routing.serve("run.skipped", self._build_settlement)
+
+    async def skip(
+        self, run_id: str, step: str, reason: str, request: str | None, by: str, result: object
+    ) -> None:
+        """Continue a run as if ``step`` had completed."""
+        checked_id, settlement = runs.check_known_id(run_id), b""
+        if not step.startswith(UNDO):
+            settlement = await self._ask_owner(checked_id, step, result)
+        elif result is not None:
+            raise InvalidInput(f"the compensation `{step}` has no result; skip it without one")
+        step = step.removesuffix(OUTCOME)  # Resolving a step is the first part of its compensation.
+        compared = self._routing.supports("skip.compared")
+        command = SkipStep(
+            checked_id, step, reason, request or self._unique(), compared, settlement
+        )
+        await self._routing.propose_for_run(checked_id, command.encode(), by)
+
+    async def _ask_owner(self, run_id: RunId, step: str, result: object) -> bytes:
+        """Return `SkipStep.settlement`. If it is empty, the group refuses the skip or finds it to be a duplicate."""
+        routing, run = self._routing, await self._lookup.show(run_id)
+        if not routing.supports(_FEATURE):
+            if run.reason.startswith(restored_runs.REASON):
+                raise UsageError(upgrade_required_message(first_format(_FEATURE)))
+            return b""
+        if run.ended or not run.owner:
+            return b""
+        data = pack_value(await self._starts.to_portable(result, f"the result of `{step}`"))
+        if run.owner == routing.node:
+            return await self._build_settlement(run_id, step, data)
+        return cast(
+            "bytes", await routing.call(NodeId(run.owner), "run.skipped", [run_id, step, data])
+        )
+
+    async def _build_settlement(self, run_id: str, step: str, result: bytes) -> bytes:
+        """Return the settlement that ends a step with a packed result; empty if the step needs no confirmation."""
+        checked_id = runs.check_known_id(run_id)
+        group = await self._routing.find_group(checked_id)
+        self._routing.check_here([group])
+        run = await self._lookup.find_latest(group, checked_id)
+        if not (run.live and run.restored):
+            return b""
+        self._routing.check_here([group])
+        self._executors[group].load_evicted(run.id)
+        await self._lookup.wait_until_replayed(group, run.id)
+        core = self._core_at(group, run)
+        wait = None if core.replay is None else core.replay.waits.get(step)
+        if not (isinstance(wait, ComputeWait) and core.needs_confirmation(wait)):
+            return b""
+        definition = self._executors[group].cached[run.id].definition
+        assert definition is not None, "a run with a replay has its definition"
+        stored = await self._starts.validate(run.id, self._checked_result, definition, wait, result)
+        if self._core_at(group, run) is not core:
+            raise Unavailable(f"run {run.id} has just been reloaded; try again")
+        event = core.result_event(wait, stored)
+        if run.encrypted:
+            event = await self._routing.encryption.sealer().seal_event(event, run.search)
+        return Settle(run.id, run.epoch, run.length, run.chain, [event]).encode()
+
+    def _core_at(self, group: GroupId, run: Run) -> RunOwner:
+        """Return the state of a run whose replay is exactly at the end of its history, or raise `Unavailable`."""
+        self._routing.check_here([group])
+        cached = self._executors[group].cached.get(run.id)
+        if cached is not None and cached.core.run.epoch == run.epoch:
+            replay = cached.core.replay
+            if (
+                replay is not None
+                and replay.position == run.length
+                and not (replay.unfed or replay.yielded)
+            ):
+                return cached.core
+        raise Unavailable(f"the owner of run {run.id} has not caught up with it; try again")
+
+    def _checked_result(self, definition: Definition, wait: ComputeWait, result: bytes) -> Value:
+        """Return the stored form of a user's packed result. Raises `InvalidInput`."""
+        call, rules = wait.effect.call, wait.rules
+        kind = Any if call.function is None else rules.hints.result_type(call.function)
+        try:
+            stored = pack_result(
+                wait.effect, rules.values.read_message(unpack(result), kind), rules
+            )
+            return self._starts.loader.checked_result(definition, call.activity, stored)
+        except (UsageError, WorkflowFailed) as error:
+            raise InvalidInput(
+                f"step `{wait.path}` needs the result that {call.activity} returned; "
+                f"give it with --result or result=: {error}"
+            ) from None

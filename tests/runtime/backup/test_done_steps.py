@@ -1,0 +1,188 @@
+"""A restored run continues after a step that the lost cluster has done, and passes its mark to other runs."""
+
+import asyncio
+from dataclasses import dataclass, replace
+
+import pytest
+
+from raftoral import (
+    Compute,
+    InvalidInput,
+    ReceiveSignal,
+    Registry,
+    RunRef,
+    Saga,
+    UsageError,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
+from raftoral.machines.children import lineage
+from raftoral.machines.records import runs
+from raftoral.security.keys import create_ring
+from tests.harness.runs.cluster_stage import ClusterStage
+
+CALLS = []
+SOURCE = """
+activity gate.open() -> int timeout 5s
+workflow gate version 1 () -> int {
+  compute opened = gate.open() at_most_once
+  return opened
+}
+"""
+
+
+@dataclass
+class Ticket:
+    """The result of a booking."""
+
+    seat: int
+
+
+@activity("book")
+async def book(leg: str) -> Ticket:
+    """Book a seat, unless it is for the way back."""
+    CALLS.append(leg)
+    if leg == "back":
+        raise WorkflowFailed("SoldOut")
+    return Ticket(1)
+
+
+@activity("release")
+async def release(seat: int) -> None:
+    """Compensate a booking."""
+    CALLS.append(seat)
+
+
+@activity("gate.open")
+async def open_gate() -> int:
+    """Return another number than the skip does."""
+    return 0
+
+
+def legs():
+    """Book both ways."""
+    out = Compute("out", book, "out").at_most_once()
+    yield from out.undone_by(lambda ticket: Compute(None, release, ticket.seat))
+    yield from Compute("back", book, "back").at_most_once()
+
+
+@workflow("trip", version=1, since=1)
+def trip():
+    """Release the first seat if there is no second."""
+    yield from Saga(legs())
+
+
+@workflow("desk", version=1, since=1)
+def desk():
+    """Book one leg."""
+    yield from Compute("book", book, (yield from ReceiveSignal("leg", str))).at_most_once()
+
+
+@workflow("agent", version=1, since=1)
+def agent():
+    """Order a booking from another run."""
+    yield from RunRef("desk").signal("leg", "ordered", start="desk")
+
+
+def play(story, **options):
+    """Run a story on a simulated cluster. It gets the stage, and a function that starts the marked run `r`."""
+    stage = ClusterStage(1)
+    CALLS.clear()
+
+    async def start_marked(name):
+        async def start(engine):
+            request = lineage.as_request("same")
+            command = await engine.services.starts.command("r", name, 1, {}, request=request)
+            await engine.services.routing.propose_for_run(
+                "r", replace(command, restored=True).encode()
+            )
+
+        await stage.members[0].ask(start)
+        await asyncio.sleep(1)
+
+    async def main():
+        activities = [book, release, open_gate]
+        await stage.start(
+            Registry(workflows=[trip, desk, agent], activities=activities, lint=False), **options
+        )
+        await asyncio.sleep(5)
+        await story(stage, start_marked)
+
+    assert stage.run(main()) == []
+
+
+@pytest.mark.parametrize(("encrypted", "at_owner"), [(False, True), (True, False)])
+def test_a_skipped_step_returns_its_result_and_is_compensated(tmp_path, encrypted, at_owner):
+    """The next step parks again, and a repeated request has no effect."""
+    create_ring(tmp_path / "keys")
+
+    async def story(stage, start_marked):
+        await start_marked("trip")
+        node = stage.node
+        node._with_engine = next(
+            each for each in stage.members if bool(each.owns_runs()) == at_owner
+        ).ask
+        for wrong in (None, {"seat": "aisle"}):
+            with pytest.raises(InvalidInput, match="needs the result that book returned"):
+                await node.skip("r", "out", result=wrong)
+        with pytest.raises(UsageError, match="can be skipped"):
+            await node.skip("r", "back", result=Ticket(2))
+        for _ in range(2):
+            await node.skip("r", "out", result={"seat": 7}, request="q")
+            await asyncio.sleep(1)
+        assert (await node.show("r")).reason.endswith("book (back)")
+        assert CALLS == []
+        await node.resume("r")
+        assert (await node.wait("r", 30)).error.name == "SoldOut"
+        assert CALLS == ["back", 7]
+
+    play(story, encryption=tmp_path / "keys" if encrypted else None)
+
+
+@pytest.mark.long
+def test_a_skip_is_checked_against_an_rwf_declaration():
+    """Also in a run that was terminated at that step, and retried."""
+
+    async def story(stage, start_marked):
+        node = stage.node
+        await node.deploy(SOURCE)
+        await start_marked("gate")
+        await node.terminate("r")
+        await node.retry("r")
+        await asyncio.sleep(1)
+        with pytest.raises(InvalidInput, match="needs the result"):
+            await node.skip("r", "opened")
+        await node.skip("r", "opened", result=4)
+        assert (await node.wait("r", 30)).result == 4
+
+    play(story)
+
+
+@pytest.mark.long
+def test_a_run_that_a_marked_run_restarts_parks_and_keeps_its_lineage():
+    """The keys of transactional steps contain the lineage, so it must not depend on the time of the restart."""
+    delays, lineages = [1, 2], set()
+
+    async def story(stage, start_marked):
+        await stage.node.signal("desk", "leg", "first", start="desk")
+        await asyncio.sleep(delays.pop())
+        await start_marked("agent")
+        assert ((await stage.node.show("desk")).status, CALLS) == ("parked", ["first"])
+        state = stage.members[0].engine.services.routing.state_of("desk")
+        lineages.add(lineage.of_run(runs.find(state, "desk")))
+
+    play(story)
+    play(story)
+    assert len(lineages) == 1
+
+
+def test_a_live_run_parks_on_the_message_of_a_marked_run():
+    """It was started after the restore, so it had no mark of its own."""
+
+    async def story(stage, start_marked):
+        await stage.node.start_run("desk", id="desk")
+        await start_marked("agent")
+        assert ((await stage.node.show("desk")).status, CALLS) == ("parked", [])
+
+    play(story)
