@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from raftoral import WorkflowFailed
 from tests.harness.runs.checks import accounting, advice, agreement, deletion, restarts
-from tests.harness.runs.flows import FLOW, V1, V1_AMENDED, V2
+from tests.harness.runs.flows import FLOW, V1, V1_AMENDED
 from tests.harness.runs.record import is_within
 from tests.harness.runs.services import SECRET
 from tests.harness.runs.story import ON_DEMAND
@@ -311,8 +311,8 @@ async def migrate(player, action, run):
 @performs("deploy")
 async def deploy(player, _action):
     """Deploy version 2."""
-    player.workflows[2] = V2
-    await player.ask("deploy", "", player.node.deploy(V2))
+    player.workflows[2] = player.second_version
+    await player.ask("deploy", "", player.node.deploy(player.second_version))
 
 
 @performs("canary")
@@ -328,9 +328,9 @@ async def canary(player, action):
         newest = await player.ask("definition", "", node.definition(FLOW))
         checked = [newest.value.meaning_hash] if newest.outcome == "ok" else []
         share |= {"checked_against": checked, "by": "ann", "note": "a canary"}
-        call = node.deploy_all([player.definition(V2)], **share)
+        call = node.deploy_all([player.definition(player.second_version)], **share)
     else:
-        call = node.deploy(V2, **share)
+        call = node.deploy(player.second_version, **share)
     await player.ask("canary", "", call, action=action)
     await deploy(player, action)
 

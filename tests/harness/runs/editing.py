@@ -2,7 +2,7 @@
 
 The first release marks nothing. Each later one passes its own ``wording`` to the steps without a compensation, and to
 the compensations that `undone_by` builds, and marks them. The third also raises the limits of groups.
-Version 2 stays a function of its own.
+Version 2 stays a function of its own. It has a new parameter with a default, which no edit of a version may add.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 from raftoral import DefinitionRefused, Workflow, run_version
 from tests.harness.runs.cluster_stage import ClusterPlayer
-from tests.harness.runs.flows import FLOW, QUERIES, V1, _generation
+from tests.harness.runs.flows import FLOW, QUERIES, V1, V2, _generation
 from tests.harness.runs.player import Player
 from tests.harness.runs.story import dumps
 
@@ -44,6 +44,11 @@ def _third_release(generations: Any, kept: Any):
     return (yield from _edited(generations, kept, "third"))
 
 
+def _with_new_parameter(generations: Any, kept: Any, version: int = 2):
+    return (yield from _generation(generations, kept, version))
+
+
+SECOND_VERSION = Workflow(FLOW, 2, _with_new_parameter, queries=QUERIES, search=V2.search)
 RELEASES = [
     Workflow(FLOW, 1, function, since=1, queries=QUERIES)
     for function in (V1.function, _second_release, _third_release)
@@ -70,6 +75,7 @@ class EditingPlayer(Player):
         super().__init__(story, stage)
         self._releases = Random(dumps(story))
         self.workflows[1] = RELEASES[0]
+        self.second_version = SECOND_VERSION
 
     def definition(self, workflow):
         """Return what is deployed for a workflow. The catalog keeps the first code of a version."""

@@ -8,7 +8,7 @@ import time
 from tests.harness.runs.fuzzing import rare_collections
 from tests.harness.runs.generator import generate
 from tests.harness.runs.mutants import MUTANTS
-from tests.harness.runs.player import play
+from tests.harness.runs.places import PLACES
 from tests.harness.runs.story import dumps
 from tests.harness.sim.mutants import planted
 
@@ -19,6 +19,7 @@ HUNT_S = 300
 def hunt(bug, first, seconds=HUNT_S):
     """Return the number of stories played, and the first seed whose story breaks the law only with the bug, or None."""
     deadline, played = time.process_time() + seconds, 0
+    play = PLACES[bug.place]
     for seed in itertools.count(first + bug.first):
         if time.process_time() > deadline:
             break

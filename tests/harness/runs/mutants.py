@@ -19,7 +19,7 @@ from raftoral import (
     UnknownRun,
     otel,
 )
-from raftoral.machines import keyspace, outbox, settling
+from raftoral.machines import deduplication, keyspace, outbox, settling
 from raftoral.machines.children import children, earlier_children
 from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
@@ -72,6 +72,7 @@ class Planted(NamedTuple):
     needs: str = ""
     first: int = 0
     """The lowest seed whose story can have those features."""
+    place: str = "node"
 
 
 def _bug(law, name, owner, attribute, make, needs=""):
@@ -356,6 +357,19 @@ def _skip_an_item(right):
     return lambda mark, offset, batches: right(mark, offset and offset + 1, batches)
 
 
+def _matching_nothing(_right):
+    return lambda _sent: object()
+
+
+DEFAULTS_AS_INPUT = Planted(
+    "accounting/a recorded step is done again",
+    Mutant(
+        "retry: replace a child for a new default", deduplication, "input_digest", _matching_nothing
+    ),
+    "call deploy retry work",
+    place="edits",
+)
+
 # fmt: off
 MUTANTS = (
     *(Planted("liveness/a run parks without a cause in the story", hang()) for hang in regressions.REGRESSIONS),
@@ -537,6 +551,8 @@ MUTANTS = (
 
     _bug("accounting/an expired child is executed again", "retry: forget the earlier children",
          earlier_children, "requested_again", _returning(()), "call0 retention"),
+
+    DEFAULTS_AS_INPUT,
 
     _bug("advice/retry is offered and refused", "offer every retry",
          ForkService, "add_retry_refusal", _unchanged, "retry"),

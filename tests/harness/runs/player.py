@@ -30,7 +30,7 @@ from tests.harness.runs import actions, checks
 from tests.harness.runs.archive import Archive
 from tests.harness.runs.calm import calm
 from tests.harness.runs.checks import agreement, errors
-from tests.harness.runs.flows import FLOW, V1
+from tests.harness.runs.flows import FLOW, V1, V2
 from tests.harness.runs.reading import first_generation
 from tests.harness.runs.record import EXPIRED, NEVER, History, Record, Request, Violation
 from tests.harness.runs.services import Services
@@ -85,6 +85,7 @@ class Player:
             "children": Queue("children", **story.get("child_queue", {"concurrency": 100})),
         }
         self.workflows = {1: V1}
+        self.second_version = V2
         """The code that the node gets at its next start, by version."""
         self.archive = Archive(self)
         self.emits = '"emits"' in dumps(story)

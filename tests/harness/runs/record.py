@@ -183,14 +183,14 @@ class Record:
         ]
 
     def replacements(self, run):
-        """Return the times at which a retry has replaced a child, because its input had changed."""
+        """Return the times at which a retry has replaced a child, because its parent passed another input."""
         return [
             new.times[0]
             for old, new in pairwise(self.histories[run] if "/" in run else ())
             if old.events
             and new.events
             and not old.continued
-            and old.events[0].input != new.events[0].input
+            and arguments(old.events[0].input) != arguments(new.events[0].input)
         ]
 
     def was_purged(self, run):

@@ -19,6 +19,7 @@ from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.comparison import DIFFER
 from tests.harness.runs.flows import KINDS
 from tests.harness.runs.generator import COORDINATED, generate
+from tests.harness.runs.mutants import DEFAULTS_AS_INPUT
 from tests.harness.runs.places import PLACES, as_rwf, in_world, on_cluster, on_real_node
 from tests.harness.runs.player import play
 from tests.harness.runs.rwf_printer import printed
@@ -74,6 +75,14 @@ def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
         releases = {(each.run, each.options.get("wording")) for each in calls}
         mixed += len(releases) > len(dict(releases))
     assert mixed
+
+
+@pytest.mark.long
+def test_a_child_that_is_replaced_for_a_new_default_is_found():
+    """Version 2 is deployed between the child's start and its parent's retry."""
+    assert PLACES["edits"](generate(113)).laws == []
+    with planted(DEFAULTS_AS_INPUT.mutant):
+        assert DEFAULTS_AS_INPUT.law in PLACES["edits"](generate(113)).laws
 
 
 @pytest.mark.long
