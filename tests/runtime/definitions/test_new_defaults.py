@@ -1,10 +1,14 @@
 """The same start stays the same when a release adds or changes a default."""
 
+from dataclasses import make_dataclass
+
 import pytest
 
-from raftoral import Registry, ResultExpired, RunConflict, activity
+from raftoral import Compute, Registry, ResultExpired, RunConflict, activity
 from raftoral.codec import unpack
 from raftoral.machines import deduplication
+from raftoral.replay.packing import call_bytes, is_same_call
+from raftoral.replay.rules import CURRENT
 from raftoral.transactions.outbox import start_message
 from tests.runtime.definitions.releases import Project
 
@@ -131,7 +135,7 @@ def test_a_start_in_another_form_joins_despite_a_new_parameter(app):
 
 SAGA = """
 from dataclasses import dataclass
-from raftoral import StartWorkflow
+from raftoral import RunRef, StartWorkflow
 
 @dataclass
 class Stay:
@@ -141,10 +145,16 @@ class Stay:
 
 @workflow("parent", version=1, since=1)
 def parent(stay: Stay):
+    if stay.guest == "desk":
+        yield from ReceiveSignal("note", Stay)
+        yield from ReceiveSignal("note", Stay)
+        return
+
     def body():
         yield from Compute("room", "book", "room").compensate("undo", RESULT)
         yield from Compute("mail", "send", "mail", stay)
         yield from StartWorkflow("detached", "flow", "taxi", stay).on_close("abandon")
+        yield from RunRef("desk").signal("note", stay)
         yield from CallWorkflow("done", "flow", "table", stay)
         yield from %s
     yield from Saga(body())
@@ -163,6 +173,9 @@ PAY_IN_CHILD = 'CallWorkflow("pay", "flow", "card", stay)'
     [
         (PAY, ["nights: int = 2", "nights: int = 3"]),
         (PAY_IN_CHILD, ["nights: int = 3", "nights: int = 2"]),
+        pytest.param(
+            PAY, ["nights: int = 2", "nights: int = 3; pets: int = 0"], marks=pytest.mark.long
+        ),
     ],
 )
 def test_retries_keep_children_and_keys_if_the_default_of_a_field_changes(app, last, fields):
@@ -175,6 +188,7 @@ def test_retries_keep_children_and_keys_if_the_default_of_a_field_changes(app, l
     async def _():
         app.fail("card")
         await app.release(*CHILD, SAGA % (fields[0], last))
+        await app.start("parent", {"guest": "desk"}, id="desk")
         await app.start("parent", {"guest": "ada", "nights": 2})
         before = keys()
         await app.release(*CHILD, SAGA % (fields[1], last))
@@ -184,6 +198,7 @@ def test_retries_keep_children_and_keys_if_the_default_of_a_field_changes(app, l
         await app.node.retry("r")
         assert (await app.view()).status == "completed"
         assert keys() == before
+        assert (await app.view("desk")).status == "running"  # It got no second signal.
         assert sorted(map(app.keys.count, before))[-2:] == [1, 3]
 
 
@@ -206,7 +221,25 @@ def test_a_changed_value_of_a_field_replaces_the_child(app):
     async def _():
         app.fail("card")
         await app.release(*CHILD, SAGA % ("nights: int = 2", call))
+        await app.start("parent", {"guest": "desk"}, id="desk")
         await app.start("parent", {"guest": "ada"})
         await app.node.retry("r")
         await app.view()
         assert app.calls.count("book for card") == 2
+
+
+@pytest.mark.parametrize("count", [1, 100])
+def test_a_call_matches_by_its_values_after_a_changed_default_and_new_fields(count):
+    """A long call is recorded only as digests."""
+
+    def step(defaults, **given):
+        stay = make_dataclass("Stay", [(name, int, value) for name, value in defaults.items()])
+        return Compute("a", "book", [stay(**given)] * count)
+
+    def matches(**given):
+        now = step({"floor": 1, "nights": 3, "pets": 0, "cots": 0}, **given)
+        return is_same_call(now, call_bytes(now), recorded, CURRENT)
+
+    recorded = call_bytes(step({"floor": 1, "nights": 2}))
+    assert matches(nights=2)
+    assert not any((matches(nights=4), matches(nights=2, pets=1), matches(nights=2, floor=5)))
