@@ -15,7 +15,7 @@ from raftoral.replay.history import (
     is_kind,
 )
 from raftoral.replay.packing import call_bytes
-from raftoral.replay.recorded_calls import Attempt, key_record
+from raftoral.replay.recorded_calls import Attempt, key_of_activity, key_record
 from raftoral.replay.waits import ComputeWait, WorkWait
 
 if TYPE_CHECKING:
@@ -40,13 +40,16 @@ def run_unguarded(_run: Run, function: Callable[[], ActivityEnded]) -> ActivityE
 def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeRunner) -> bytes:
     """Return the encoded answer for the wait at ``path``, with its attempted call, compensation and marks.
 
-    Without ``since``, only the end of a marked step changes.
+    Without ``since``, only the end of a step with a mark or an explicit key changes.
     """
     wait = replay.waits.get(path)
     if not isinstance(wait, WorkWait):
         return data
     options = wait.effect.options
-    if not options.any_arguments and options.undo is None and is_kind(data, ActivityEnded):
+    key = b""
+    if options.token and isinstance(wait, ComputeWait) and wait.rules.records_outcomes:
+        key = key_of_activity(wait)
+    if not (key or options.any_arguments) and options.undo is None and is_kind(data, ActivityEnded):
         return data
     event = decode_for_replay(data)
     if isinstance(event, Attempt) and replay.is_editable:
@@ -54,7 +57,10 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
             attempted=wait.call, any_arguments=options.any_arguments, attempted_key=key_record(wait)
         )
     elif isinstance(event, ActivityEnded):
-        event = event._replace(any_arguments=options.any_arguments or event.any_arguments)
+        event = event._replace(
+            any_arguments=options.any_arguments or event.any_arguments,
+            attempted_key=event.attempted_key or key,
+        )
         if replay.is_editable and options.undo is not None and not event.undo:
             # The result is settled even if this fails. The replay then meets the same error.
             event = run_code(run, partial(_with_compensation, replay, wait, event, data)) or event

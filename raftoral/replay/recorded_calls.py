@@ -64,6 +64,12 @@ def key_record(wait: WorkWait) -> bytes:
     return pack(["idempotency_key", [str.__str__(key)], {}]) if key else b""
 
 
+def key_of_activity(wait: ComputeWait) -> bytes:
+    """Return the `ActivityEnded.attempted_key` of a step; empty if its key derives from its path."""
+    activity, key = wait.effect.call.activity, wait.effect.options.token
+    return pack([str.__str__(activity), [], {"idempotency_key": str.__str__(key)}]) if key else b""
+
+
 def changed_attempt(wait: ComputeWait, event: Attempt) -> str:
     """Return why a pending step must not take over a recorded attempt and its idempotency key, or ""."""
     effect = wait.effect
@@ -110,7 +116,7 @@ def has_activity(effect: Work[Any], recorded: bytes) -> bool:
 def as_called(event: E, call: bytes) -> E:
     """Return an event that fits a step which makes ``call``, and has none of its recorded calls."""
     if isinstance(event, ActivityEnded):
-        return cast("E", without_compensation(event)._replace(call=call))
+        return cast("E", without_compensation(event)._replace(call=call, attempted_key=b""))
     if isinstance(event, RunAsked):
         return cast("E", event._replace(call=call))
     if isinstance(event, Attempt):

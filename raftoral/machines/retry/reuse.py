@@ -74,7 +74,7 @@ class ReusableStep(NamedTuple):
     an explicit key.
 
     ``outcome`` is the `AttemptOutcome` of a step that must be attempted although it may have taken effect.
-    ``any_arguments`` is as in `ActivityEnded`.
+    ``any_arguments`` is as in `ActivityEnded`. ``key`` is the `explicit_keys.identity` of the key that it has sent.
     """
 
     call: bytes
@@ -84,6 +84,7 @@ class ReusableStep(NamedTuple):
     renewal: int = 0
     outcome: str = ""
     any_arguments: bool = False
+    key: str = ""
 
     def is_same_work(self, call: bytes, *, is_marked: bool) -> bool:
         """Return whether an attempt of ``call`` continues the recorded step."""
@@ -99,7 +100,8 @@ _RESTART = b"restart"
 """The ``call`` in the record of a child that must start again from the beginning."""
 
 
-def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
+def find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
+    """Return the record of a step, or None."""
     data = reader.get(keyspace.dropped_step_key(run_id, path))
     return None if data is None else ReusableStep(*unpack_record(data))
 
@@ -110,20 +112,14 @@ def key_generation(
     """Return the generation to use in the idempotency key of a step that makes ``call``."""
     if run.keys == run.generation:
         return run.keys
-    record = _find(reader, run.id, path) or _find(reader, run.id, DEFAULT_PATH)
+    record = find(reader, run.id, path) or find(reader, run.id, DEFAULT_PATH)
     if record is None:
         return run.keys
     return record.keys if record.is_same_work(call, is_marked=is_marked) else record.other
 
 
-def explicit_key(reader: Reader, run: Run, path: str, key: str) -> str:
-    """Return the idempotency key of a step whose code has chosen ``key``."""
-    renewal = _renewal(reader, run, path)
-    return f"{key}/retry-{renewal}" if renewal else key
-
-
 def _renewal(reader: Reader, run: Run, path: str) -> int:
-    record = _find(reader, run.id, path)
+    record = find(reader, run.id, path)
     return 0 if record is None else record.renewal
 
 
@@ -135,27 +131,27 @@ def new_key_record(run: Run, rules: Rules) -> ReusableStep:
 
 def is_completed(reader: Reader, run: Run, path: str) -> bool:
     """Return whether a step succeeded before the retry and was not compensated."""
-    record = _find(reader, run.id, path)
+    record = find(reader, run.id, path)
     end = decode(record.answer) if record is not None and record.answer else None
     return isinstance(end, ActivityEnded) and end.ok
 
 
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
     """Return the call that a step made before the retry; empty if there is no record."""
-    record = None if run.keys == run.generation else _find(reader, run.id, path)
+    record = None if run.keys == run.generation else find(reader, run.id, path)
     return b"" if record is None else record.call
 
 
 def was_dropped(reader: Reader, run: Run, path: str) -> bool:
     """Return whether a retry may have dropped a step from the history. Not every compensation has a record."""
-    return path.startswith(UNDO) or _find(reader, run.id, path) is not None
+    return path.startswith(UNDO) or find(reader, run.id, path) is not None
 
 
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     """Return the event that ended a step before the retry; empty if it cannot be reused for ``call``."""
     if run.keys == run.generation:
         return b""
-    record = _find(reader, run.id, path)
+    record = find(reader, run.id, path)
     if record is None or not record.answer:
         return b""
     is_same_call = normalize_packed(record.call) == normalize_packed(call)
@@ -190,7 +186,7 @@ def earlier_outcome(
     reader: Reader, run: Run, path: str, call: bytes, *, is_marked: bool = False
 ) -> AttemptOutcome:
     """Return the outcome with which a step that makes ``call`` starts after a retry."""
-    record = _find(reader, run.id, path)
+    record = find(reader, run.id, path)
     if not (record and record.outcome and record.is_same_work(call, is_marked=is_marked)):
         return AttemptOutcome.NOT_STARTED
     # A step that was done is attempted again only if its result was lost.
@@ -200,7 +196,7 @@ def earlier_outcome(
 
 def other_call_in_doubt(reader: Reader, run: Run, path: str, call: bytes) -> ReusableStep | None:
     """Return the record of a step that made another call before the retry, which has no result but may have worked."""
-    record = _find(reader, run.id, path) if run.retried else None
+    record = find(reader, run.id, path) if run.retried else None
     if record is None or record.is_same_work(call, is_marked=False):
         return None
     end = decode(record.answer) if record.answer else None
@@ -276,7 +272,7 @@ def store_parts(
 
 def has_new_keys(reader: Reader, run: Run) -> bool:
     """Return whether the run was retried with new keys for all steps."""
-    return _find(reader, run.id, DEFAULT_PATH) is not None
+    return find(reader, run.id, DEFAULT_PATH) is not None
 
 
 def record_dropped(

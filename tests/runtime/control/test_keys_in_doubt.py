@@ -1,0 +1,72 @@
+"""The keys that a retried run sends after compensations and unknown outcomes. One node in virtual time."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, current_attempt, workflow
+from raftoral.security.keys import create_ring
+from tests.runtime.executors import run
+from tests.runtime.virtual_node import virtual_node
+
+OK, NO, LOST = None, ValueError, ConnectionResetError
+
+
+@pytest.fixture(params=["plain", pytest.param("encrypted", marks=pytest.mark.long)])
+def shop(request, tmp_path):
+    """Return a function that fails the run ``r``, and yields its node and the keys that each service has seen."""
+
+    @asynccontextmanager
+    async def start(body, since=None, **scripts):
+        seen = {name: [] for name in ("hold", "charge", "undo", "ship")}
+
+        def service(name):
+            script = iter(scripts.get(name, ()))
+
+            async def serve(value: object = None) -> int:
+                seen[name].append(current_attempt().idempotency_key)
+                if error := next(script, OK):
+                    raise error
+                return len(seen[name])
+
+            return activity(name)(serve)
+
+        @workflow("order", version=1, since=since)
+        def order():
+            yield from Saga(body())
+
+        registry = Registry(workflows=[order], activities=[*map(service, seen)])
+        create_ring(keys := tmp_path / "keys")
+        encryption = str(keys) if request.param == "encrypted" else None
+        async with virtual_node(registry, encryption=encryption) as node:
+            await node.start("order", id="r")
+            await node.reaches("r", "failed", 100)
+            yield node, seen
+
+    return start
+
+
+async def retried(node, status, **options):
+    """Retry the run, and return it once it has that status."""
+    await node.retry("r", **options)
+    return await node.reaches("r", status, 100)
+
+
+def with_one_key():
+    """Charge in one of two steps, and ship. All use the same key."""
+    undo = Compute("undo", "undo").idempotency_key("k")
+    try:
+        yield from Compute("now", "charge").idempotency_key("k").undone_by(lambda _: undo)
+    except WorkflowFailed:
+        yield from Compute("again", "charge").idempotency_key("k").undone_by(lambda _: undo)
+    yield from Compute("ship", "ship").idempotency_key("k")
+
+
+@run
+async def test_a_key_is_renewed_for_every_step_of_its_activity(shop):
+    """So is that of its compensation. Another activity keeps the key, under which it may have worked."""
+    async with shop(with_one_key, charge=[OK, NO], ship=[LOST, LOST]) as (node, seen):
+        await retried(node, "failed")
+        await retried(node, "completed")
+        assert seen["charge"] == ["k", "k/retry-1", "k/retry-1", "k/retry-2"]
+        assert (seen["undo"], seen["ship"]) == (["k", "k/retry-1"], ["k", "k", "k"])
