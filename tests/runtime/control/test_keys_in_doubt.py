@@ -70,3 +70,42 @@ async def test_a_key_is_renewed_for_every_step_of_its_activity(shop):
         await retried(node, "completed")
         assert seen["charge"] == ["k", "k/retry-1", "k/retry-1", "k/retry-2"]
         assert (seen["undo"], seen["ship"]) == (["k", "k/retry-1"], ["k", "k", "k"])
+
+
+def for_hold():
+    """Charge for a hold, which differs in each generation."""
+    hold = yield from Compute("hold", "hold").compensate("undo")
+    yield from Compute("charge", "charge", hold)
+
+
+def as_cleanup():
+    """Charge whether or not the shipment fails."""
+    yield from Compute("hold", "hold").compensate("undo")
+    try:
+        yield from Compute("ship", "ship")
+    finally:
+        yield from Compute("charge", "charge").idempotency_key("fee")
+
+
+@pytest.mark.parametrize("body", [for_hold, as_cleanup])
+@run
+async def test_a_step_in_doubt_gets_a_new_key_only_on_request(shop, body):
+    """A second plain retry has not forgotten the doubt."""
+    async with shop(body, since=1, charge=[LOST], ship=[NO]) as (node, seen):
+        for _ in range(2):
+            assert (await retried(node, "failed")).error.name == "OutcomeUnknown"
+        assert len(seen["charge"]) == 1
+        await retried(node, "completed", new_keys=True)
+        assert len({*seen["charge"]}) == 2
+
+
+@pytest.mark.parametrize(
+    ("body", "since", "error"), [(for_hold, None, LOST), (for_hold, 1, NO), (with_one_key, 1, LOST)]
+)
+@run
+async def test_other_steps_are_not_withheld(shop, body, since, error):
+    """Those are steps without ``since``, without doubt, or with the same key."""
+    step = "charge" if body is for_hold else "ship"
+    async with shop(body, since, **{step: [error]}) as (node, seen):
+        await retried(node, "completed")
+        assert len(seen[step]) == 2
