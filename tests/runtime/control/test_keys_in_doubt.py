@@ -1,11 +1,23 @@
 """The keys that a retried run sends after compensations and unknown outcomes. One node in virtual time."""
 
+import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
 
-from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, current_attempt, workflow
+from raftoral import (
+    Compute,
+    Registry,
+    RunConflict,
+    Saga,
+    UsageError,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    workflow,
+)
 from raftoral.security.keys import create_ring
+from tests.runtime.definitions.editing import Hotel
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -109,3 +121,35 @@ async def test_other_steps_are_not_withheld(shop, body, since, error):
     async with shop(body, since, **{step: [error]}) as (node, seen):
         await retried(node, "completed")
         assert len(seen[step]) == 2
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+@run
+async def test_a_fork_does_not_take_over_an_attempt_in_doubt(shop, attempts):
+    """The refusal names a position that works."""
+
+    def body():
+        yield from Compute("charge", "charge").retry(attempts).compensate("undo")
+
+    async with shop(body, since=1, charge=[LOST, NO]) as (node, _):
+        with pytest.raises(UsageError, match=r"unknown outcome.*position 1 "):
+            await node.fork("r", 2, new_id="f")
+        await node.fork("r", 1, new_id="f")
+        await node.reaches("f", "completed", 100)
+
+
+@pytest.mark.long
+@run
+async def test_an_edit_must_keep_the_name_and_key_of_a_step_in_doubt(tmp_path):
+    """New keys override that."""
+    lost = {"    return Quote(5)": "    raise ConnectionResetError"}
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, lost, runs={"r": 1})
+        assert not await hotel.restart(hotel.code({'"hello")': '"hello").idempotency_key("k")'}))
+        assert (await retried(hotel.node(), "failed")).error.name == "OutcomeUnknown"
+        assert not await hotel.restart(hotel.code({'Compute("quote"': 'Compute("offer"'}))
+        with pytest.raises(RunConflict, match="`quote` has an unknown outcome"):
+            await hotel.node().retry("r")
+        await hotel.node().retry("r", new_keys=True)
+        await asyncio.sleep(1)
+        assert "accept" in (await hotel.node().show("r")).waiting_for
