@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftoral.cli.deletion import count_of
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, has_subcommand
-from raftoral.errors import UnknownNode, UsageError
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, has_subcommand, print_error
 from raftoral.storage.disk_space import format_size
 
 if TYPE_CHECKING:
@@ -69,11 +68,7 @@ def nodes(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fal
 @app.command()
 def remove(
     which: Annotated[
-        str,
-        typer.Argument(
-            metavar="NODE",
-            help="The node's id or name. If a number could be either, write id=N or name=N.",
-        ),
+        str, typer.Argument(metavar="NODE", help="The node's id or name. An id takes precedence.")
     ],
     no_wait: NoWait = False,
     timeout: Timeout = None,
@@ -87,7 +82,7 @@ def remove(
     """
     with client(node) as http:
         views = http.nodes()
-        which, leaving = _select(views, which)
+        leaving = _select(views, which)
         http.remove_node(which, grace=_parse_grace(grace))
         if leaving is None:
             print(f"node {which} has left the cluster")
@@ -110,31 +105,20 @@ def leave(
         _await_removal(node, http, views, leaving, no_wait=no_wait, timeout=timeout)
 
 
-def _select(views: Sequence[NodeView], which: str) -> tuple[str, NodeView | None]:
-    """Return the id or name to send, and its node unless that has left. Refuse a number that could mean two nodes.
-
-    The id of a node that has left counts too, so that repeating a command never removes a second node.
-    """
-    by_name = {each.name: each for each in views}  # The newest node of a name wins, as in the API.
-    match = re.fullmatch(r"(?:(id|name)=)?([0-9]{1,200})", which)
-    if match is None or (match[1] and which in by_name):
-        return which, by_name.get(which)
-    kind, digits = match.groups()
-    named = by_name.get(digits)
-    numbered = next((each for each in views if each.id == int(digits)), None)
-    is_id = 0 < int(digits) <= max(each.id for each in views)
-    if kind == "name" or (not kind and named is not None and not is_id):
-        if named is None:
-            raise UnknownNode(f"no node has the name {digits}; see `raftoral nodes`")
-        return str(named.id), named
-    if named is not None and not is_id:
-        raise UnknownNode(f"no node has the id {digits}; see `raftoral nodes`")
-    if not kind and named is not None and named is not numbered:
-        other = "a node that has left" if numbered is None else f"the node named {numbered.name!r}"
-        raise UsageError(
-            f"{digits} is the name of node {named.id}, and the id of {other}; write name={digits} or id={digits}"
+def _select(views: Sequence[NodeView], which: str) -> NodeView | None:
+    """Return the node that the cluster takes ``which`` for, unless it has left. Warn if it could mean another."""
+    named = {each.name: each for each in views}.get(which)  # The newest node of a name wins.
+    number = int(which) if re.fullmatch(r"[0-9]{1,200}", which) else 0
+    if not 0 < number <= max(each.id for each in views):
+        return named
+    numbered = next((each for each in views if each.id == number), None)
+    if named is not None and named is not numbered:
+        label = "which has left" if numbered is None else f"named {numbered.name!r}"
+        print_error(
+            f"warning: {which} is read as an id, so it means node {number} ({label}), and not "
+            f"node {named.id} (named {named.name!r})"
         )
-    return digits, numbered
+    return numbered
 
 
 def _parse_grace(text: str | None) -> str | timedelta | None:

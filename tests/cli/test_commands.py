@@ -414,26 +414,26 @@ def test_a_removal_is_waited_for_unless_told_otherwise(
 
 
 @pytest.mark.parametrize(
-    ("other_id", "name", "which", "code", "removed"),
+    ("other_id", "name", "outcome", "warning"),
     [
-        (2, "1", "1", 2, []),
-        (2, "1", "name=1", 0, ["2"]),
-        (2, "1", "id=1", 0, ["1"]),
-        (2, "1", "name=2", 3, []),
-        (2, "2", "2", 0, ["2"]),
-        (2, "70", "70", 0, ["2"]),
-        (2, "70", "id=70", 3, []),
-        (3, "2", "2", 2, []),
+        (2, "1", "node 1 (", "means node 1 (named "),
+        (2, "2", "node 2 (2) is leaving", ""),
+        (2, "70", "node 2 (70) is leaving", ""),
+        (3, "2", "node 2 has left", "means node 2 (which has left)"),
     ],
 )
-def test_a_number_that_could_mean_two_nodes_removes_neither(
-    served, other_id, name, which, code, removed
+def test_a_number_that_could_mean_two_nodes_is_an_id(
+    served, capsys, other_id, name, outcome, warning
 ):
-    """Also if one of them has left."""
+    """A warning names both, also if one of them has left."""
     other = NodeView(other_id, name, "127.0.0.1:7401", "", True, False, "voter", [1], owned_runs=0)
     served.node.others = [other]
-    assert main(["nodes", "remove", which, "--no-wait"]) == code
-    assert served.node.removed == removed
+    assert main(["nodes", "remove", name, "--no-wait"]) == 0
+    assert served.node.removed == [name]
+    out, err = capsys.readouterr()
+    assert out.startswith(outcome)
+    assert warning in err
+    assert (f"not node {other_id} (named '{name}')" in err) == bool(warning)
 
 
 def test_a_removal_that_cannot_be_is_told(
