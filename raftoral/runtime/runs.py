@@ -98,11 +98,9 @@ class Run(Generic[R]):
         """End the run immediately, without cleaning up."""
         await self._node.terminate(self.id, reason=reason, request=request)
 
-    async def skip(
-        self, step: str, *, reason: str = "", request: str | None = None, result: object = None
-    ) -> None:
+    async def skip(self, step: str, *, reason: str = "", request: str | None = None) -> None:
         """Skip a compensation that cannot succeed, or a step that was done before a restore; see `Node.skip`."""
-        await self._node.skip(self.id, step, reason=reason, request=request, result=result)
+        await self._node.skip(self.id, step, reason=reason, request=request)
 
     async def pause(self, *, reason: str = "", request: str | None = None) -> list[str]:
         """Pause the run: it starts no new steps. Return the ids of its children that keep running."""

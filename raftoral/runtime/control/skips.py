@@ -1,22 +1,24 @@
 """Skips a compensation, or an ``at_most_once`` step that a lost cluster has done.
 
 The second needs the step's call and result type, which only a replay has. So the run's owner builds the settlement,
-and the skip carries it to the group. The history gets an ordinary result.
+and the skip carries it to the group. The step completes if its result can only be None. Otherwise that result is lost,
+and the step fails as after a crash.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
-from raftoral.codec import pack_value, unpack
-from raftoral.errors import InvalidInput, Unavailable, UsageError, WorkflowFailed
+from raftoral.errors import Unavailable, UsageError
 from raftoral.formats import first_format, upgrade_required_message
 from raftoral.ids import NodeId
 from raftoral.machines.commands import Settle, SkipStep
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
+from raftoral.owner.decisions import attempt_event
+from raftoral.owner.endings import failed_event
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
-from raftoral.replay.packing import pack_result
+from raftoral.replay.history import AttemptOutcome
 from raftoral.replay.waits import ComputeWait
 
 if TYPE_CHECKING:
@@ -25,14 +27,13 @@ if TYPE_CHECKING:
     from raftoral.ids import GroupId, RunId
     from raftoral.machines.records.runs import Run
     from raftoral.owner.core import RunOwner
-    from raftoral.registry.definition import Definition
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.execution.driver.executor import Executor
     from raftoral.runtime.visibility.lookup import Lookup
-    from raftoral.values import Value
 
 _FEATURE: Final = "skip.settlement"
+_RESULT_LOST: Final = "it was skipped after a restore, and its result is lost"
 
 
 class Skips:
@@ -53,15 +54,11 @@ class Skips:
         self._unique = unique
         routing.serve("run.skipped", self._build_settlement)
 
-    async def skip(
-        self, run_id: str, step: str, reason: str, request: str | None, by: str, result: object
-    ) -> None:
-        """Continue a run as if ``step`` had completed."""
+    async def skip(self, run_id: str, step: str, reason: str, request: str | None, by: str) -> None:
+        """Continue a run without running ``step``."""
         checked_id, settlement = runs.check_known_id(run_id), b""
         if not step.startswith(UNDO):
-            settlement = await self._ask_owner(checked_id, step, result)
-        elif result is not None:
-            raise InvalidInput(f"the compensation `{step}` has no result; skip it without one")
+            settlement = await self._ask_owner(checked_id, step)
         step = step.removesuffix(OUTCOME)  # Resolving a step is the first part of its compensation.
         compared = self._routing.supports("skip.compared")
         command = SkipStep(
@@ -69,7 +66,7 @@ class Skips:
         )
         await self._routing.propose_for_run(checked_id, command.encode(), by)
 
-    async def _ask_owner(self, run_id: RunId, step: str, result: object) -> bytes:
+    async def _ask_owner(self, run_id: RunId, step: str) -> bytes:
         """Return `SkipStep.settlement`. If it is empty, the group refuses the skip or finds it to be a duplicate."""
         routing, run = self._routing, await self._lookup.show(run_id)
         if not routing.supports(_FEATURE):
@@ -78,15 +75,12 @@ class Skips:
             return b""
         if run.ended or not run.owner:
             return b""
-        data = pack_value(await self._starts.to_portable(result, f"the result of `{step}`"))
         if run.owner == routing.node:
-            return await self._build_settlement(run_id, step, data)
-        return cast(
-            "bytes", await routing.call(NodeId(run.owner), "run.skipped", [run_id, step, data])
-        )
+            return await self._build_settlement(run_id, step)
+        return cast("bytes", await routing.call(NodeId(run.owner), "run.skipped", [run_id, step]))
 
-    async def _build_settlement(self, run_id: str, step: str, result: bytes) -> bytes:
-        """Return the settlement that ends a step with a packed result; empty if the step needs no confirmation."""
+    async def _build_settlement(self, run_id: str, step: str) -> bytes:
+        """Return the settlement that ends a step; empty if the step needs no confirmation."""
         checked_id = runs.check_known_id(run_id)
         group = await self._routing.find_group(checked_id)
         self._routing.check_here([group])
@@ -102,10 +96,11 @@ class Skips:
             return b""
         definition = self._executors[group].cached[run.id].definition
         assert definition is not None, "a run with a replay has its definition"
-        stored = await self._starts.validate(run.id, self._checked_result, definition, wait, result)
-        if self._core_at(group, run) is not core:
-            raise Unavailable(f"run {run.id} has just been reloaded; try again")
-        event = core.result_event(wait, stored)
+        if self._starts.loader.returns_nothing(definition, wait.effect):
+            end = attempt_event(wait, None, core)
+        else:  # No retry policy applies, since the step has been done.
+            end = failed_event(wait, ["Interrupted", _RESULT_LOST, {}], AttemptOutcome.UNKNOWN)
+        event = core.encode_end(wait, end)
         if run.encrypted:
             event = await self._routing.encryption.sealer().seal_event(event, run.search)
         return Settle(run.id, run.epoch, run.length, run.chain, [event]).encode()
@@ -123,18 +118,3 @@ class Skips:
             ):
                 return cached.core
         raise Unavailable(f"the owner of run {run.id} has not caught up with it; try again")
-
-    def _checked_result(self, definition: Definition, wait: ComputeWait, result: bytes) -> Value:
-        """Return the stored form of a user's packed result. Raises `InvalidInput`."""
-        call, rules = wait.effect.call, wait.rules
-        kind = Any if call.function is None else rules.hints.result_type(call.function)
-        try:
-            stored = pack_result(
-                wait.effect, rules.values.read_message(unpack(result), kind), rules
-            )
-            return self._starts.loader.checked_result(definition, call.activity, stored)
-        except (UsageError, WorkflowFailed) as error:
-            raise InvalidInput(
-                f"step `{wait.path}` needs the result that {call.activity} returned; "
-                f"give it with --result or result=: {error}"
-            ) from None

@@ -45,7 +45,6 @@ EXEMPT = {
     "ClusterCalls.finish_upgrade": "needs nodes of an earlier release; see tests/golden",
     "ClusterCalls.live_histories": "only reads; see tests/runtime/definitions/test_release_check.py",
     "ClusterCalls.backup": "a restore loses acknowledged requests by design; see `make drill`",
-    "RunCalls.skip(result)": "needs a restore; see tests/runtime/backup/test_done_steps.py",
     "ClusterCalls.amend(signature)": "decides who may deploy, and changes no run",
     "ClusterCalls.deploy_all(signature)": "decides who may deploy, and changes no run",
     "ClusterCalls.deploy_all(checks)": "a text that `definitions` only displays",

@@ -1,13 +1,12 @@
 """A restored run continues after a step that the lost cluster has done, and passes its mark to other runs."""
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import pytest
 
 from raftoral import (
     Compute,
-    InvalidInput,
     ReceiveSignal,
     Registry,
     RunRef,
@@ -19,33 +18,29 @@ from raftoral import (
 )
 from raftoral.machines.children import lineage
 from raftoral.machines.records import runs
+from raftoral.replay.attempt_outcomes import unknown_steps
+from raftoral.replay.history import decode
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
 
 CALLS = []
 SOURCE = """
 activity gate.open() -> int timeout 5s
+activity book(leg: string) timeout 5s
 workflow gate version 1 () -> int {
+  compute booked = book("in") at_most_once
   compute opened = gate.open() at_most_once
   return opened
 }
 """
 
 
-@dataclass
-class Ticket:
-    """The result of a booking."""
-
-    seat: int
-
-
 @activity("book")
-async def book(leg: str) -> Ticket:
+async def book(leg: str) -> None:
     """Book a seat, unless it is for the way back."""
     CALLS.append(leg)
     if leg == "back":
         raise WorkflowFailed("SoldOut")
-    return Ticket(1)
 
 
 @activity("release")
@@ -56,14 +51,15 @@ async def release(seat: int) -> None:
 
 @activity("gate.open")
 async def open_gate() -> int:
-    """Return another number than the skip does."""
+    """Return a result, which a skip cannot know."""
+    CALLS.append("open")
     return 0
 
 
 def legs():
     """Book both ways."""
     out = Compute("out", book, "out").at_most_once()
-    yield from out.undone_by(lambda ticket: Compute(None, release, ticket.seat))
+    yield from out.undone_by(lambda _: Compute(None, release, 7))
     yield from Compute("back", book, "back").at_most_once()
 
 
@@ -71,6 +67,16 @@ def legs():
 def trip():
     """Release the first seat if there is no second."""
     yield from Saga(legs())
+
+
+@workflow("entry", version=1)
+def entry():
+    """Call an activity by name, and handle the interruption of another."""
+    yield from Compute("booked", "book", "in").at_most_once()
+    try:
+        yield from Compute("opened", open_gate).at_most_once()
+    except WorkflowFailed as failure:
+        return failure.name
 
 
 @workflow("desk", version=1, since=1)
@@ -104,7 +110,8 @@ def play(story, **options):
     async def main():
         activities = [book, release, open_gate]
         await stage.start(
-            Registry(workflows=[trip, desk, agent], activities=activities, lint=False), **options
+            Registry(workflows=[trip, entry, desk, agent], activities=activities, lint=False),
+            **options,
         )
         await asyncio.sleep(5)
         await story(stage, start_marked)
@@ -113,7 +120,9 @@ def play(story, **options):
 
 
 @pytest.mark.parametrize(("encrypted", "at_owner"), [(False, True), (True, False)])
-def test_a_skipped_step_returns_its_result_and_is_compensated(tmp_path, encrypted, at_owner):
+def test_a_skipped_step_without_a_result_completes_and_is_compensated(
+    tmp_path, encrypted, at_owner
+):
     """The next step parks again, and a repeated request has no effect."""
     create_ring(tmp_path / "keys")
 
@@ -123,13 +132,10 @@ def test_a_skipped_step_returns_its_result_and_is_compensated(tmp_path, encrypte
         node._with_engine = next(
             each for each in stage.members if bool(each.owns_runs()) == at_owner
         ).ask
-        for wrong in (None, {"seat": "aisle"}):
-            with pytest.raises(InvalidInput, match="needs the result that book returned"):
-                await node.skip("r", "out", result=wrong)
         with pytest.raises(UsageError, match="can be skipped"):
-            await node.skip("r", "back", result=Ticket(2))
+            await node.skip("r", "back")
         for _ in range(2):
-            await node.skip("r", "out", result={"seat": 7}, request="q")
+            await node.skip("r", "out", request="q")
             await asyncio.sleep(1)
         assert (await node.show("r")).reason.endswith("book (back)")
         assert CALLS == []
@@ -140,8 +146,22 @@ def test_a_skipped_step_returns_its_result_and_is_compensated(tmp_path, encrypte
     play(story, encryption=tmp_path / "keys" if encrypted else None)
 
 
+def test_a_skipped_step_with_a_result_is_interrupted():
+    """The code gets no invented value, and can continue."""
+
+    async def story(stage, start_marked):
+        await start_marked("entry")
+        for step in ("booked", "opened"):
+            await stage.node.skip("r", step)
+            await asyncio.sleep(1)
+        assert ((await stage.node.wait("r", 30)).result, CALLS) == ("Interrupted", [])
+        assert unknown_steps([*map(decode, (await stage.node.history("r")).events)]) == {"opened"}
+
+    play(story)
+
+
 @pytest.mark.long
-def test_a_skip_is_checked_against_an_rwf_declaration():
+def test_a_skip_follows_an_rwf_declaration():
     """Also in a run that was terminated at that step, and retried."""
 
     async def story(stage, start_marked):
@@ -151,10 +171,10 @@ def test_a_skip_is_checked_against_an_rwf_declaration():
         await node.terminate("r")
         await node.retry("r")
         await asyncio.sleep(1)
-        with pytest.raises(InvalidInput, match="needs the result"):
-            await node.skip("r", "opened")
-        await node.skip("r", "opened", result=4)
-        assert (await node.wait("r", 30)).result == 4
+        for step in ("booked", "opened"):
+            await node.skip("r", step)
+            await asyncio.sleep(1)
+        assert ((await node.wait("r", 30)).error.name, CALLS) == ("Interrupted", [])
 
     play(story)
 
