@@ -309,7 +309,7 @@ class FakeNode(AnyType):
     async def remove_node(self, node: int | str, *, grace: object = None) -> None:
         """Keep who is to leave."""
         self._check()
-        if str(node) not in ("1", "2", "b"):
+        if str(node) not in ("1", "2", "b", *(each.name for each in self.others)):
             raise UnknownNode(f"there is no node {node!r}; the nodes are: 1 (a), 2 (b)")
         self.removed.append(node)
 
