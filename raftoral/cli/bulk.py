@@ -197,6 +197,8 @@ def migrate(
     node: Url = DEFAULT_URL,
 ) -> None:
     """Migrate live runs to another version, if their histories replay on it. Safe to repeat."""
+    from raftoral.cli.move_warnings import warn_before_migration
+
     _apply_to_matching(
         "migrate",
         where,
@@ -205,6 +207,7 @@ def migrate(
         dry_run,
         node,
         lambda http, run: http.migrate(run.id, version, other_undo=other_undo),
+        warn=lambda http, runs: warn_before_migration(http, runs, version),
     )
 
 
@@ -268,6 +271,7 @@ def _apply_to_matching(
     action: Action,
     *,
     check: Action | None = None,
+    warn: Callable[[Client, list[RunView]], None] | None = None,
     version: int | None = None,
     batches: Callable[[list[RunView]], Iterable[list[RunView]]] = lambda runs: [runs],
 ) -> None:
@@ -277,7 +281,7 @@ def _apply_to_matching(
 
     ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview,
     and after a ``check`` of each run that raises what the action would. ``version`` is where the action moves runs.
-    ``batches`` orders the runs: each batch finishes before the next one starts.
+    ``batches`` orders the runs: each batch finishes before the next one starts. ``warn`` adds to the preview.
     """
     from raftoral.cli import render
 
@@ -298,6 +302,8 @@ def _apply_to_matching(
             render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
         target = f" on version {version}" * (version is not None)
         print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}{target}")
+        if warn is not None:
+            warn(http, runs)
         if dry_run and check is not None and runs:
             refusals = _apply_to_each(http, runs, check, "check")
             for refusal in refusals:

@@ -200,8 +200,8 @@ def has_pending_timer(events: Iterable[Event]) -> bool:
     return bool(pending)
 
 
-def _changed_unread_message(http: Client, history: HistoryView, code: Code) -> str:
-    """Describe an unread signal or update of a `.rwf` run that ``code`` removes or changes, or return "".
+def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> str:
+    """Describe an unread signal of a `.rwf` run whose type ``code`` changes, or return "".
 
     Only the run's node has the payload, so a migration can still accept such a run.
     """
@@ -210,22 +210,23 @@ def _changed_unread_message(http: Client, history: HistoryView, code: Code) -> s
 
     if history.kind != "rwf" or not (isinstance(code, Definition) and code.kind == "rwf"):
         return ""
-    for noun, name in _changed_messages(history.ir, code.ir):
+    for name in _changed_signals(history.ir, code.ir):
         with suppress(ResultExpired, UnknownRun):
             if any(
-                each.startswith(f"{noun} {name} (") for each in http.show(history.run_id).unread
+                each.startswith(f"signal {name} (") for each in http.show(history.run_id).unread
             ):
-                result = "set aside" if noun == "signal" else "refused"
-                return f"its unread {noun} `{name}` may be {result}, because the new code changes or removes it"
+                return f"its unread signal `{name}` may be set aside, because the new code changes its type"
     return ""
 
 
 @lru_cache(maxsize=16)
-def _changed_messages(old: bytes, new: bytes) -> list[tuple[str, str]]:
+def _changed_signals(old: bytes, new: bytes) -> list[str]:
+    from raftoral.lang.compile import declares_mail
     from raftoral.lang.differences import changed_messages
     from raftoral.lang.verify import decode
 
-    return changed_messages(decode(old), decode(new))
+    changed = changed_messages(decode(old), decode(new))
+    return [name for noun, name in changed if noun == "signal" and declares_mail(new, noun, name)]
 
 
 def replay_by_shape(
@@ -234,22 +235,30 @@ def replay_by_shape(
     """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
 
     Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
-    With ``http``, so does code that removes a live run's unread message, or changes its type.
+    With ``http``, so does code that changes the type of a live run's unread signal, and the warnings for
+    compatible runs are printed.
     """
+    from raftoral.cli.move_warnings import MoveWarnings
+    from raftoral.registry.app import Registry
     from raftoral.replay.compatibility import FITS
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.replays.watchdog import Watchdog
     from raftoral.testing.histories import check_history, render_verdict
 
     by_key: dict[Hashable, Shape] = {}
+    warnings = None
+    if http is not None and code is not None and not isinstance(code, Registry):
+        warnings = MoveWarnings(http, code)
     watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
     watchdog.start()
     try:
         for history, runs, run in histories:
             verdict = check_history(history, code, run, watchdog)
             divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
-            if http and not divergence and (unread := _changed_unread_message(http, history, code)):
+            if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
                 divergence, verdict = [unread], FITS
+            if warnings is not None and run is not None and not divergence:
+                warnings.report(run, history, verdict.warnings)
             events = [*map(decode, history.events)]
             steps = _steps_of(events)
             problem = "" if verdict.position else verdict.reason  # A divergence may name its run.

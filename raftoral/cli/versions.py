@@ -33,7 +33,7 @@ from raftoral.cli.options import (
 
 if TYPE_CHECKING:
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import DefinitionView
+    from raftoral.runtime.views import DefinitionView, RunView
 
 app = typer.Typer(help="List the versions of workflows, or manage them.")
 
@@ -262,21 +262,24 @@ def migrate(
     """
     from raftoral.cli import render
     from raftoral.cli.compatibility import LIVE_STATUSES, TIMERS_NOTE, iter_runs
+    from raftoral.cli.move_warnings import warn_before_migration
     from raftoral.errors import Forbidden, RunConflict, RunEnded, Unavailable
     from raftoral.runtime.explanations import with_verb
 
     moved, stayed, ended = 0, 0, 0
     with client(node) as http:
         ids = [*dict.fromkeys(run or ())]
+        live: list[RunView] = []
         if ids:
             try:
-                _check_named_runs(http, ids, name, old, new)
+                live = _named_runs(http, ids, name, old, new)
             except Forbidden as error:  # A migration needs only the scope `operate`.
                 print_error(f"the runs are not compared with the workflow and --from: {error}")
         else:
             http.definition(name, new)  # Fails if there is no such version.
-            live = iter_runs(http, LIVE_STATUSES, name=name, version=old, where=where)
+            live = [*iter_runs(http, LIVE_STATUSES, name=name, version=old, where=where)]
             ids = [each.id for each in live]
+        warn_before_migration(http, live, new)
         for each in render.with_progress(ids, f"migrating the runs of {name}", len(ids)):
             try:
                 http.migrate(each, new, other_undo=other_undo)
@@ -300,9 +303,10 @@ def migrate(
         raise typer.Exit(1)
 
 
-def _check_named_runs(http: Client, ids: list[str], name: str, old: int, new: int) -> None:
-    """Exit with 1 unless each run is a live run of version ``old`` of the workflow, or has moved to ``new`` already."""
-    for view in map(http.show, ids):
+def _named_runs(http: Client, ids: list[str], name: str, old: int, new: int) -> list[RunView]:
+    """Return the runs. Exits with 1 unless each is live on version ``old`` of the workflow, or on ``new`` already."""
+    views = [*map(http.show, ids)]
+    for view in views:
         found = (
             f"nothing was migrated: run {view.id} of {view.name}@{view.version} is {view.status}"
         )
@@ -311,6 +315,7 @@ def _check_named_runs(http: Client, ids: list[str], name: str, old: int, new: in
         if view.ended:
             retry = f". `raftoral retry {shlex.quote(view.id)} --version {new}` continues it, if its history replays"
             fail(found + retry * (view.status != "completed"))
+    return views
 
 
 def _print_failed(http: Client, name: str, old: int, new: int) -> None:

@@ -1,4 +1,4 @@
-"""The rule for the unread messages of a run that moves to other code: it must accept their names and payloads."""
+"""The rule for the unread messages of a run that moves to other code: which it loses, and whether it may."""
 
 from __future__ import annotations
 
@@ -26,6 +26,18 @@ def why_lost(
     """Return why ``new`` would not receive a message; "" if it would, or if ``old`` would not either."""
     reason = _why_refused(loader, new, message, rules)
     return "" if reason and old and _why_refused(loader, old, message, rules) else reason
+
+
+def prevents_move(loader: Loader, new: Definition, message: Message) -> bool:
+    """Return whether a run must not move to ``new`` if that loses a message.
+
+    Code without ``since`` may drop a name on purpose, and refuse an update, whose sender learns of that.
+    """
+    noun, name, _ = message
+    function = loader.local_workflow(new.name, new.version) if new.kind == "python" else None
+    if function is not None and function.since:
+        return True
+    return noun == "signal" and loader.accepts_mail(new, noun, name)
 
 
 def _why_refused(loader: Loader, code: Definition, message: Message, rules: Rules) -> str:

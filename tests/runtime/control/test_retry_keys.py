@@ -143,34 +143,38 @@ async def test_skip_takes_the_path_of_a_resolution():
 
 
 @run
-async def test_a_step_with_an_unknown_outcome_keeps_its_arguments():
-    """The service would return the result of the old ones. A retry only warns of that."""
+async def test_other_arguments_after_an_unknown_outcome_warn(caplog):
+    """They may repair the step, or get the result of the old ones."""
     changed = PATIENT.replace('""', '"more"')
     async with bank(LOST) as (node, keys):
         await start(node, PATIENT, changed)
         sample = Sample(await node.history("r"), 1, await node.show("r"))
         (shape,) = replay_by_shape([sample], *compiled(source(2, changed)))
-        assert "unknown outcome" in "".join(shape.divergence)
-        with pytest.raises(RunConflict, match=r"`sent` has an unknown outcome.*another call"):
-            await node.migrate("r", 2, other_undo=True)
+        assert not shape.divergence
+        await node.migrate("r", 2)
+        assert (
+            "run r may move to w version 2, but step `sent` has an unknown outcome" in caplog.text
+        )
         await node.terminate("r")
         assert "earlier result" in _key_warnings(await node.show("r"), on_other_code=True)
-        await node.retry("r", version=2)
+        await node.retry("r")
         await node.reaches("r", "completed", 30)
     assert len(keys) == 2
 
 
 @pytest.mark.parametrize(
-    ("body", "moves"),
+    ("body", "second"),
     [
-        ('compute sent = send("more") key "k"', False),
-        ('compute sent = send("") key "other"', False),
-        ('compute paid = send("")', False),
-        ('compute paid = send("") key "k"', True),
+        ('compute sent = send("more") key "k"', ("more", "k")),
+        ('compute sent = send("") key "other"', ("", "other")),
+        ('compute paid = send("")', ("", "r/0/paid")),
+        ('compute paid = send("") key "k"', ("", "k")),
     ],
 )
 @run
-async def test_an_attempt_that_is_lost_with_its_owner_has_an_unknown_outcome(tmp_path, body, moves):
+async def test_an_attempt_that_is_lost_with_its_owner_has_an_unknown_outcome(
+    tmp_path, caplog, body, second
+):
     """It has no event. The next owner finds amended code before it repeats the attempt."""
     calls = []
 
@@ -188,5 +192,5 @@ async def test_an_attempt_that_is_lost_with_its_owner_has_an_unknown_outcome(tmp
         await pods.stop(0)
         await pods.add(0, registry=registry)
         await pods.node().reaches("r", "completed", 30)
-        assert (b"paid" in b"".join((await pods.node().history("r")).events)) == moves
-    assert calls == [("", "k")] * 2
+    assert calls == [("", "k"), second]
+    assert ("step `sent` has an unknown outcome" in caplog.text) == (second != calls[0])

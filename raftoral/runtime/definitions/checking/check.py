@@ -18,7 +18,7 @@ from raftoral.ids import RunId
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 from raftoral.registry.loader import Loader
-from raftoral.registry.unread import NEVER_RECEIVED, why_lost
+from raftoral.registry.unread import NEVER_RECEIVED, prevents_move, why_lost
 from raftoral.replay import compatibility
 from raftoral.replay.compatibility import Fit, Move, NewCode, ReusedHistory, Verdict
 from raftoral.replay.failures import failure_of
@@ -302,14 +302,14 @@ class _Check:
         return verdict
 
     def _check_messages(self, run: RunCopy, code: Definition) -> Verdict:
-        """Check a run's unread messages. Code without ``since`` is fixed, so it cannot have dropped a name."""
+        """Check a run's unread messages."""
         started = decode(run.events[0])
         assert isinstance(started, RunStarted), "every history starts with RunStarted"
         for noun, name, payload in run.messages:
             message = noun, name, unpack_trusted(payload)
             why = why_lost(self._loader, None, code, message, rules_of(started.rules))
             is_declared = not why.startswith(NEVER_RECEIVED)
-            if why and (is_declared or self._served[run.key.version].since):
+            if why and prevents_move(self._loader, code, message):
                 return Verdict(Fit.DIFFERS, why, is_unreadable=is_declared)
         return compatibility.FITS
 
