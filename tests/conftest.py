@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from raftoral.runtime.base.encryption import PRIVATE_LOGS, Encryption
+from raftoral.runtime.base.encryption import PRIVATE_LOGS
+from raftoral.runtime.base.logs import WithoutFrames
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -81,10 +82,11 @@ def _quiet() -> Iterator[None]:
 @pytest.fixture(autouse=True, scope="module")
 def _unredacted_logs() -> Iterator[None]:
     """Remove the log filters of simulated encrypted nodes, which a crash leaves installed."""
-    filters = {name: logging.getLogger(name).filters[:] for name in PRIVATE_LOGS}
+    names = (*PRIVATE_LOGS, *WithoutFrames._LOGGERS)
+    filters = {name: logging.getLogger(name).filters[:] for name in names}
     yield
     for name, before in filters.items():
         logger = logging.getLogger(name)
         for each in [*logger.filters]:
-            if isinstance(each, Encryption) and each not in before:
+            if isinstance(each, WithoutFrames) and each not in before:
                 logger.removeFilter(each)

@@ -33,7 +33,9 @@ from raftoral.runtime.control.outbox import _Lane
 from raftoral.testing import World
 from tests.harness.runs.cluster_stage import ClusterStage
 
-SECRET = "Ada's secret"
+SECRET = (
+    "Ada's secret".upper()
+)  # No literal has this value, since a version stores the source of constants.
 
 
 @activity("echo")
