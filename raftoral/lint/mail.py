@@ -31,6 +31,7 @@ class Receiver:
     name: ast.expr | None
     kind: ast.expr | None
     function: Function
+    call: ast.Call
 
 
 class Mail:
@@ -43,15 +44,21 @@ class Mail:
     def __init__(self) -> None:
         self.receivers: list[Receiver] = []
         self.complete = True
+        self.entry: Function | None = None
+        """The function that was read first, which is the workflow's."""
+        self.uses: dict[ast.AST, list[Function]] = {}
+        """The functions that each expression calls or names."""
 
     def add(self, other: Mail) -> None:
         """Add what was read in other functions."""
         self.receivers += other.receivers
         self.complete &= other.complete
+        self.entry = self.entry or other.entry
+        self.uses |= other.uses
 
     def read(self, names: Names, *, flow: bool) -> None:
         """Add the receivers in one function. ``flow`` is true if the function yields effects."""
-        function = names.function
+        function = self.entry = names.function
         if flow:
             # Another decorator, or an override in a subclass, could yield other effects.
             known = decorated_as(function, names) == "workflow"
@@ -73,6 +80,7 @@ class Mail:
                 arguments.get("name", arguments.get("key")),
                 arguments.get("kind"),
                 names.function,
+                node,
             )
             self.receivers.append(receiver)
         elif effect == "ForEach":

@@ -135,10 +135,10 @@ class Registry:
                 )
         if one not in _passed_lint and not _unchecked.get():
             self._check(one)
-        mailboxes = Mailboxes(one, _passed_lint.get(one))
+        mail = _passed_lint.get(one)
         for version, code in one.by_version().items():
             self.workflows[one.name, version] = code
-            self.mailboxes[one.name, version] = mailboxes
+            self.mailboxes[one.name, version] = Mailboxes(code, mail)
         if one.since:
             self.editable = self.editable | {one.name}
 

@@ -1,17 +1,22 @@
-"""The rule for the unread messages of a run that moves to other code: which it loses, and whether it may."""
+"""The rules for the unread messages of a run on other code: whether it may move there, and which it must keep."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args, get_origin
 
 from raftoral import lang
+from raftoral.convert.exponents import check_exponents
 from raftoral.errors import UsageError
+from raftoral.registry.reachable import UNKNOWN
 from raftoral.replay.rules import for_language
+from raftoral.replay.waits import SignalWait
+from raftoral.tagged import BUILTIN, outer_tag
 
 if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
     from raftoral.replay.rules import Rules
+    from raftoral.replay.waits import UpdateWait
     from raftoral.values import Value
 
 NEVER_RECEIVED: Final = "the code would never receive its unread"
@@ -48,17 +53,74 @@ def _why_refused(loader: Loader, code: Definition, message: Message, rules: Rule
     if not loader.accepts_mail(code, noun, name):
         return f"{NEVER_RECEIVED} {noun} `{name}`, which it does not declare"
     kinds: list[Any]
+    result = "set aside" if noun == "signal" else "refused"
     if code.kind == "rwf":
         kinds, rules = [lang.compile.mail_type(code.ir, noun, name)], for_language(rules)
     else:
         mailboxes = loader.registry.mailboxes[code.name, code.version]
         kinds = mailboxes.accepted(noun).kinds.get(name, [])
-    reason, result = "", "set aside" if noun == "signal" else "refused"
+        if loader.registry.workflows[code.name, code.version].since:
+            result = "unreadable"
+    reason = _why_unreadable(payload, kinds, rules)
+    return reason and f"its unread {noun} `{name}` would be {result}: {reason}"
+
+
+def why_kept(
+    loader: Loader, workflow: str, version: int, wait: SignalWait | UpdateWait, payload: Value
+) -> str:
+    """Return why a message must stay in its mailbox for other code; "" if ``wait`` may set it aside or refuse it.
+
+    Two facts show that it was sent for other code: this code would have refused it at the sender, or it is an object
+    of the class that ``wait`` declares. With ``since`` either is enough, because an edit can always free the run.
+    """
+    code, rules = loader.registry.workflows.get((workflow, version)), wait.rules
+    noun, name = "signal" if isinstance(wait, SignalWait) else "update", wait.effect.name
+    if code is None or not rules.values.is_exact or (noun == "update" and not code.since):
+        return ""
+    kinds = loader.registry.mailboxes[workflow, version].accepted(noun).kinds.get(name, [])
+    try:
+        check_exponents(payload, name, [wait.effect.kind, *kinds])
+    except UsageError:
+        return ""  # No code accepts it.
+    if not (reason := _why_unreadable(payload, [wait.effect.kind], rules)):
+        return ""
+    classes = _stored_classes(payload)
+    facts = (
+        UNKNOWN not in kinds and _why_unreadable(payload, kinds, rules),
+        classes and classes <= _declared_classes(wait.effect.kind),
+    )
+    if not (any(facts) if code.since else all(facts)):
+        return ""
+    return (
+        f"its unread {noun} `{name}` cannot be read: {reason}. It stays in the mailbox; "
+        "restore the code that accepted it, or widen the type that the run waits for"
+    )
+
+
+def _stored_classes(stored: Any) -> set[str]:
+    """Return the class names of the outermost objects in a stored value."""
+    if (tag := outer_tag(stored))[:1] not in ("", BUILTIN):
+        return {tag[1:]}
+    if not isinstance(stored, dict | list):
+        return set()
+    items = stored.values() if isinstance(stored, dict) else stored
+    return {name for item in items for name in _stored_classes(item)}
+
+
+def _declared_classes(kind: Any) -> set[str]:
+    """Return the names of a type and of its arguments."""
+    name: str = getattr(get_origin(kind) or kind, "__name__", "")
+    return {name}.union(*map(_declared_classes, get_args(kind)))
+
+
+def _why_unreadable(payload: Value, kinds: list[Any], rules: Rules) -> str:
+    """Return why a payload fits none of ``kinds``; "" if it fits one, or there are none."""
+    reason = ""
     for kind in kinds:
         try:
             rules.values.read_message(payload, kind)
         except UsageError as error:
-            reason = f"its unread {noun} `{name}` would be {result}: {error}"
+            reason = str(error)
         else:
             return ""
     return reason

@@ -118,7 +118,7 @@ def test_commands_warn_and_succeed(kind, tmp_path, monkeypatch, capsys):
 @run
 async def test_code_with_since_refuses():
     """The runs stay on their version."""
-    reasons = {"step": "unknown outcome", "signal": "never receive", "update": "would be refused"}
+    reasons = {"step": "unknown outcome", "signal": "never receive", "update": "be unreadable"}
     async with virtual_node(Registry(workflows=[first, editable], activities=[post])) as node:
         for name in reasons:
             await node.start_run("hook", [name != "step"], id=name, version=1)

@@ -1,0 +1,334 @@
+"""Find the receivers of messages that one version of a workflow with ``since`` can reach.
+
+This is constant propagation over the source, with `run_version` as a constant. A branch is skipped only if constants
+decide its condition, so the result may have too many receivers, but lacks none.
+"""
+
+from __future__ import annotations
+
+import ast
+import operator
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from raftoral.replay.effects import run_version
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral.lint.mail import Mail, Receiver
+    from raftoral.lint.modules import Function
+
+UNKNOWN: Final = object
+"""Placeholder for a value or type that cannot be determined from the source."""
+
+Resolved: TypeAlias = "tuple[Receiver, Any, Any]"
+"""A receiver with the values of its name and type."""
+_Variables: TypeAlias = "dict[tuple[Function, str], Any]"
+
+_COMPARISONS: Final[dict[type, Callable[[Any, Any], Any]]] = {
+    ast.Eq: operator.eq,
+    ast.NotEq: operator.ne,
+    ast.Lt: operator.lt,
+    ast.LtE: operator.le,
+    ast.Gt: operator.gt,
+    ast.GtE: operator.ge,
+    ast.In: lambda item, items: item in items,
+    ast.NotIn: lambda item, items: item not in items,
+}
+
+
+class _Frame(NamedTuple):
+    """One call: its known variables, with those of enclosing functions, and the values that it may return."""
+
+    function: Function
+    variables: _Variables
+    results: list[Any]
+
+
+def reachable_receivers(
+    mail: Mail, version: int | None, lookup: Callable[[str, Function], Any]
+) -> list[Resolved]:
+    """Return the receivers that ``version`` can reach, or any version if it is None. ``lookup`` resolves globals."""
+    walk = _Walk(mail, version, lookup)
+    if mail.entry is not None:
+        walk.call(mail.entry, {})
+    return walk.found
+
+
+class _Walk:
+    def __init__(
+        self, mail: Mail, version: int | None, lookup: Callable[[str, Function], Any]
+    ) -> None:
+        self._uses, self._version, self._lookup = mail.uses, version, lookup
+        self._receivers: dict[ast.AST, Receiver] = {each.call: each for each in mail.receivers}
+        self._bindings: dict[Function, Counter[str]] = {}
+        self._nonlocals: set[str] = set()
+        self._calls: dict[object, tuple[Any, _Variables]] = {}
+        """The result of each call, and its variables, which keep the ids in the key valid."""
+        self._stack: list[Function] = []
+        self.found: list[Resolved] = []
+
+    def call(self, function: Function, variables: _Variables) -> Any:
+        """Visit a function, once for the same variables, and return its result."""
+        if function in self._stack:
+            variables = {}
+        key = function, frozenset((name, id(value)) for name, value in variables.items())
+        if key in self._calls:
+            return self._calls[key][0]
+        self._calls[key] = UNKNOWN, variables
+        if function not in self._bindings:
+            self._bindings[function] = Counter(_bound_names(function.node))
+            for node in ast.walk(function.node):
+                self._nonlocals.update(node.names if isinstance(node, ast.Nonlocal) else ())
+        self._stack.append(function)
+        self._call_all(function.node.args)
+        frame = _Frame(function, dict(variables), [])
+        always_leaves = self._block(function.node.body, frame)
+        self._stack.pop()
+        if always_leaves and len(frame.results) == 1 and not function.is_generator:
+            self._calls[key] = frame.results[0], variables
+        return self._calls[key][0]
+
+    def _call_all(self, tree: ast.AST) -> None:
+        """Visit every function that ``tree`` uses, under any condition."""
+        for node in ast.walk(tree):
+            for callee in self._uses.get(node, ()):
+                self.call(callee, {})
+
+    # -------------------------------------------------------------- statements
+    def _block(self, body: list[ast.stmt], frame: _Frame) -> bool:
+        """Visit statements, and return whether control never reaches their end."""
+        return any(self._statement(each, frame) for each in body)
+
+    def _statement(self, node: ast.stmt, frame: _Frame) -> bool:
+        match node:
+            case ast.If(test, body, orelse):
+                _forget(test, frame)
+                if isinstance(value := self._test(test, frame), int):
+                    return self._block(body if value else orelse, frame)
+                leaves = [self._branch(each, frame) for each in (body, orelse)]
+                _forget(node, frame)
+                return all(leaves)
+            case ast.Match(subject, cases) if (
+                type(value := self._expression(subject, frame)) is int
+            ):
+                for case in cases:
+                    matches = self._matches(case.pattern, value, frame)
+                    if matches is None or case.guard is not None:
+                        break
+                    if matches:
+                        return self._block(case.body, frame)
+                else:
+                    return False
+            case ast.Assign([ast.Name(name)], source) | ast.AnnAssign(ast.Name(name), _, source):
+                frame.variables[frame.function, name] = self._expression(source, frame)
+                return False
+            case ast.Return(result):
+                frame.results.append(self._expression(result, frame))
+                return True
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                if node.decorator_list or isinstance(node, ast.ClassDef):
+                    self._call_all(node)  # Its code can run without being named.
+                _forget(node, frame)
+                return False
+        _forget(node, frame)
+        return self._compound(node, frame)
+
+    def _compound(self, node: ast.stmt, frame: _Frame) -> bool:
+        """Visit all parts of a statement, each of which may run any number of times."""
+        if isinstance(node, ast.Try):
+            body, orelse, cleanup = (
+                self._branch(each, frame) for each in (node.body, node.orelse, node.finalbody)
+            )
+            handlers = [self._branch(each.body, frame) for each in node.handlers]
+            return cleanup or ((body or orelse) and all(handlers))
+        self._children(node, frame)
+        if isinstance(node, ast.While) and isinstance(node.test, ast.Constant) and node.test.value:
+            return not any(isinstance(each, ast.Break) for each in ast.walk(node))
+        return isinstance(node, ast.Raise | ast.Break | ast.Continue)
+
+    def _branch(self, body: list[ast.stmt], frame: _Frame) -> bool:
+        return self._block(body, frame._replace(variables=dict(frame.variables)))
+
+    def _children(self, node: ast.AST, frame: _Frame) -> None:
+        for _, field in ast.iter_fields(node):
+            children = field if isinstance(field, list) else [field]
+            if children and isinstance(children[0], ast.stmt):
+                self._branch(children, frame)
+                continue
+            for child in children:
+                if isinstance(child, ast.AST):
+                    self._value(child, frame)
+
+    def _matches(self, pattern: ast.pattern, subject: int, frame: _Frame) -> bool | None:
+        """Return whether a pattern matches a number, or None if that is unknown."""
+        match pattern:
+            case ast.MatchAs(None, None):
+                return True
+            case ast.MatchValue(node) if isinstance(value := self._value(node, frame), int):
+                return subject == value
+            case ast.MatchOr(patterns):
+                results = [self._matches(each, subject, frame) for each in patterns]
+                return None if None in results else any(results)
+        return None
+
+    # -------------------------------------------------------------- expressions
+    def _expression(self, node: ast.expr | None, frame: _Frame) -> Any:
+        """Like `_value`, for a whole expression, which may bind names."""
+        if node is None:
+            return UNKNOWN
+        _forget(node, frame)
+        return self._value(node, frame)
+
+    def _value(self, node: ast.AST, frame: _Frame) -> Any:
+        """Visit the reachable parts of an expression, and return its value or `UNKNOWN`."""
+        if isinstance(node, ast.Call):
+            return self._call_value(node, frame)
+        for callee in self._uses.get(node, ()):
+            self.call(callee, self._closure(callee.outer, frame))
+        match node:
+            case ast.Constant(constant):
+                return constant
+            case ast.Name(name):
+                return self._variable(name, frame)
+            case ast.Attribute(owner, name):
+                return _apply(getattr, self._value(owner, frame), name)
+            case ast.Subscript(owner, index):
+                return _apply(
+                    operator.getitem, self._value(owner, frame), self._value(index, frame)
+                )
+            case ast.Tuple(items):
+                return self._tuple(items, frame)
+            case ast.BinOp(left, ast.BitOr(), right):
+                return _apply(operator.or_, self._value(left, frame), self._value(right, frame))
+            case ast.UnaryOp(ast.Not(), operand):
+                return (
+                    not value if isinstance(value := self._value(operand, frame), int) else UNKNOWN
+                )
+            case ast.Compare():
+                return self._compare(node, frame)
+            case ast.BoolOp():
+                return self._boolean(node, frame)
+            case ast.IfExp(test, yes, no) if isinstance(value := self._test(test, frame), int):
+                return self._value(yes if value else no, frame)
+            case ast.Lambda() | ast.GeneratorExp():  # They run later.
+                frame = frame._replace(variables=self._closure(frame.function, frame))
+        self._children(node, frame)
+        return UNKNOWN
+
+    def _tuple(self, items: list[ast.expr], frame: _Frame) -> Any:
+        return _apply(lambda *values: values, *(self._value(each, frame) for each in items))
+
+    def _compare(self, node: ast.Compare, frame: _Frame) -> Any:
+        """Evaluate a comparison of numbers, or a number's membership."""
+        values = [
+            self._tuple(each.elts, frame)
+            if isinstance(each, ast.List | ast.Set)
+            else self._value(each, frame)
+            for each in (node.left, *node.comparators)
+        ]
+        results = [
+            _apply(_COMPARISONS[type(op)], left, right)
+            if type(op) in _COMPARISONS and isinstance(left, int)
+            else UNKNOWN
+            for op, left, right in zip(node.ops, values, values[1:], strict=False)
+        ]
+        return _apply(lambda *each: all(each), *results)
+
+    def _boolean(self, node: ast.BoolOp, frame: _Frame, *, is_test: bool = False) -> Any:
+        """Evaluate ``and`` or ``or``. In a test only the truth counts, which a later operand can decide alone."""
+        is_or, is_known = isinstance(node.op, ast.Or), True
+        for operand in node.values:
+            value = self._test(operand, frame) if is_test else self._value(operand, frame)
+            if value is is_or:
+                return value if is_known or is_test else UNKNOWN
+            is_known &= isinstance(value, bool)
+        return not is_or if is_known else UNKNOWN
+
+    def _test(self, node: ast.expr, frame: _Frame) -> Any:
+        if isinstance(node, ast.BoolOp):
+            return self._boolean(node, frame, is_test=True)
+        return self._value(node, frame)
+
+    def _call_value(self, node: ast.Call, frame: _Frame) -> Any:
+        if self._value(node.func, frame) is run_version:
+            return self._version or UNKNOWN
+        values: dict[ast.expr | None, Any] = {
+            each: self._value(each, frame)
+            for each in (*node.args, *(keyword.value for keyword in node.keywords))
+        }
+        if (receiver := self._receivers.get(node)) is not None:
+            self.found.append((receiver, values.get(receiver.name), values.get(receiver.kind, Any)))
+        result: Any = UNKNOWN
+        for callee in self._uses.get(node, ()):
+            variables = self._closure(callee.outer, frame)
+            if (arguments := _arguments(node, callee)) is None:
+                self.call(callee, variables)
+            else:
+                passed = {(callee, name): values[each] for name, each in arguments.items()}
+                result = self.call(callee, variables | passed)
+        return result
+
+    def _variable(self, name: str, frame: _Frame) -> Any:
+        if name in self._nonlocals:
+            return UNKNOWN
+        for scope in _scopes(frame.function):
+            if (scope, name) in frame.variables:
+                return frame.variables[scope, name]
+            if name in self._bindings.get(scope, ()):
+                return UNKNOWN
+        return _apply(self._lookup, name, frame.function)
+
+    def _closure(self, function: Function | None, frame: _Frame) -> _Variables:
+        """Return the variables that are visible in ``function`` and are never bound again."""
+        return {
+            (scope, name): value
+            for (scope, name), value in frame.variables.items()
+            if scope in _scopes(function) and self._bindings[scope][name] == 1
+        }
+
+
+def _scopes(function: Function | None) -> Iterator[Function]:
+    while function is not None:
+        yield function
+        function = function.outer
+
+
+def _apply(function: Callable[..., Any], *arguments: Any) -> Any:
+    if any(each is UNKNOWN for each in arguments):
+        return UNKNOWN
+    try:
+        return function(*arguments)
+    except Exception:  # Application types may raise anything.
+        return UNKNOWN
+
+
+def _arguments(call: ast.Call, callee: Function) -> dict[str, ast.expr] | None:
+    """Return the arguments by parameter, or None unless this is a direct call of an undecorated function."""
+    node = callee.node
+    is_direct = getattr(call.func, "id", getattr(call.func, "attr", "")) == node.name
+    has_star = any(isinstance(each, ast.Starred) for each in call.args)
+    if not is_direct or has_star or callee.owner is not None or node.decorator_list:
+        return None
+    positional = [each.arg for each in (*node.args.posonlyargs, *node.args.args)]
+    named = [each.arg for each in (*node.args.args, *node.args.kwonlyargs)]
+    keywords = {each.arg: each.value for each in call.keywords if each.arg and each.arg in named}
+    return dict(zip(positional, call.args, strict=False)) | keywords
+
+
+def _bound_names(tree: ast.AST) -> Iterator[str]:
+    """Yield a name for each of its bindings, also in nested scopes."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
+            yield node.id
+        elif isinstance(node, ast.arg):
+            yield node.arg
+        else:  # Definitions, imports, `except ... as` and patterns.
+            names = (getattr(node, field, None) for field in ("name", "asname", "rest"))
+            yield from (name for name in names if isinstance(name, str))
+
+
+def _forget(node: ast.AST, frame: _Frame) -> None:
+    for name in _bound_names(node):
+        frame.variables.pop((frame.function, name), None)
