@@ -7,10 +7,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftoral.codec import pack, pack_value, unpack
-from raftoral.errors import ResultExpired, UnknownRun, UsageError
+from raftoral.errors import InvalidInput, ResultExpired, UnknownDefinition, UnknownRun, UsageError
+from raftoral.ids import MANAGEMENT
 from raftoral.machines import ask_delivery, commands
 from raftoral.machines.children import lineage
 from raftoral.machines.records import runs
+from raftoral.registry import catalog
+from raftoral.registry.earlier_versions import fit_payload
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import RunAsked, decode
 
@@ -21,6 +24,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.control.requests import Requests
     from raftoral.runtime.control.signal_starts import SignalStarts
     from raftoral.runtime.control.starts import Starts
+    from raftoral.runtime.views import RunView
     from raftoral.runtime.visibility.lookup import Lookup
 
 
@@ -55,10 +59,39 @@ class Asks:
     async def _command(self, group: GroupId, ask: commands.AskRun, request: RunAsked) -> bytes:
         if ask.verb == "result":
             return b""
-        encryption, target = self.routing.encryption, ask.run_id
-        value = await encryption.open(request.value)
+        value = await self.routing.encryption.open(request.value)
         if ask.verb == "cancel":
             return ask_delivery.cancel_command(ask, value)
+        try:
+            return await self._message(group, ask, request, value)
+        except (InvalidInput, UnknownDefinition):
+            run = await self._find(ask.run_id)
+            if run is None:
+                raise
+        if run.ended and request.start:  # It may have been live during the validation.
+            return await self._message(group, ask, request, value)
+        # The sender may have been written for another version than its target has.
+        await self.routing.barrier(MANAGEMENT)
+        topology = self.routing.topology
+        state = catalog.state_of(topology, run.name, request.version).state
+        if request.start == run.name and state == catalog.REMOVED:
+            request = request._replace(version=run.version)
+        numbers = catalog.version_numbers(topology, run.name)
+        versions = filter(None, (catalog.find(topology, run.name, each) for each in numbers))
+        fitted = fit_payload(versions, run.version, ask.verb, request.name, value)
+        return await self._message(group, ask, request, fitted)
+
+    async def _find(self, run_id: RunId) -> RunView | None:
+        try:
+            return await self.lookup.show(run_id)
+        except (UnknownRun, ResultExpired):
+            return None
+
+    async def _message(
+        self, group: GroupId, ask: commands.AskRun, request: RunAsked, value: object
+    ) -> bytes:
+        """Return the command that delivers a signal or an update with the payload ``value``."""
+        encryption, target = self.routing.encryption, ask.run_id
         if not request.start:
             data = await self.requests.validate_payload(target, ask.verb, request.name, value, None)
             return ask_delivery.command_for(request, data, None)
