@@ -165,6 +165,7 @@ class Body(Uses, ast.NodeVisitor):
             help=(
                 "return the new value, and assign it in the outer function",
                 "if this is a branch with a loop, put the loop around the `Race` or `Parallel` instead",
+                "if this is an update's handler, change a local list, dict or object instead: `state.total += 1`",
             ),
         )
 

@@ -2,6 +2,7 @@
 
 The run's owner (the node that executes it) takes a `Snapshot` of everything that the handler can reach through its
 closure, its defaults and the object that it is bound to. If nothing has changed, no replay needs to call the handler.
+State that cannot be shown to be unchanged counts as changed, so a type that this module does not know loses nothing.
 
 Objects that existed before the run (globals, and the closure of the workflow's function) are not the run's state.
 Other threads may be using them, so they are neither compared nor reverted.
@@ -10,28 +11,38 @@ Other threads may be using them, so they are neither compared nor reverted.
 from __future__ import annotations
 
 import gc
+import sys
 from array import array
 from ast import literal_eval
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
 from enum import Enum
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from io import BytesIO, StringIO
 from itertools import count
+from logging import Logger
 from math import inf
 from operator import is_
+from pathlib import PurePath
+from random import Random
+from re import Pattern
 from types import (
     BuiltinMethodType,
     CellType,
     FunctionType,
     GeneratorType,
-    MemberDescriptorType,
+    MappingProxyType,
+    MethodDescriptorType,
     MethodType,
     MethodWrapperType,
     ModuleType,
 )
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from zoneinfo import ZoneInfo
 
+from raftoral.owner.layouts import is_global_class, is_immutable_class, native_base, slot_names
 from raftoral.replay.effects import Cell
 
 if TYPE_CHECKING:
@@ -41,13 +52,26 @@ _IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, complex, str,
 
 _CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 
-_OPAQUE_PACKAGES: Final = frozenset(
+_CONSTANT_BASES: Final = _IMMUTABLE_TYPES | {
+    object, Decimal, date, datetime, time, timedelta, timezone, ZoneInfo, Pattern, MethodDescriptorType,
+}  # fmt: skip
+"""Native bases whose instances can change only in their attributes."""
+
+_READABLE_BASES: Final = frozenset(
     {
-        "asyncio", "concurrent", "datetime", "decimal", "fractions", "ipaddress", "logging", "pathlib", "raftoral",
-        "re", "threading", "typing", "urllib", "uuid", "weakref", "zoneinfo",
+        *_CONTAINERS, OrderedDict, defaultdict, bytearray, array, StringIO, BytesIO, count, partial,
+        native_base(Random), MappingProxyType, type({}.keys()), type({}.values()), type({}.items()),
     }
 )  # fmt: skip
-"""Packages whose objects are skipped: they are immutable or belong to the process. A checkpoint (`Cell`) is not."""
+"""Native bases whose whole content a `Snapshot` reads."""
+
+_OPAQUE_PACKAGES: Final = frozenset(
+    {"asyncio", "concurrent", "ipaddress", "logging", "pathlib", "raftoral", "threading", "typing", "urllib", "weakref"}
+)  # fmt: skip
+"""Packages whose objects may lead to caches or to other threads' state. They are not read, and so count as changed."""
+
+_VALUE_MODULES: Final = ("raftoral.replay.effects", "raftoral.values")
+"""The exceptions: what these define belongs to one run."""
 
 _UNSET: Final = object()
 """The content of an empty closure cell or slot."""
@@ -86,6 +110,8 @@ class Snapshot:
         self, handler: Callable[..., Any], workflow: object, items_max: int | None = None
     ) -> None:
         """``workflow`` is the run's generator. Raises `TooLarge` beyond ``items_max`` objects and items."""
+        self.is_complete = True
+        """Whether all of the state can be read. Otherwise `revert` covers only a part of it."""
         self._room = inf if items_max is None else items_max
         self._watches: list[_Watch] = []
         self._counters: list[tuple[str, Any, str]] = []
@@ -105,13 +131,15 @@ class Snapshot:
             raise TooLarge
 
     def differs(self) -> bool:
-        """Return whether anything has changed, even by reading it."""
+        """Return whether anything may have changed, even by reading it."""
+        if not self.is_complete:
+            return True
         return any(repr(counter) != text for _, counter, text in self._counters) or not all(
             _is_same(watch.before, watch.read()) for watch in self._watches
         )
 
     def revert(self) -> Change | None:
-        """Restore the recorded state. Return the first change, or None if the handler only read."""
+        """Restore the recorded state. Return the first change, or None if none was seen."""
         changed, reverted = [], True
         for watch in self._watches:
             now = watch.read()
@@ -171,20 +199,50 @@ class Snapshot:
             self._follow(variable, (item.__func__, item.__self__))
         elif isinstance(item, BuiltinMethodType | MethodWrapperType):
             self._follow(variable, (item.__self__,))
-        elif isinstance(item, partial):
-            self._follow("an argument", (item.func, *item.args, *item.keywords.values()))
         elif isinstance(item, CellType):
             self._visit_attribute(variable, item, "cell_contents")
         elif isinstance(item, Cell):
             self._visit_attribute(variable, item, "value")
             self._visit_attribute(variable, item, "changes")
-        elif not (isinstance(item, type | ModuleType | Enum) or _is_opaque(type(item).__module__)):
+        elif isinstance(item, type):
+            self._visit_class(variable, item)
+        elif isinstance(item, ModuleType):
+            self.is_complete &= sys.modules.get(item.__name__) is item
+        elif isinstance(item, Enum):
+            self._follow(variable, (type(item),))
+        elif not _is_opaque(type(item).__module__):
+            self._visit_instance(variable, item)
+        elif not isinstance(item, PurePath | Logger):  # Immutable, or a global of the process.
+            self.is_complete = False
+
+    def _visit_class(self, variable: str, kind: type) -> None:
+        """Watch a class that the run may have defined. Only its public attributes are free of Python's caches."""
+        if is_immutable_class(kind) or is_global_class(kind):
+            return
+        self.is_complete = False
+
+        def read() -> list[Any]:
+            return [value for name, value in vars(kind).items() if not name.startswith("_")]
+
+        if "<locals>" in kind.__qualname__:
+            self._follow(variable, self._watch(variable, read, None))
+
+    def _visit_instance(self, variable: str, item: object) -> None:
+        """Watch an object's class, native content and attributes."""
+        kind: type = type(item)
+        if not is_immutable_class(kind):
+            self._visit_attribute(variable, item, "__class__")
+        if (base := native_base(kind)) not in _CONSTANT_BASES:
+            has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
+            self.is_complete &= has_position or base in _READABLE_BASES
             self._visit_content(variable, item)
-            self._visit_fields(variable, item)
+        self._visit_fields(variable, item)
 
     def _visit_function(self, function: FunctionType) -> None:
         """Queue a function's closure and defaults, and exclude its globals."""
-        if _is_opaque(function.__globals__.get("__name__")):
+        if _is_opaque(module := function.__globals__.get("__name__", "")):
+            # The handlers of `.rwf` evaluate an expression on a copy of their frame.
+            self.is_complete &= not function.__closure__ or module.startswith("raftoral.lang.")
             return
         self._seen.update({id(each): each for each in [*function.__globals__.values()]})
         self._queue.extend(
@@ -212,7 +270,7 @@ class Snapshot:
     def _visit_fields(self, variable: str, item: object) -> None:
         """Watch an object's slots and its ``__dict__``."""
         kind: type = type(item)
-        for name in _slot_names(kind):
+        for name in slot_names(kind):
             self._spend(1)
             self._visit_attribute(variable, item, name)
         if kind.__dictoffset__:
@@ -220,6 +278,7 @@ class Snapshot:
                 fields = object.__getattribute__(item, "__dict__")
                 self._seen[id(fields)] = fields
                 self._spend(len(fields))
+                self._visit_attribute(variable, item, "__dict__")
                 self._visit_mapping(
                     variable,
                     fields,
@@ -248,6 +307,9 @@ class Snapshot:
             factory = item.default_factory if isinstance(item, defaultdict) else None
             is_default = None if factory is None else lambda _, value: bool(value == factory())
             self._visit_mapping(variable, item, is_default)
+            self._follow(variable, (factory,))
+        elif isinstance(item, partial):
+            self._follow("an argument", (item.func, *item.args, item.keywords))
         elif isinstance(item, list | deque | set):
             self._follow(
                 variable, self._watch(variable, partial(list, item), partial(_refill, item))
@@ -270,12 +332,10 @@ class Snapshot:
                 self._watch(
                     variable, lambda: [item.getstate()], lambda state: item.setstate(state[0])
                 )
-        elif hasattr(type(item), "__length_hint__"):
-            self._watch(variable, lambda: [item.__length_hint__()], None)
+        elif type(item).__module__ == "itertools" or hasattr(type(item), "__length_hint__"):
+            self._follow(variable, self._watch(variable, partial(_iterator_state, item), None))
         elif type(item).__module__ == "builtins":
-            self._follow(
-                variable, gc.get_referents(item)
-            )  # Views of mappings, and wrappers of iterators.
+            self._follow(variable, gc.get_referents(item))  # Such as the views of mappings.
         else:
             with suppress(TypeError, ValueError, BufferError):  # Most objects have no buffer.
                 self._watch(
@@ -299,19 +359,11 @@ def _preexisting_objects(workflow: object) -> Iterator[object]:
 
 
 def _is_opaque(module: object) -> bool:
-    return isinstance(module, str) and module.partition(".")[0] in _OPAQUE_PACKAGES
-
-
-@lru_cache(maxsize=256)
-def _slot_names(kind: type) -> list[str]:
-    """Return the names of the slots that a class and its bases declare."""
-    return [
-        name
-        for base in kind.__mro__
-        if "__slots__" in vars(base)
-        for name, member in vars(base).items()
-        if isinstance(member, MemberDescriptorType)
-    ]
+    return (
+        isinstance(module, str)
+        and module.partition(".")[0] in _OPAQUE_PACKAGES
+        and not module.startswith(_VALUE_MODULES)
+    )
 
 
 def _is_same(before: list[Any], now: list[Any]) -> bool:
@@ -326,6 +378,8 @@ def _is_same_item(before: Any, now: Any) -> bool:
         return True
     if type(before) is not type(now):
         return False
+    if type(before) in (float, complex):
+        return repr(before) == repr(now)  # Zero has a sign.
     if type(before) is tuple:
         return _is_same([*before], [*now])
     return type(before) in _IMMUTABLE_TYPES and bool(before == now)
@@ -337,6 +391,14 @@ def _is_only_read(watch: _Watch, now: list[Any]) -> bool:
     if watch.is_added_by_read is None or not _is_same(watch.before, now[:size]):
         return False
     return all(map(watch.is_added_by_read, now[size::2], now[size + 1 :: 2]))
+
+
+def _iterator_state(iterator: Any) -> list[Any]:
+    """Return the objects that a native iterator refers to, and how many items it has left if it knows that."""
+    state = gc.get_referents(iterator)
+    with suppress(AttributeError, TypeError):
+        state.append(iterator.__length_hint__())
+    return state
 
 
 def _generator_state(generator: Any) -> list[Any]:

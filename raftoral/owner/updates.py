@@ -84,7 +84,9 @@ def respond(
         snapshot = Snapshot(handler, wait.workflow, limit if may_replay else None)
 
     def revert() -> bool:
-        return snapshot is not None and ((change := snapshot.revert()) is None or change.reverted)
+        if snapshot is None:
+            return False
+        return ((change := snapshot.revert()) is None or change.reverted) and snapshot.is_complete
 
     try:
         event = _run_handler(wait, handler, argument, event)
@@ -100,7 +102,7 @@ def respond(
         if not snapshot.differs():
             return Response(event)
         if omits_refusal and not event.ok:
-            return Response(event, "" if revert() else "a handler has advanced an iterator")
+            return Response(event, "" if revert() else "a handler's call cannot be reverted")
     handlers.early = EarlyCall(event._replace(replayed=True), revert)
     return Response(handlers.early.event)
 
@@ -115,7 +117,7 @@ def _refuse_change(wait: UpdateWait, event: UpdateAnswered, snapshot: Snapshot) 
         f"until then, {_ADVICE.format('make the change')}"
     )
     refusal = event._replace(ok=False, answer=["ImpureHandler", message, {}])
-    return Response(refusal, "" if change.reverted else message)
+    return Response(refusal, "" if change.reverted and snapshot.is_complete else message)
 
 
 def _run_handler(

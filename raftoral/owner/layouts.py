@@ -1,0 +1,57 @@
+"""Finds where an object keeps its state, so that a `raftoral.owner.snapshot.Snapshot` knows what it cannot read."""
+
+from __future__ import annotations
+
+import sys
+from functools import lru_cache
+from struct import calcsize
+from types import MemberDescriptorType
+from typing import Final
+
+_POINTER_BYTES: Final = calcsize("P")
+
+# CPython's `Py_TPFLAGS_MANAGED_DICT` and `Py_TPFLAGS_IMMUTABLETYPE`.
+_MANAGED_DICT: Final = 1 << 4
+_IMMUTABLE_TYPE: Final = 1 << 8
+
+
+@lru_cache(maxsize=256)
+def native_base(kind: type) -> type:
+    """Return the nearest of a class and its bases that stores more than attributes, or `object` if none does."""
+    base = kind.__base__
+    if base is None or kind.__itemsize__ != base.__itemsize__:
+        return kind
+    pointers = len(_own_slots(kind)) + _special_slots(kind) - _special_slots(base)
+    if kind.__basicsize__ > base.__basicsize__ + pointers * _POINTER_BYTES:
+        return kind
+    return native_base(base)
+
+
+@lru_cache(maxsize=256)
+def slot_names(kind: type) -> list[str]:
+    """Return the names of the slots that a class and its bases declare."""
+    return [name for base in kind.__mro__ for name in _own_slots(base)]
+
+
+def is_immutable_class(kind: type) -> bool:
+    """Return whether neither the attributes of a class nor the ``__class__`` of its instances can be assigned."""
+    return bool(kind.__flags__ & _IMMUTABLE_TYPE)
+
+
+def is_global_class(kind: type) -> bool:
+    """Return whether a class can be imported by its name."""
+    found: object = sys.modules.get(kind.__module__)
+    for name in kind.__qualname__.split("."):
+        found = getattr(found, "__dict__", {}).get(name)
+    return found is kind
+
+
+def _own_slots(kind: type) -> list[str]:
+    members = vars(kind) if "__slots__" in vars(kind) else {}
+    return [name for name, member in members.items() if isinstance(member, MemberDescriptorType)]
+
+
+def _special_slots(kind: type) -> int:
+    """Return how many of ``__dict__`` and ``__weakref__`` count towards the size of an instance."""
+    has_dict = kind.__dictoffset__ != 0 and not kind.__flags__ & _MANAGED_DICT
+    return has_dict + (kind.__weakrefoffset__ > 0)
