@@ -79,6 +79,8 @@ class PythonNotation(Notation):
     def value(self, value: Any, role: Role = "any", name: str = "", columns: int = 0) -> str:
         """Format a value; see `Notation.value`."""
         has_names = role in ("input", "child input", "error") and type(value) in _MAPS
+        if tagged.outer_tag(value).startswith(tagged.DEFAULTS):
+            value = tagged.remove_outer_tag(value)
         if has_names and not tagged.outer_tag(value):
             return join_fragments(
                 _format_items("(", _format_fields(value.items()), ")"), columns or self.width

@@ -1,0 +1,58 @@
+"""Records which arguments of a run equal their defaults, so that a release from before those parameters can run it.
+
+The record is a tag on the stored input, such as ``$defaults:2:fee,note``. It has the ``version`` of the function that
+wrote it: code of a lower version does not have such a parameter yet, whereas any other has removed or renamed it.
+The values are stored too, so a run keeps them when a default changes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import RaftoralError
+from raftoral.tagged import DEFAULTS, is_equivalent, outer_tag
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Mapping
+
+    from raftoral.replay.effects import Workflow
+    from raftoral.replay.rules import Rules
+    from raftoral.values import Value
+
+
+def defaults_tag(
+    workflow: Workflow[Any, Any], stored: Mapping[str, Any], passed: Container[str], rules: Rules
+) -> str:
+    """Return the tag for an input of a function with ``since``, or "" if it needs none."""
+    version = workflow.declared.version
+    if version == 1 or not rules.values.is_exact:
+        return ""
+    names = [
+        name
+        for name, value in stored.items()
+        if name not in passed or _is_default(workflow, name, value, rules)
+    ]
+    return f"{DEFAULTS}{version}:{','.join(names)}" if names else ""
+
+
+def _is_default(workflow: Workflow[Any, Any], name: str, stored: Value, rules: Rules) -> bool:
+    parameter = workflow.signature.parameters[name]
+    if parameter.default is parameter.empty:
+        return False
+    kind = rules.hints.of(workflow.function).get(name, Any)
+    try:
+        default = rules.values.encode_as(parameter.default, kind, f"input.{name}")
+    except RaftoralError:  # A default that is never used need not be storable.
+        return False
+    return type(stored) is type(default) and is_equivalent(stored, default)
+
+
+def without_later_defaults(workflow: Workflow[Any, Any], stored: Value) -> Value:
+    """Return a stored input without the defaults of parameters that a later version of ``workflow`` has added."""
+    if not isinstance(stored, dict) or not (tag := outer_tag(stored)).startswith(DEFAULTS):
+        return stored
+    version, _, names = tag.removeprefix(DEFAULTS).partition(":")
+    if not version.isdecimal() or int(version) <= workflow.declared.version:
+        return stored
+    added = {*names.split(",")} - workflow.signature.parameters.keys()
+    return {name: value for name, value in stored.items() if name not in added}
