@@ -216,7 +216,8 @@ class Admission:
         self._forced.add(report.name)
         for run in report.incompatible:
             self._loader.incompatible_runs[run.key] = (
-                f"the code was accepted with --allow-incompatible-runs, although {run}; {run.remedy}"
+                "the code was accepted with --allow-incompatible-runs, "
+                f"although {run.describe('this run')}; {run.remedy}"
             )
         lines = "\n  ".join(report.lines(LISTED_RUNS_MAX))
         log.warning(_FORCED, lines)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import shlex
 from traceback import format_exception
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.replay.failures import failure_of
 from raftoral.runtime.execution.replays.guard import RUN, Guard
@@ -22,16 +22,25 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.executor")
 
+_COMMANDS: Final = "to investigate: "
+
 
 def describe_divergence(error: NonDeterminismError, divergence: Divergence | None = None) -> str:
     """Describe how this node's code diverges from a history, with the commands to investigate it."""
-    run_id, lines = error.run_id, [str(error)]
+    run_id = error.run_id
+    # Parked runs are counted by the start of their reason, so that must not name the run.
+    lines = [str(error).removeprefix(f"run {run_id}").lstrip(":, ")]
     if divergence is not None:
         lines += [divergence.words, *(f"  {each}" for each in divergence.differences)]
     lines.append(
-        f"to investigate: `raftoral history {shlex.quote(run_id)} --export run.rhx`, then `raftoral replay run.rhx`"
+        f"{_COMMANDS}`raftoral history {shlex.quote(run_id)} --export run.rhx`, then `raftoral replay run.rhx`"
     )
     return "\n".join(lines)
+
+
+def without_commands(reason: str) -> str:
+    """Return the part of a reason that several runs can share."""
+    return reason.partition(f"\n{_COMMANDS}")[0]
 
 
 def report_exception(run_id: RunId, error: BaseException) -> str:
