@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from raftoral.lang.differences import Difference
     from raftoral.registry.definition import Definition
     from raftoral.registry.models import ModelChange
+    from raftoral.replay.effects import Workflow
     from raftoral.runtime.views import DefinitionView
 
 
@@ -154,6 +155,7 @@ def deploy(
         files
     )
     from raftoral.cli import release_check, render
+    from raftoral.runtime.canary_views import skipped_versions
 
     with failover_client(node) as http:
         deployed = {(view.name, view.version): view for view in http.definitions()}
@@ -183,8 +185,14 @@ def deploy(
             for each in zip(new, current, missing, strict=True)
         ]
         warnings = _check_workers(http, [each.definition for each in candidates], reports)
-        for line in () if as_json else chain.from_iterable(map(_report_lines, reports)):
-            print(line)
+        for at, report in enumerate(reports):
+            in_use = [v.version for v in deployed.values() if v.name == report.name and v.share]
+            reports[at] = replace(
+                report, takes_over_from=max(in_use, default=report.takes_over_from)
+            )
+            for line in () if as_json else _report_lines(report, in_use):
+                print(line)
+        warnings += skipped_versions([view for view in deployed.values() if view.name in editable])
         fixed = [view for view in deployed.values() if view.name not in editable]
         warnings += [*_deployed_warnings(http, fixed, candidates, new), *_crash_warnings(reports)]
         for line in () if as_json else warnings:
@@ -211,7 +219,7 @@ def deploy(
             views = _send_deploy(http, [*new, *old], against, note, signature, reports, canary)
             # If a response was lost, the request was resent, and the cluster no longer reports the versions as new.
             views = [replace(view, new=at < len(new)) for at, view in enumerate(views)]
-        hints = [*_canary_hints(http, views)] if percent < 100 else []
+        hints = [*_canary_hints(http, views, editable)] if percent < 100 else []
     if as_json:
         render.json(
             {
@@ -299,29 +307,42 @@ def _send_deploy(
         raise typer.Exit(5) from None
 
 
-def _canary_hints(http: Client, deployed: Sequence[DefinitionView]) -> Iterator[str]:
+def _canary_hints(
+    http: Client,
+    deployed: Sequence[DefinitionView],
+    editable: Mapping[str, Sequence[Workflow[Any, Any]]],
+) -> Iterator[str]:
     """Yield lines that report the effective share of each new version, and the callers that bypass it.
 
     If no version is new, say that the shares stay as they are.
     """
-    from raftoral.runtime.canary_views import pinned_callers
+    from raftoral.runtime.canary_views import pinned_callers, planned_shares
 
     views = http.definitions()
     new = [view for view in deployed if view.new]
     newest = {view.name: view for view in sorted(deployed, key=lambda each: each.version)}
     for view in new or newest.values():
         version = f"{view.name}@{view.version}"
-        others = [each for each in views if each.name == view.name and each.version < view.version]
+        with_code = {each.version for each in deployed if each.name == view.name}
+        for function in editable.get(view.name, ()):
+            with_code.update(range(function.since or function.version, function.version))
+        shares = planned_shares(views, view.name, with_code)
+        share = shares.pop(view.version, 0)
         if not view.new:
-            yield f"{version} keeps its share of {view.share} %; `raftoral versions activate` changes it"
+            yield f"{version} keeps its share of {share} %; `raftoral versions activate` changes it"
         elif view.percent == 100:
             yield f"{version} takes all new runs, since no older version is active"
         else:
             when = "once the nodes have its code, " * (view.state == "draft")
-            older = [str(each.version) for each in others if each.share]
-            rest = f", and version {' or '.join(older)} the rest" * bool(older)
+            others = {number: percent for number, percent in shares.items() if percent}
+            rest = "".join(
+                f", and version {number} the rest"
+                if number == min(others)
+                else f", version {number} takes {percent} %"
+                for number, percent in others.items()
+            )
             compare = f"raftoral versions compare {shlex.quote(view.name)}"
-            yield f"{when}{version} takes {view.percent} % of the new runs{rest}. Watch it: {compare}"
+            yield f"{when}{version} takes {share} % of the new runs{rest}. Watch it: {compare}"
             yield from pinned_callers(views, view.name)
 
 
@@ -581,13 +602,12 @@ def shape_json(shape: Shape) -> dict[str, object]:
     }
 
 
-def _report_lines(report: Report) -> Iterator[str]:
-    """Yield the lines of a report for the terminal."""
+def _report_lines(report: Report, in_use: Sequence[int] = ()) -> Iterator[str]:
+    """Yield the lines of a report for the terminal. ``in_use`` has the versions that share the new runs."""
     from raftoral.cli.compatibility import TIMERS_NOTE, compatible_line
 
-    current = (
-        f"new runs take version {report.takes_over_from} now" if report.takes_over_from else "new"
-    )
+    versions = " or ".join(map(str, in_use)) or report.takes_over_from
+    current = f"new runs take version {versions} now" if versions else "new"
     yield f"{report.name} version {report.version} ({current})"
     for text in report.callers:
         yield f"  callers    {text}"

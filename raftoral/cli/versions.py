@@ -59,6 +59,7 @@ def versions(
     with client(node) as http:
         views = [each for each in http.definitions() if name in (None, each.name)]
     from raftoral.cli import render
+    from raftoral.runtime.canary_views import skipped_versions
 
     if as_json:
         render.json(views)
@@ -81,6 +82,8 @@ def versions(
             for view in views
         ],
     )
+    for line in skipped_versions(views):
+        print(line)
 
 
 def _state_label(view: DefinitionView) -> str:
@@ -188,10 +191,12 @@ def activate(
 def _print_unaffected(http: Client, name: str) -> None:
     """Print what a change of version does not affect: live runs of retired versions, pinned callers and schedules."""
     from raftoral.cli.compatibility import LIVE_STATUSES
-    from raftoral.runtime.canary_views import pinned_callers
+    from raftoral.runtime.canary_views import pinned_callers, planned_shares, skipped_versions
 
     views = http.definitions()
-    shares = {each.version: each.share for each in views if each.name == name}
+    for line in skipped_versions([each for each in views if each.name == name]):
+        print(line)
+    shares = {each.version: 0 for each in views if each.name == name} | planned_shares(views, name)
     current = max(shares, key=lambda version: shares[version])
     live: Counter[int] = Counter()
     for each in http.count("workflow", "version", "status"):

@@ -40,7 +40,7 @@ from raftoral.registry.definition import (
 from raftoral.replay.effects import check_key
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from raftoral.kv import Reader, Transaction
 
@@ -124,19 +124,33 @@ def for_new_runs(
         current = state_of(reader, name, version)
         if current.state == ACTIVE:
             chosen = data
-            is_usable = version <= (newest or version) or _decode_cached(data).kind == "rwf"
+            is_usable = newest is None or _is_usable(version, data, newest)
             if is_usable and crc32(run_id.encode()) % 100 < current.percent:
                 break
     return None if chosen is None else _decode_cached(chosen)
 
 
-def shares(reader: Reader, name: str) -> dict[int, int]:
+def _is_usable(version: int, data: bytes, newest: int) -> bool:
+    return version <= newest or _decode_cached(data).kind == "rwf"
+
+
+def shares(reader: Reader, name: str, newest: int | None = None) -> dict[int, int]:
     """Return the percentage of new runs that `for_new_runs` assigns to each active version, newest first."""
+    return resolve_shares(
+        {
+            version: current.percent if newest is None or _is_usable(version, data, newest) else 0
+            for version, data in _versions(reader, name)
+            if (current := state_of(reader, name, version)).state == ACTIVE
+        }
+    )
+
+
+def resolve_shares(configured: Mapping[int, int]) -> dict[int, int]:
+    """Return the shares that result from the `Standing.percent` of each active version, newest first."""
     percents, assigned = {}, 0
-    for version, _ in _versions(reader, name):
-        if (current := state_of(reader, name, version)).state == ACTIVE:
-            percents[version] = max(current.percent - assigned, 0)
-            assigned += percents[version]
+    for version in sorted(configured, reverse=True):
+        percents[version] = max(configured[version] - assigned, 0)
+        assigned += percents[version]
     if percents:
         percents[min(percents)] += 100 - assigned
     return percents

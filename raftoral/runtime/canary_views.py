@@ -7,6 +7,7 @@ A run is *parked* if it is stuck until its code is fixed or a node can continue 
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -14,7 +15,7 @@ from raftoral.runtime.marks import Public  # noqa: TC001 - the marks are read at
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Container, Iterable, Iterator, Sequence
 
     from raftoral.runtime.views import DefinitionView
 
@@ -119,6 +120,38 @@ def _failures_text(runs: VersionRuns) -> str:
 def rollback_line(view: DefinitionView) -> str:
     """Return a message that says why the cluster rolled a version back."""
     return f"{view.name}@{view.version} was rolled back: {view.rollback}"
+
+
+def planned_shares(
+    views: Iterable[DefinitionView], name: str, drafts: Container[int] = ()
+) -> dict[int, int]:
+    """Return the shares of a workflow's versions once the nodes have the code of all active ones, and of ``drafts``."""
+    from raftoral.registry.catalog import resolve_shares
+
+    return resolve_shares(
+        {
+            each.version: each.percent
+            for each in views
+            if each.name == name
+            and (each.state == "active" or (each.state == "draft" and each.version in drafts))
+        }
+    )
+
+
+def skipped_versions(views: Sequence[DefinitionView]) -> Iterator[str]:
+    """Yield a line for each version that gets no new runs only because the node has older code."""
+    by_name: dict[str, dict[int, DefinitionView]] = {}
+    for view in views:
+        by_name.setdefault(view.name, {})[view.version] = view
+    for name, versions in by_name.items():
+        has_shares = any(each.share for each in versions.values())  # Early releases report none.
+        for version, share in planned_shares(versions.values(), name).items():
+            if has_shares and share and not versions[version].share:
+                yield (
+                    f"{name}@{version} is active, but this node has older code. It takes new runs "
+                    f"on nodes that have its code; to prevent that: "
+                    f"raftoral versions retire {shlex.quote(name)}@{version}"
+                )
 
 
 def pinned_callers(views: Sequence[DefinitionView], name: str) -> Iterator[str]:
