@@ -1,9 +1,13 @@
 """A message has the type of its run's version, and outlasts code that cannot read it."""
 
+import asyncio
+
 import pytest
 
 from raftoral import InvalidInput, RunConflict
+from tests.runtime.definitions.editing import Hotel
 from tests.runtime.definitions.releases import Project
+from tests.runtime.executors import run as in_virtual_time
 
 SECOND = "version=2, since=1"
 MODELS = """
@@ -172,3 +176,17 @@ def test_a_signal_for_another_wait_parks_no_run(tmp_path):
             await app.node.signal("r", "m", payload)
         view = await app.view()
         assert (view.status, len(view.set_aside)) == ("completed", 1)
+
+
+@pytest.mark.long
+@in_virtual_time
+async def test_a_run_moves_to_the_node_that_can_read_its_signal(tmp_path):
+    """In a rollout, the first node with a wider type accepts what the other owners cannot read."""
+    runs = dict.fromkeys("abcdef", 3)
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(3, runs=runs)
+        assert not await hotel.restart(hotel.code({'"leave", int': '"leave", int | None'}))
+        for run in runs:
+            await hotel.send(run, "leave", value=None)
+        await asyncio.sleep(5)
+        assert {(await hotel.node().show(run)).status for run in runs} == {"completed"}
