@@ -26,7 +26,6 @@ from logging import Logger
 from math import inf
 from operator import is_
 from pathlib import PurePath
-from random import Random
 from re import Pattern
 from types import (
     BuiltinMethodType,
@@ -60,7 +59,7 @@ _CONSTANT_BASES: Final = _IMMUTABLE_TYPES | {
 _READABLE_BASES: Final = frozenset(
     {
         *_CONTAINERS, OrderedDict, defaultdict, bytearray, array, StringIO, BytesIO, count, partial,
-        native_base(Random), MappingProxyType, type({}.keys()), type({}.values()), type({}.items()),
+        MappingProxyType, type({}.keys()), type({}.values()), type({}.items()),
     }
 )  # fmt: skip
 """Native bases whose whole content a `Snapshot` reads."""
@@ -234,7 +233,9 @@ class Snapshot:
             self._visit_attribute(variable, item, "__class__")
         if (base := native_base(kind)) not in _CONSTANT_BASES:
             has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
-            self.is_complete &= has_position or base in _READABLE_BASES
+            self.is_complete &= (
+                has_position or base in _READABLE_BASES or base.__module__ == "_random"
+            )
             self._visit_content(variable, item)
         self._visit_fields(variable, item)
 
