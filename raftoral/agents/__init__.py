@@ -21,6 +21,7 @@ try:
     from raftoral.agents.responses import CompactingModel, Request, StoringModel, has_hook
     from raftoral.agents.tool_results import Call
     from raftoral.agents.turn import Turn
+    from raftoral.agents.validation import validate
 except ImportError as missing:
     raise ImportError(
         "durable agents need a recent Pydantic AI: pip install -U 'raftoral[pydantic-ai]'"
@@ -48,6 +49,8 @@ class Durable(AbstractCapability[Any]):
     the run are the same and a finished tool could then repeat, the workflow's run parks instead. So take changing
     values, such as the time of day, from a part or from the workflow.
 
+    List it first among the capabilities. A ``wrap_tool_execute`` hook before it runs around stored results too.
+
     A response is limited to 256 KiB. If the last response was unusable (`UnexpectedModelBehavior`), or a hook
     raised an error for it, the next attempt requests it again, unless one of its tools has run, or the activity
     handled the error and continued with other parts.
@@ -72,6 +75,7 @@ class Durable(AbstractCapability[Any]):
             ctx.prompt, normalize_messages(ctx.messages), ctx.deps, ctx.user_id, ctx.metadata
         )
         self._turn = Turn(outer, agent or "agent", input_digest, ctx.deps)
+        self._turn.note_history(ctx.messages)
         with self._turn.running():
             try:
                 result = await handler()
@@ -80,8 +84,9 @@ class Durable(AbstractCapability[Any]):
                     self._turn.forget(self._request.name, error)
                 _pass_on_retry_delay(error)
                 raise
-            if isinstance(result.output, DeferredToolRequests) and self._request is not None:
-                self._turn.check_deferral(self._request.name)
+            if isinstance(result.output, DeferredToolRequests):
+                self._turn.check_deferral(None if self._request is None else self._request.name)
+            self._turn.check_results(result.all_messages())
             self._turn.output = result.output
             return result
 
@@ -93,6 +98,7 @@ class Durable(AbstractCapability[Any]):
             response: ModelResponse = await handler(request_context)
             return response
         self._request = Request(self._turn, ctx, request_context)
+        self._turn.check_results(ctx.messages)
         return await self._request.run(lambda: handler(request_context))
 
     async def prepare_model_request(
@@ -109,14 +115,25 @@ class Durable(AbstractCapability[Any]):
         """Return a model that stores its responses."""
         return None if self._request is None else StoringModel(model, self._request)
 
+    async def wrap_tool_validate(
+        self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any
+    ) -> Any:
+        """Accept or reject a tool call as an earlier attempt did."""
+        if self._turn is None:
+            return await handler(args)
+        return await validate(self._turn, self._request_name(ctx), ctx, call, lambda: handler(args))
+
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any
     ) -> Any:
         """Execute a tool once for each call by the model, or return the stored result."""
         if self._turn is None:
             return await handler(args)
-        request = f"request-{ctx.run_step}" if self._request is None else self._request.name
-        return await Call(self._turn, request, ctx, call).run(lambda: handler(args))
+        return await Call(self._turn, self._request_name(ctx), ctx, call).run(lambda: handler(args))
+
+    def _request_name(self, ctx: RunContext[Any]) -> str:
+        """Return the name of the request whose tool calls are running."""
+        return f"request-{ctx.run_step}" if self._request is None else self._request.name
 
     async def wrap_output_process(
         self, ctx: RunContext[Any], *, output_context: OutputContext, output: Any, handler: Any

@@ -26,7 +26,6 @@ from pydantic_core import PydanticCustomError, from_json
 
 from raftoral.agents import metering, steering
 from raftoral.agents.images import widened
-from raftoral.agents.turn import call_name
 from raftoral.replay.agent_parts import RETRY, ToolPart
 
 if TYPE_CHECKING:
@@ -60,10 +59,9 @@ class Call:
         """The context that the tool gets. A hook's is a copy."""
         self._tool = call.tool_name
         # Nested in the request, so that forgetting a response also forgets the results of its tools.
-        self._part = call_name(request, call)
+        self._part = turn.name_call(request, call, is_approved=ctx.tool_call_approved)
         self._order = turn.order(request, self._part)
-        # A deferred call can be executed again in the same turn, once it is approved.
-        self._deferral = f"{self._part}/deferred{'-again' * self._ctx.tool_call_approved}"
+        self._deferral = deferral_name(self._part, self._ctx)
 
     async def run(self, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Return or raise the stored outcome of the call, or else execute it."""
@@ -111,7 +109,7 @@ class Call:
             obstacle=recording.obstacle,
         )
         self._turn.is_cancelled |= recording.has_cancelled()
-        await self._turn.save(
+        await self._turn.save_outcome(
             self._deferral if outcome.kind in _DEFERRALS else self._part, stored.encode()
         )
 
@@ -162,6 +160,11 @@ class Call:
         raise (recording.rejection if stored.kind == "OutputRejected" else None) or decode_error(
             stored
         )
+
+
+def deferral_name(call: str, ctx: RunContext[Any]) -> str:
+    """Return the name for the deferral of a call, which can be executed again in the same turn once it is approved."""
+    return f"{call}/deferred{'-again' * ctx.tool_call_approved}"
 
 
 def _encode_result(result: Any) -> ToolPart:

@@ -5,20 +5,27 @@ The names are those of release 0.4, since idempotency keys contain them::
     desk-DIGEST/request-2-DIGEST                  the first response of step 2
     desk-DIGEST/request-2-DIGEST/response-2       the next one, after a hook rejected the first
     desk-DIGEST/request-2-DIGEST/refund-DIGEST    the result of a tool that the response called
+    desk-DIGEST/request-0/refund-DIGEST           the result of a *resumed* call, with which the given history ends
 
 A turn's *prefix* is the first segment. It digests the arguments of the run and the name of its first part. A
 *fingerprint* has one digest for each input of a request, so that a difference can be named.
+
+Resumed calls arrive in any order, so the first one of their response stands for all in the prefix. Release 0.5 took the
+first to arrive. Its runs still do, since its nodes may make the next attempt, unless another call has a prefix.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import cached_property
-from itertools import count
+from itertools import count, takewhile
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias
+
+from pydantic_ai.messages import ModelResponse, ToolReturnPart
 
 from raftoral.agents.digests import digest, normalize_messages
 from raftoral.agents.origins import Origin, Outcome, origin_of
@@ -26,13 +33,13 @@ from raftoral.agents.steering import Order
 from raftoral.errors import UsageError
 from raftoral.replay.agent_parts import RETRY, actions_of, fingerprint_of, notes_of
 from raftoral.replay.context import attempt_context
-from raftoral.replay.rules import RELEASE_0_4
+from raftoral.replay.rules import RELEASE_0_4, RELEASE_0_5
 from raftoral.runtime.remembering import remember
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
-    from pydantic_ai.messages import ModelResponse, ToolCallPart
+    from pydantic_ai.messages import ModelMessage, ToolCallPart
 
     from raftoral.replay.context import ActivityContext
 
@@ -42,8 +49,11 @@ _PART: Final = re.compile(
     r"(?P<digest>[\w-]{22})(?P<number>#\d+)?/(?P<request>request-(?P<step>\d+)(?:-[\w-]{22})?)"
     r"(?:/(?P<call>(?P<tool>.+?)-[\w-]{22})(?:/.+)?|/.+)?"
 )
-_RESPONSE: Final = re.compile(r".*/(request-\d+-[\w-]{22}|response-\d+|compaction-\d+)")
-"""Matches the responses inside a tool or a hook, which are no work of a tool."""
+_NO_WORK: Final = re.compile(
+    r".*/(request-\d+-[\w-]{22}|response-\d+|compaction-\d+|args-rejected-\d+)"
+)
+"""Matches the responses inside a tool or a hook, and the rejections of a call, which are no work of a tool."""
+_RESUMED: Final = "request-0"
 
 _enclosing: ContextVar[tuple[Turn, ...]] = ContextVar("enclosing", default=())
 """The turns in whose tools, hooks or output functions the current code runs."""
@@ -76,6 +86,11 @@ class Turn:
         """The latest request, and its response once the step has one."""
         self._requested: set[str] = set()
         """The tool calls in the responses of this attempt."""
+        self._latest_calls: dict[str, str] = {}
+        """The tool calls in the latest response, each with its id."""
+        self._resumed: list[str] = []
+        """The tool calls in the last response of the given history."""
+        self._validations: Counter[str] = Counter()
         self.output: object = None
         """The output of the agent run, once it has ended."""
         if self._memory.agent_state is None:
@@ -95,6 +110,8 @@ class Turn:
         """Whether a stored tool call has cancelled the agent run."""
         self.has_old_readers = outer.rules.number <= RELEASE_0_4.number
         """Whether a node of release 0.4 may make the next attempt."""
+        self._has_old_names = outer.rules.number <= RELEASE_0_5.number
+        """Whether the turn stores only the parts that release 0.5 would, under the same names."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -133,9 +150,33 @@ class Turn:
     def _scope(self, part: str) -> ActivityContext:
         """Return the context of the turn's parts. The first ``part`` determines it."""
         if self._context is None:
-            name = self._outer.inside(f"{self._agent}-{digest(self._input_digest, part)}").part
-            self._context = replace(self._outer, part=self._memory.claim_next(name))
+            self._context = replace(self._outer, part=self._memory.claim_next(self._prefix(part)))
         return self._context
+
+    def _prefix(self, first: str) -> str:
+        """Return the prefix, without a number, for a turn that reaches the part ``first`` before any other."""
+        if self._resumed and first.startswith(f"{_RESUMED}/") and not self._has_old_names:
+            first = self._resumed[0]
+        digests = [digest(self._input_digest, each) for each in (first, *self._resumed)]
+        stored = {each.digest for each in self._unclaimed()} if self._resumed else set()
+        chosen = next((each for each in digests if each in stored), digests[0])
+        return self._outer.inside(f"{self._agent}-{chosen}").part
+
+    def _unclaimed(self) -> Iterator[_Part]:
+        """Return the stored parts of the turns that this attempt has not reached."""
+        return (each for each in self._stored if not self._memory.is_claimed(each.prefix))
+
+    def has_stored(self, call: str, deferral: str) -> bool:
+        """Return whether an earlier attempt stored an outcome of ``call``. It determines no new prefix."""
+        self._enter_if_stored(call)
+        return self._context is not None and any(map(self.peek, (call, deferral)))
+
+    def _enter_if_stored(self, first: str) -> None:
+        """Determine the prefix by the part ``first``, if an earlier attempt has used that prefix."""
+        if self._context is None:
+            prefix = self._prefix(first)
+            if any(each.prefix.startswith(prefix) for each in self._unclaimed()):
+                self._scope(first)
 
     @contextmanager
     def inside(self, part: str) -> Iterator[None]:
@@ -167,10 +208,33 @@ class Turn:
         with _entered(self._scope(part)):
             await remember(part, lambda: value)
 
+    async def save_outcome(self, part: str, value: Any) -> None:
+        """Store how a call in progress has ended, under any name, even if the attempt starts no more parts."""
+        with self._memory.in_progress(self._scope(part).inside(part).part):
+            await self.save(part, value)
+
     def park(self, reason: str) -> NoReturn:
         """End the attempt, and park the run instead of failing the step."""
         self._memory.unreadable = f"cannot resume agent {self._agent!r}: {reason}"
         raise UsageError(self._memory.unreadable)
+
+    def name_call(self, request: str, call: ToolCallPart, *, is_approved: bool) -> str:
+        """Return the name for a tool call as the model made it, even if its approval overrides the arguments."""
+        name = _call_name(request, call)
+        if not is_approved or self._has_old_names or name in self._latest_calls:
+            return name
+        names = [
+            each for each, call_id in self._latest_calls.items() if call_id == call.tool_call_id
+        ]
+        is_same_tool = len(names) == 1 and names[0].startswith(f"{request}/{call.tool_name}-")
+        return names[0] if is_same_tool else name
+
+    def name_rejection(self, call: str) -> str | None:
+        """Return the name for a rejection by the next validation of ``call``, or None if that is not stored."""
+        if self._has_old_names or call not in self._latest_calls:
+            return None
+        self._validations[call] += 1
+        return f"{call}/args-rejected-{self._validations[call]}"
 
     def name_output(self, start: str, args: object) -> str:
         """Return the name for the next call of an output function. A submitted output has no stable id."""
@@ -182,6 +246,13 @@ class Turn:
         return self._origin if self._origin.states and not self._requests else None
 
     # -------------------------------------------------------------- the course of this attempt
+    def note_history(self, messages: Sequence[ModelMessage]) -> None:
+        """Record the history with which the turn starts."""
+        responses = (each for each in reversed(messages) if isinstance(each, ModelResponse))
+        if (last := next(responses, None)) is not None:
+            self._note_calls(_RESUMED, last)
+            self._resumed = [*self._latest_calls]
+
     def note_request(self, request: str, step: int, fingerprint: Fingerprint) -> None:
         """Record that this attempt has reached a request."""
         self._requests[request] = step, fingerprint
@@ -193,7 +264,13 @@ class Turn:
     def note_response(self, request: str, response: ModelResponse) -> None:
         """Record the response on which the agent acts."""
         self._latest = request, normalize_messages([response])
-        self._requested.update(call_name(request, each) for each in response.tool_calls)
+        self._note_calls(request, response)
+
+    def _note_calls(self, request: str, response: ModelResponse) -> None:
+        self._latest_calls = {
+            _call_name(request, each): each.tool_call_id for each in response.tool_calls
+        }
+        self._requested.update(self._latest_calls)
 
     def note_call(self, call: str, *, has_effect: bool) -> None:
         """Record that this attempt has reached a tool call, or has learned that the call had no effect."""
@@ -238,7 +315,7 @@ class Turn:
     def check_new_call(self, request: str, step: int) -> None:
         """Park if a tool is about to run although this attempt has passed over tools that an earlier one finished."""
         prefix = self._scope(request).part
-        own = [each for each in self._stored if each.prefix == prefix]
+        own = self._own()
         known = {*self._requests, request, *(call.partition("/")[0] for call in self._calls)}
         others = [each for each in own if each.request not in known]
         if any(each.step <= step for each in others):
@@ -251,17 +328,38 @@ class Turn:
         if not any(each.tool for each in own):
             self._check_unvisited_turns(prefix, self._stored_origin(own) or self._origin)
 
-    def check_deferral(self, request: str) -> None:
+    def check_deferral(self, request: str | None) -> None:
         """Check the calls with which the turn ends, which another step or system executes, like new calls."""
-        self.check_new_call(request, self._requests[request][0])
-        prefix = self._scope(request).part
-        self._check_passed_calls(each for each in self._stored if each.prefix == prefix)
+        if request is not None:
+            self.check_new_call(request, self._requests[request][0])
+        self._check_passed_calls(self._own())
+
+    def check_results(self, messages: Sequence[ModelMessage]) -> None:
+        """Park if ``messages`` report a call of the latest response as refused, although it has stored work."""
+        refused = {
+            part.tool_call_id
+            for message in takewhile(lambda each: each.kind == "request", reversed(messages))
+            for part in message.parts
+            if isinstance(part, ToolReturnPart) and part.outcome != "success"
+        }
+        if calls := {each for each, call_id in self._latest_calls.items() if call_id in refused}:
+            self._check_passed_calls(p for p in self._own() if f"{p.request}/{p.call}" in calls)
+
+    def _own(self) -> list[_Part]:
+        """Return the parts that earlier attempts stored for this turn."""
+        self._enter_if_stored(_RESUMED)
+        if self._context is None:
+            return []
+        return [each for each in self._stored if each.prefix == self._context.part]
 
     def _check_passed_calls(self, parts: Iterable[_Part]) -> None:
         """Park if ``parts`` hold the work of a call that a response still has, but the agent did not execute."""
         passed = self._requested - self._calls.keys()
         if tools := self._finished_tools(p for p in parts if f"{p.request}/{p.call}" in passed):
-            self._park_for(tools, "their calls now need approval, or are deferred or rejected")
+            self._park_for(
+                tools,
+                "their calls now name an unknown tool, need approval, or are deferred or rejected",
+            )
 
     def _check_unvisited_turns(self, prefix: str, origin: Origin) -> None:
         """Park for the finished tools of each stored turn that may be this one, as it was before a change."""
@@ -272,7 +370,11 @@ class Turn:
                 turns.setdefault(each.prefix, []).append(each)
         for parts in turns.values():
             first = min(parts, key=lambda each: each.step)
-            has_same_input = first.digest == digest(self._input_digest, first.request)
+            resumed = (f"{_RESUMED}/{each.call}" for each in parts if each.request == _RESUMED)
+            has_same_input = any(
+                first.digest == digest(self._input_digest, each)
+                for each in (first.request, *resumed)
+            )
             if has_same_input or self._memory.has_skipped_changes:
                 self._check_abandoned(parts)
             elif origin.states and (old := self._stored_origin(parts)):
@@ -298,6 +400,8 @@ class Turn:
         if not (tools := self._finished_tools(parts)):
             return
         first = min(parts, key=lambda each: each.step)
+        if first.request == _RESUMED:
+            self._park_for(tools, "the calls with which it resumes now differ")
         old = fingerprint_of(self._memory.peek(f"{first.prefix}/{first.request}"))
         new = next((each for step, each in self._requests.values() if step == first.step), {})
         self._park_for(tools, f"request {first.step} now differs in {_differences(old, new)}")
@@ -332,7 +436,7 @@ class Turn:
         for name in names:
             if name.startswith(start) and (found := _PART.fullmatch(name, len(start))):
                 prefix = name[: found.start("request") - 1]
-                is_work = found["call"] and not _RESPONSE.fullmatch(name)
+                is_work = found["call"] and not _NO_WORK.fullmatch(name)
                 call, tool = (found["call"], found["tool"]) if is_work else ("", "")
                 step = int(found["step"])
                 parts.append(
@@ -341,7 +445,7 @@ class Turn:
         return parts
 
 
-def call_name(request: str, call: ToolCallPart) -> str:
+def _call_name(request: str, call: ToolCallPart) -> str:
     """Return the name of the part for a tool call in the response to ``request``."""
     return f"{request}/{call.tool_name}-{digest(call.tool_call_id, call.args)}"
 

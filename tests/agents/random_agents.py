@@ -18,7 +18,16 @@ from hashlib import sha256
 from random import Random
 
 from pydantic import BaseModel, Field, TypeAdapter
-from pydantic_ai import Agent, BinaryContent, ModelRetry, RunContext, TextOutput, Tool, ToolReturn
+from pydantic_ai import (
+    Agent,
+    BinaryContent,
+    DeferredToolResults,
+    ModelRetry,
+    RunContext,
+    TextOutput,
+    Tool,
+    ToolReturn,
+)
 from pydantic_ai.capabilities import (
     AbstractCapability,
     Capability,
@@ -103,6 +112,7 @@ class Ledger:
         self.started = Counter()
         self.finished = Counter()
         self.keys = {}
+        self.validated = {}
 
     def point(self):
         """Count a place where the attempt can fail."""
@@ -130,7 +140,7 @@ def transcript(messages):
 
 
 class Hooks(AbstractCapability):
-    """The hooks of a random agent around its requests."""
+    """The hooks of a random agent around its requests and tools."""
 
     def __init__(self, names, ledger):
         self.names, self.ledger = names, ledger
@@ -143,6 +153,13 @@ class Hooks(AbstractCapability):
             extended = replace(last, parts=[*last.parts, UserPromptPart(f"step {ctx.run_step}")])
             request_context.messages = [*request_context.messages[:-1], extended]
         return request_context
+
+    async def wrap_tool_execute(self, ctx, *, call, tool_def, args, handler):
+        """Let the calls with which a turn resumes arrive in another order after a failure."""
+        context = attempt_context.get(None)
+        if context and ctx.run_step == 0 and args["n"] != context.attempt:
+            await asyncio.sleep(0)
+        return await handler(args)
 
     async def after_model_request(self, ctx, *, request_context, response):
         """Reject the second response, or change each text."""
@@ -190,12 +207,15 @@ class RandomAgent:
         self.mode = random.choice(["run", "run", "events", "stream"])
         self.hooks = {name for name in HOOKS if random.random() < 0.35}
         self.has_output_function, self.has_triage = (random.random() < 0.5 for _ in range(2))
+        self.is_resumed, self.has_validator = (random.random() < 0.5 for _ in range(2))
         self.events, self.step = [], 0
 
     async def run(self):
         """Run the agent, and return all that its caller can see."""
         agent, usage = self._agent(), RunUsage()
         options = {"message_history": EARLIER, "usage": usage}
+        if self.is_resumed and not self.depth:
+            options |= self._approved_calls()
         if self.has_triage:
             await self._triage()
         try:
@@ -213,6 +233,27 @@ class RandomAgent:
         self.ledger.point()
         counts = usage.requests, usage.input_tokens, usage.output_tokens, usage.tool_calls
         return seen if seen == "cancelled" else f"{seen} {counts} {sorted(self.events)}"
+
+    def _approved_calls(self):
+        """Return the options for a turn that starts with two approved calls."""
+        calls = [
+            ToolCallPart("parallel", {"kind": "value", "n": n}, f"{self.seed}.{n}") for n in (1, 2)
+        ]
+        approvals = {each.tool_call_id: True for each in calls}
+        return {
+            "message_history": [*EARLIER[:-1], ModelResponse(calls)],
+            "deferred_tool_results": DeferredToolResults(approvals=approvals),
+        }
+
+    async def _validate(self, ctx: RunContext, kind: str, n: int) -> None:
+        """Reject a call that has finished, and some others until the model has read that."""
+        if kind != "value" or not self.has_validator:
+            return
+        if self.ledger.finished[ctx.tool_call_id, kind, ctx.tool_call_approved]:
+            raise ModelRetry("done already")
+        requests = self.ledger.requests.total()
+        if n % 3 == 0 and self.ledger.validated.setdefault(ctx.tool_call_id, requests) == requests:
+            raise ModelRetry("not yet")
 
     async def _triage(self):
         """Run an agent whose response is unusable, and handle that."""
@@ -256,7 +297,10 @@ class RandomAgent:
         ]
         if self.durable:
             capabilities.insert(self.seed % len(capabilities), Durable())
-        tools = [Tool(self._tool, name="parallel"), Tool(self._tool, name="alone", sequential=True)]
+        tools = [
+            Tool(self._tool, name="parallel", args_validator=self._validate),
+            Tool(self._tool, name="alone", sequential=True),
+        ]
         agent = Agent(
             self._model("main"),
             name="random",

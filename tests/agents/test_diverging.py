@@ -21,6 +21,7 @@ from pydantic_ai import (
     Tool,
     UnexpectedModelBehavior,
 )
+from pydantic_ai.capabilities import Hooks
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.usage import RunUsage
 
@@ -98,17 +99,19 @@ def test_a_finished_call_is_not_handed_out_for_approval(instructions, is_streame
 
 
 def test_a_finished_call_that_is_now_rejected_is_not_made_again():
-    """Its sibling is still found, and no later request was stored."""
+    """Its sibling is still found, and no later request was stored. The hook is outside `Durable`."""
 
-    async def validate(ctx: RunContext) -> None:
-        if not is_first() and ctx.run_step == 1:
+    async def validate(ctx, *, call, tool_def, args, handler):
+        if not is_first() and ctx.run_step == 1 and call.tool_name == "buy":
             raise ModelRetry("no")
+        return await handler(args)
 
     async def look() -> str:
         return "ok"
 
     model = Scripted(["look", "buy"], lambda messages: down_at_first(messages) and ["buy"], "done")
-    agent = durable("desk", model, tools=[look, Tool(buy, args_validator=validate)])
+    capabilities = [Hooks(tool_validate=validate), Durable()]
+    agent = Agent(model, name="desk", tools=[look, buy], capabilities=capabilities)
     check_parks(lambda: agent.run("go"), "deferred or rejected")
 
 

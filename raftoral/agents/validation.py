@@ -1,0 +1,70 @@
+"""Gives the validation of a tool call the verdict that it had in an earlier attempt.
+
+Validators run in each attempt, and may read state that has changed since, often through the call itself. A call with
+a stored outcome was accepted. A rejection is stored, since the model may have made the call again after it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from pydantic import ValidationError
+from pydantic_ai.exceptions import ModelRetry, SkipToolValidation, ToolFailed
+
+from raftoral.agents.tool_results import decode_error, deferral_name, encode_retry
+from raftoral.replay.agent_parts import ToolPart
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from pydantic_ai import RunContext
+    from pydantic_ai.messages import ToolCallPart
+
+    from raftoral.agents.turn import Turn
+
+_REJECTIONS: Final = (ModelRetry, ToolFailed, ValidationError)
+
+
+async def validate(
+    turn: Turn,
+    request: str,
+    ctx: RunContext[Any],
+    call: ToolCallPart,
+    handler: Callable[[], Awaitable[Any]],
+) -> Any:
+    """Run the validators of a call in the response to ``request``, and return its arguments unless it is rejected."""
+    part = turn.name_call(request, call, is_approved=ctx.tool_call_approved)
+    rejection = turn.name_rejection(part)
+    if rejection and (stored := turn.peek(rejection)) is not None:
+        # The validators run for the parts that they remember. Their verdict, which may be a deferral, is void.
+        with suppress(Exception):
+            await handler()
+        await turn.use(rejection)
+        raise decode_error(ToolPart.decode(stored))
+    try:
+        return await handler()
+    except _REJECTIONS as error:
+        if turn.has_stored(part, deferral_name(part, ctx)):
+            raise SkipToolValidation(_arguments(ctx, call)) from None
+        # The errors of a schema recur by themselves. Each holds the input, so they may not fit into a part.
+        if rejection is None or isinstance(error, ValidationError):
+            raise
+        if isinstance(error, ToolFailed):
+            await turn.save(rejection, ToolPart("ToolFailed", error.message).encode())
+        # A retry beyond the tool's budget fails the attempt, so the next one decides again.
+        elif ctx.retry < ctx.max_retries:
+            await turn.save(rejection, encode_retry(error).encode())
+        raise
+
+
+def _arguments(ctx: RunContext[Any], call: ToolCallPart) -> dict[str, Any]:
+    """Return the arguments of a stored call, converted if they still fit. Hooks see them; the tool does not run."""
+    arguments: dict[str, Any] = call.args_as_dict()
+    if ctx.tool_manager is not None and ctx.tool_manager.tools is not None:
+        with suppress(KeyError, *_REJECTIONS):
+            schema = ctx.tool_manager.tools[call.tool_name].args_validator
+            arguments = schema.validate_json(
+                call.args_as_json_str(), context=ctx.validation_context
+            )
+    return arguments

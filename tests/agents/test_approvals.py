@@ -1,0 +1,221 @@
+"""Approvals and validators that decide differently in a later attempt neither repeat nor drop a finished call."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from pydantic_ai import (
+    Agent,
+    DeferredToolRequests,
+    DeferredToolResults,
+    ModelRetry,
+    RunContext,
+    Tool,
+    ToolApproved,
+)
+from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks
+from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ToolFailed
+from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart
+
+from raftoral import UsageError, current_attempt, remember
+from raftoral.agents import Durable
+from raftoral.replay.rules import CURRENT, RELEASE_0_5
+from tests.agents.playing import Scripted, attempt_with
+
+both_rules = pytest.mark.parametrize("rules", [RELEASE_0_5, CURRENT], ids=["0.5", "current"])
+RESUMED = {
+    "message_history": [
+        ModelRequest.user_text_prompt("go"),
+        ModelResponse([ToolCallPart(name, {}, name) for name in ("book", "pay")]),
+    ],
+    "deferred_tool_results": DeferredToolResults(approvals={"book": True, "pay": True}),
+}
+FRESH = {"user_prompt": "go"}
+OK = "['ok', 'ok']"
+
+
+class Trip:
+    """Makes attempts of a turn that calls ``book`` and ``pay``, and returns their results as the model read them."""
+
+    def __init__(self, rules=CURRENT):
+        self.rules, self.parts, self.keys = rules, {}, []
+        self.loses_results = False
+
+    async def _tool(self, amount: int = 1) -> str:
+        self.keys.append(current_attempt().idempotency_key)
+        if self.loses_results:
+            raise OSError
+        return "ok"
+
+    def attempt(self, start, *hooks, names=("book", "pay"), **options):
+        """Run the agent with ``hooks`` before `Durable`, and ``options`` for its tools."""
+        agent = Agent(
+            Scripted(["book", "pay"], lambda sent: str([each.content for each in sent[-1].parts])),
+            name="trip",
+            output_type=[str, DeferredToolRequests],
+            tools=[Tool(self._tool, name=name, **options) for name in names],
+            capabilities=[*hooks, Durable()],
+        )
+        with attempt_with(self.parts, self.rules):
+            return asyncio.run(agent.run(**start)).output
+
+
+def delaying(name):
+    """Return a hook that makes the call of the tool ``name`` arrive last."""
+
+    async def delay(_ctx, *, call, tool_def, args, handler):
+        if call.tool_name == name:
+            await asyncio.sleep(0)
+        return await handler(args)
+
+    return Hooks(tool_execute=delay)
+
+
+def raising(error):
+    """Return a validator that raises ``error``."""
+
+    async def validate(_ctx, amount):
+        raise error
+
+    return validate
+
+
+def deciding(verdict):
+    """Return a handler that gives each call the same verdict."""
+
+    async def decide(_ctx, requests):
+        return DeferredToolResults(approvals={c.tool_call_id: verdict for c in requests.approvals})
+
+    return HandleDeferredToolCalls(decide)
+
+
+@both_rules
+@pytest.mark.parametrize("order", [("book", "pay"), ("pay", "book")])
+def test_approved_calls_are_found_in_any_order(rules, order):
+    """Whichever of them arrived first."""
+    trip = Trip(rules)
+    assert [trip.attempt(RESUMED, delaying(name)) for name in order] == [OK, OK]
+    assert len(trip.keys) == 2
+
+
+def test_approved_calls_in_flight_keep_their_keys():
+    """No stored part shows which one arrived first."""
+    trip = Trip()
+    for name in ("book", "pay"):
+        trip.loses_results = name == "book"
+        with suppress(OSError):
+            trip.attempt(RESUMED, delaying(name))
+    assert len(trip.keys) > len({*trip.keys}) == 2
+
+
+def test_a_run_of_release_0_5_keeps_its_names():
+    """That release gave this key."""
+    trip = Trip(RELEASE_0_5)
+    trip.attempt(RESUMED, delaying("book"))
+    assert (
+        trip.keys[0]
+        == "run/0/work/trip-QYoAvUJ7zQKCV4yyPuBL_g/request-0/pay-30VJVyfW8igut1E0hzbvHA"
+    )
+
+
+@both_rules
+@pytest.mark.parametrize(
+    ("start", "error"),
+    [(FRESH, ModelRetry("no")), (RESUMED, ToolFailed("no"))],
+    ids=["fresh", "resumed"],
+)
+def test_a_validator_cannot_reject_a_finished_call(rules, start, error):
+    """Outer hooks still get validated arguments."""
+    trip, seen = Trip(rules), []
+
+    async def watch(_ctx, *, call, tool_def, args, handler):
+        seen.append(args)
+        return await handler(args)
+
+    trip.attempt(start, delaying("book"))
+    assert trip.attempt(start, Hooks(tool_execute=watch), args_validator=raising(error)) == OK
+    assert (len(trip.keys), seen) == (2, [{"amount": 1}] * 2)
+
+
+@pytest.mark.parametrize(
+    ("start", "error"),
+    [(RESUMED, ModelRetry("no")), (FRESH, ToolFailed("no"))],
+    ids=["resumed", "fresh"],
+)
+def test_a_rejected_call_stays_rejected(start, error):
+    """The model has acted on the rejection."""
+    trip = Trip()
+    assert trip.attempt(start, args_validator=raising(error)) == trip.attempt(start)
+    assert trip.keys == []
+
+
+@both_rules
+@pytest.mark.parametrize(
+    "change",
+    [{"names": ["pay"]}, {"names": []}, {"args_validator": raising(ApprovalRequired())}],
+    ids=["one is gone", "all are gone", "deferred again"],
+)
+def test_an_approved_call_whose_result_would_be_dropped_parks(rules, change):
+    """Until the change is undone."""
+    trip = Trip(rules)
+    trip.attempt(RESUMED)
+    with pytest.raises(UsageError, match=r"finished tools \(book"):
+        trip.attempt(RESUMED, **change)
+    assert (trip.attempt(RESUMED), len(trip.keys)) == (OK, 2)
+
+
+def test_a_handler_cannot_deny_or_repeat_a_finished_call():
+    """Even if it overrides the arguments."""
+    trip = Trip()
+    for amount in (2, 3):
+        approval = deciding(ToolApproved(override_args={"amount": amount}))
+        assert trip.attempt(FRESH, approval, requires_approval=True) == OK
+    with pytest.raises(UsageError, match=r"finished tools \(book, pay\)"):
+        trip.attempt(FRESH, deciding(verdict=False), requires_approval=True)
+    assert len(trip.keys) == 2
+
+
+def test_a_hook_before_durable_sees_each_stored_result():
+    """So it can rebuild ``deps``, and its failure repeats no tool."""
+    trip, errors = Trip(), [OSError()]
+
+    async def collect(ctx, *, call, tool_def, args, handler):
+        ctx.deps.append(await handler(args))
+        if call.tool_name == "pay" and errors:
+            raise errors.pop()
+        return ctx.deps[-1]
+
+    for deps in ([], []):
+        with suppress(OSError):
+            trip.attempt(FRESH | {"deps": deps}, Hooks(tool_execute=collect), sequential=True)
+        assert (deps, len(trip.keys)) == (["ok", "ok"], 2)
+
+
+def test_a_call_that_defers_while_its_node_stops_is_stored():
+    """It has handed its work to another system."""
+    agent = Agent(Scripted(["start"]), name="trip", capabilities=[Durable()])
+    parts, jobs = {}, []
+
+    @agent.tool_plain
+    async def start() -> str:
+        jobs.append("job")
+        current_attempt().memory.is_ending = True
+        raise CallDeferred
+
+    for _ in range(2):
+        with attempt_with(parts):
+            asyncio.run(agent.run("go", output_type=[str, DeferredToolRequests]))
+    assert jobs == ["job"]
+
+
+def test_instructions_remember_what_tools_change():
+    """Under a name for each step."""
+    trip = Trip()
+
+    async def instruct(ctx: RunContext) -> str:
+        return await remember(f"balance-{ctx.run_step}", str, len(trip.keys))
+
+    assert [trip.attempt(FRESH | {"instructions": instruct}) for _ in range(2)] == [OK, OK]
+    assert len(trip.keys) == 2
