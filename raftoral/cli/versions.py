@@ -239,6 +239,14 @@ def remove(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     """
     _set_state(node, version, "removed", note)
     print(f"{version} is removed; its number cannot be reused for other code")
+    name, number = parse_name_and_version(version)
+    with client(node) as http, after_change():
+        for caller in http.definitions():
+            if f"{name}@{number}" in caller.calls:
+                print(
+                    f"warning: {caller.name}@{caller.version} fails when it has to start {version}: "
+                    f"deploy a new version of {caller.name}"
+                )
 
 
 def migrate(
