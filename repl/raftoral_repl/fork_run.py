@@ -343,13 +343,7 @@ class ForkRun:
             if decision.takes and self._replayed_update is None:
                 del self.messages[self._arrival(wait)]
             if decision.takes:
-                is_signal = isinstance(decision.event, h.SignalReceived)
-                self.messages = [
-                    each._replace(has_restarted=False)
-                    if is_signal or each.kind == "update"
-                    else each
-                    for each in self.messages
-                ]
+                self.messages = [each._replace(has_restarted=False) for each in self.messages]
             self.add(decision.event)
             return True
         if isinstance(decision, Begin) and isinstance(wait, ComputeWait):

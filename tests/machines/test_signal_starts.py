@@ -12,6 +12,7 @@ from raftoral.machines.children.children import Parent
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
+from raftoral.machines.starts.signal_starts import provisional_defaults
 from raftoral.replay import history as h
 from raftoral.replay.rules import CURRENT
 from tests.machines.group import FAILED, Group, R
@@ -141,6 +142,46 @@ def test_a_run_without_progress_is_not_restarted():
     assert state(group) == ("running", 2, ["a", "b", "c"])
     group.settle(DONE)
     assert state(group) == ("completed", 2, ["a", "b", "c"])
+
+
+@pytest.mark.parametrize(
+    ("cluster_format", "receipt"),
+    [
+        (4, h.UpdateAnswered("u#0", "u1", 1, True, None)),
+        (5, h.UpdateAnswered("u#0", "u1", 1, True, None)),
+        (5, h.UpdateAnswered("u#0", "u1", 1, False, ["No", "", {}])),
+        (5, h.UpdateAccepted("u#0", "u1", 1)),
+    ],
+)
+def test_the_receipt_of_an_update_is_progress(cluster_format, receipt):
+    """It gives an unread signal one more generation, once all members agree on that."""
+    group = Group(cluster_format=cluster_format)
+    send(group, "a")
+    group.apply(commands.Update(R, "u", "u1", pack(1), sent=b"1"))
+    assert group.settle(receipt, DONE)[0] == "ok"
+    if cluster_format == 5:
+        assert state(group) == ("running", 1, ["a"])
+        group.settle(DONE)
+    assert state(group) == ("completed", cluster_format - 4, ["a"])
+
+
+def test_only_the_choice_of_a_version_replaces_the_defaults_of_a_restart():
+    """A later signal does not change which they are, and the next generation has none."""
+    group = Group(cluster_format=5)
+
+    def migrate(x):
+        run = group.run()
+        move = commands.Migrate(R, run.epoch, run.chain, Version(2), "n", Index(0))
+        return group.apply(replace(move, input=pack({"x": x})))[0]
+
+    send(group, "a")
+    send(group, "b", pinned=False, defaults=["x"])
+    group.settle(DONE)
+    send(group, "c", pinned=False)
+    assert provisional_defaults(group.state, group.run()) == ["x"]
+    assert (migrate(2), migrate(3), group.history()[0].input) == ("ok", "refused", {"x": 2})
+    assert group.settle(h.ContinuedAsNew({"x": 9}, newest=True))[0] == "ok"
+    assert provisional_defaults(group.state, group.run()) == []
 
 
 def test_progress_outlasts_continuing_as_new(group):

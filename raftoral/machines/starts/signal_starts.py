@@ -4,10 +4,10 @@ A completed run is *restarted*: it gets its next generation, and keeps its mailb
 seen. A run that completes while such a signal is unread is restarted by the same log entry, with the start that the
 latest of these signals carried. So no state is ever visible in which the run has ended and the signal is lost.
 
-The exception is a run that has made no *progress* since it was last started: it has not received any signal, and no
-signal with start has arrived. It would only complete again, forever. Each restart thus uses up a receipt or an arrival.
+The exception is a run that has made no *progress* since it was last started: it has not received any message, and
+none with start has arrived. It would only complete again, forever. Each restart thus uses up a receipt or an arrival.
 
-An update with start follows the same rules. For it, the receipt of an update is progress too.
+An update with start follows the same rules. Before format 5, only signals are progress.
 """
 
 from __future__ import annotations
@@ -80,10 +80,7 @@ def send(context: CommandContext, command: _Message) -> Result:
             run = _mark_restored(context, run)
         if run.live:
             outcome = "delivered"
-            if isinstance(command, commands.SignalWithStart):
-                note_progress(txn, run)
-            else:
-                note_update_progress(context, run)
+            note_progress(txn, run)
         else:
             outcome, run = "restarted", _restart_completed(context, run, start, command)
     check_sealed(run, unpack_value(start.input))
@@ -135,21 +132,20 @@ def _next_start(reader: Reader, run_id: RunId) -> _NextStart | None:
 
 
 def note_progress(txn: Transaction, run: Run) -> None:
-    """Record that a run has received a signal, or that a signal with start has arrived while it was live."""
+    """Record that a run has received a message, or that one with start has arrived while it was live."""
     txn.put(keyspace.progress_key(run.id), b"")
 
 
 def note_update_progress(context: CommandContext, run: Run) -> None:
-    """Record that a run has received an update, or that an update with start has arrived while it was live."""
+    """Record that a run has received an update."""
     if context.supports(commands.UpdateWithStart.tag):
-        context.txn.put(keyspace.update_progress_key(run.id), b"")
+        note_progress(context.txn, run)
 
 
 def _must_restart(reader: Reader, run: Run) -> bool:
-    if reader.get(keyspace.progress_key(run.id)) is not None:
-        return mail.has_signal_with_start(reader, run) or mail.has_update_with_start(reader, run)
-    has_progress = reader.get(keyspace.update_progress_key(run.id)) is not None
-    return has_progress and mail.has_update_with_start(reader, run)
+    if reader.get(keyspace.progress_key(run.id)) is None:
+        return False
+    return mail.has_signal_with_start(reader, run) or mail.has_update_with_start(reader, run)
 
 
 def _restart_completed(
@@ -189,10 +185,23 @@ def restart_if_signalled(context: CommandContext, run: Run, pause: str | None) -
     start = commands.decode(stored.start)
     assert isinstance(start, commands.StartRun), "checked when it was stored"
     # The signal may be old, so the owner looks up the version for new runs again.
-    _restart(context, run, replace(start, owner=run.owner), newest=not stored.pinned)
+    restarted = _restart(context, run, replace(start, owner=run.owner), newest=not stored.pinned)
+    if start.defaults:
+        txn.put(
+            keyspace.restart_defaults_key(run.id), pack_record([restarted.keys, start.defaults])
+        )
     if pause is not None:
         lifecycle.pause(context, commands.Pause(run.id, pause, separate=True))
     return get_run(context, run.id)
+
+
+def provisional_defaults(reader: Reader, run: Run) -> list[str]:
+    """Return `StartRun.defaults` of a restarted run whose owner has yet to choose its version; otherwise none."""
+    data = reader.get(keyspace.restart_defaults_key(run.id)) if run.newest else None
+    if data is None:
+        return []
+    keys, names = unpack_record(data)
+    return [*names] if keys == run.keys else []  # Continuing as new supplies another input.
 
 
 def _restart(context: CommandContext, old: Run, start: commands.StartRun, **given: Any) -> Run:

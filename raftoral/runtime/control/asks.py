@@ -101,6 +101,7 @@ class Asks:
             request.start,
             request.version or None,
             await encryption.open(request.input),
+            for_message=True,
             request=lineage.as_request(
                 ask.id
             ),  # A restored cluster gives it the same transaction keys.

@@ -189,11 +189,11 @@ async def test_a_canary_gets_the_same_ids_in_each_generation(node):
 
 @on_node
 async def test_a_version_that_is_removed_before_its_generation_starts(node):
-    """The run parks with its signal, and a migration frees it."""
+    """If the signal names it, the run parks with its signal, and a migration frees it."""
     await node.deploy(source(1))
     await node.signal("r", "item", {"n": 1}, start="lang")
     await node.deploy(source(2))
-    await node.signal("r", "item", {"n": 2}, start="lang")
+    await node.signal("r", "item", {"n": 2}, start="lang", version=2)
     for state in ("retiring", "removed"):
         await node.set_version("lang", 2, state)
     assert "lang version 2 is not deployed" in (await node.reaches("r", "parked", 30)).reason

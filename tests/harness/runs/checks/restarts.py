@@ -47,13 +47,13 @@ def _judged(record):
 
 
 def signals_with_start_are_received(record):
-    """A run completes without such a signal only if it has received none since it last started, after that signal."""
+    """A run completes without such a signal only if it has received no message since a start after that signal."""
     for run, histories in _judged(record):
         if not histories[-1].completed:
             continue
         lineage = record.lineage(run)
         first = max((n + 1 for n, each in enumerate(lineage[:-1]) if each.completed), default=0)
-        has_received = any(each.of(h.SignalReceived) for each in lineage[first:])
+        has_received = any(each.of(MESSAGES) for each in lineage[first:])
         started_at = max([record.views[run].started_at, *record.restarts(run)])
         received = [event.value for event in record.events(run, h.SignalReceived)]
         for request in _signals(record, run):
@@ -83,11 +83,10 @@ def restarts_have_a_cause(record):
 
 
 def restarts_are_bounded(record):
-    """Each restart uses up the arrival of a message with start, or a receipt. Updates count only for updates."""
+    """Each restart uses up the arrival of a message with start, or a receipt."""
     for run, histories in _judged(record):
         sent = record.with_start(run)
-        kinds = MESSAGES if any(each.do == "submit" for each in sent) else h.SignalReceived
-        arrivals, receipts = len(sent), sum(len(each.of(kinds)) for each in histories)
+        arrivals, receipts = len(sent), sum(len(each.of(MESSAGES)) for each in histories)
         if len(record.restarts(run)) > arrivals + receipts:
             yield "accounting/a run restarts without progress", run
 
