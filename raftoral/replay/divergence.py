@@ -230,7 +230,8 @@ def _diagnose(
         names = ", ".join(_label(step) for step in missing[:NAMES_MAX]) or _label(was)
         if len(missing) > NAMES_MAX:
             names += f" and {len(missing) - NAMES_MAX} more"
-        verb = f"{'is' if len(missing) < 2 else 'are'} gone{'' if ended else ', or come later'}"
+        be, come = ("is", "comes") if len(missing) < 2 else ("are", "come")
+        verb = f"{be} gone" if ended else f"{be} gone, or {come} later"
         return "removed", f"{names} {verb}: the code skips to {_label(now)}", []
     if was.name not in yielded_names and was.kind == now.kind and was.arguments is not None:
         if _has_same_arguments(was, now):

@@ -291,14 +291,12 @@ class _Lookahead:
         finally:
             ended = self._replay.ended
             bugs = {branch.path: bug for branch, bug in self._replay.bugs.items()}
-            self._still_open = set(self._replay.waits)
+            still_open = set(self._replay.waits)
             self._replay.close()
-        return Yielded([step for step in self._steps if not self._was_dropped(step)], ended, bugs)
-
-    def _was_dropped(self, step: Step) -> bool:
-        """Return whether the code stopped waiting for a step before any of its events was recorded."""
-        path = step.path
-        return path in self._waited and path not in self._answered and path not in self._still_open
+        # A wait that lost can have an event after the winner's, such as the start of its timer.
+        recorded = self._answered | {step.path for step in recorded_steps(self._events)}
+        dropped = self._waited - recorded - still_open
+        return Yielded([step for step in self._steps if step.path not in dropped], ended, bugs)
 
     def _add_waits(self) -> None:
         """Add a step for each new wait. Events that the code yielded earlier have been added already."""

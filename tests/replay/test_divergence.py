@@ -8,11 +8,13 @@ import pytest
 
 from raftoral.errors import NonDeterminismError
 from raftoral.ids import Millis
+from raftoral.replay.divergence import explain
 from raftoral.replay.effects import (
     Checkpoint,
     Compute,
     Flow,
     Log,
+    Race,
     ReceiveSignal,
     Sleep,
     Workflow,
@@ -23,6 +25,7 @@ from raftoral.replay.history import (
     ActivityEnded,
     CellSet,
     RunEnded,
+    SignalReceived,
     TimerFired,
     TimerStarted,
     encode,
@@ -316,3 +319,25 @@ def test_a_termination_by_the_group_is_taken_at_any_place() -> None:
         outcome = advance(RUN, start_of(made(original)), [*HISTORY[:length], cut])
         assert outcome.ended is not None
         assert (outcome.ended.status, outcome.waiting, outcome.yielded) == ("terminated", None, ())
+
+
+def test_a_timer_that_started_after_it_had_lost_is_no_difference() -> None:
+    """An owner settles a waiting signal before the start of its rival's timer."""
+
+    def code(*names):
+        def body():
+            yield from Race("r", go=ReceiveSignal("go"), limit=Sleep("1h"))
+            for name in names:
+                yield from Checkpoint(name, 1)
+
+        return start_of(made(body))
+
+    replay = Replay(RUN, code("kept"))
+    replay.feed(HISTORY[0])
+    history = [HISTORY[0], *replay.outbox]
+    signal, timer = replay.waits
+    history += [encode(SignalReceived(signal, "s", None)), encode(TimerStarted(timer, Millis(9)))]
+    replay.feed_all(history[1:])
+    history += replay.outbox
+    assert explain(RUN, code("kept"), history) is None
+    assert "`added`" in explain(RUN, code("added", "kept"), history).words
