@@ -20,8 +20,10 @@ from raftoral import (
     workflow,
 )
 from raftoral.codec import unpack
+from raftoral.errors import UnknownDefinition
 from raftoral.ids import RunId
 from raftoral.registry.definition import python_definition
+from raftoral.registry.loader import Loader
 from raftoral.replay.history import AttemptFailed, UpdateAnswered, decode, encode
 from raftoral.replay.interpreter import advance
 from raftoral.replay.recorded_calls import ChangedCall
@@ -196,3 +198,20 @@ def test_checkpoints_and_inputs_of_children_are_compared(effect):
 
     history = run(release(1), real=True, children=[Workflow("w", 1, _steps)]).histories[0]
     assert find_divergence(history, release(2)).cause == "arguments"
+
+
+def test_queries_serve_the_versions_below_since():
+    """Their runs cannot be executed, and the reason names `since`. A newer version is left to other nodes."""
+
+    def stock():
+        yield from Checkpoint("left", 4)
+
+    queries = {"left": lambda cells: cells["left"]}
+    old, current, new = (
+        workflow("stock", version=n, since=n, queries=queries)(stock) for n in (1, 2, 3)
+    )
+    loader = Loader(Registry(workflows=[current]))
+    assert loader.evaluate_query(python_definition(old), "left", {"left": 4}) == 4
+    assert "since=2" in loader.missing(python_definition(old))
+    with pytest.raises(UnknownDefinition, match="Registry"):
+        loader.evaluate_query(python_definition(new), "left", {"left": 4})
