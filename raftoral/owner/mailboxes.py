@@ -44,7 +44,7 @@ def by_arrival(
     return sorted(waits, key=lambda wait: arrivals[mailbox_of(wait)])
 
 
-def _rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, SignalWait | UpdateWait]]:
+def rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, SignalWait | UpdateWait]]:
     """Yield each ``fired`` timer with each wait for a message in another branch of a race around it."""
     timers: dict[str, list[tuple[str, int]]] = {}
     for path in fired:
@@ -86,7 +86,7 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
         for path in [path for path in self if path not in replay.waits]:
             del self[path]
         timers: dict[str, None] = {}
-        for path, wait in _rivals(replay, fired):
+        for path, wait in rivals(replay, fired):
             name = mailbox_of(wait)
             if wait.path in ignored or not (unread := mail.unread_numbers(reader, run_id, name)):
                 continue
@@ -119,7 +119,7 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
             for wait in (replay.waits.values() if prefixes else ())
             if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes)
         }
-        beside.update(mailbox_of(wait) for _, wait in _rivals(replay, fired))
+        beside.update(mailbox_of(wait) for _, wait in rivals(replay, fired))
         for path in fired:
             backlogs = self.get(path, {})
             beside.difference_update(name for name, each in backlogs.items() if not each.is_open)

@@ -31,6 +31,7 @@ DATES = {
 """The functions that read ``context.now``, each with the reason why it does no harm that this time can go back."""
 
 LOG_TIMES = {
+    "owner.overdue_dates._has_passed": "converts it to the run's time",
     "owner.core.count_refusal": "converts it to the run's time",
     "runtime.execution.driver.driver._is_up_to_date": "converts it to the run's time",
     "runtime.visibility.lookup._attempts": "converts it to the run's time",

@@ -1,0 +1,102 @@
+"""Keeps a stream of messages from starving a `SleepUntil` in a loop around a race.
+
+Each iteration has a new timer, which would lose to any unread message. But all of them wait for one date. So the owner
+notes the end of each rival mailbox when it first sees that the date has passed, and later timers for that date yield
+only to the messages before that end. Once one has fired, the date is forgotten, so it cannot starve messages either.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.ids import Millis
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
+from raftoral.owner import mailboxes
+from raftoral.replay.effects import SleepUntil
+from raftoral.replay.waits import TimerWait, timer_due
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from datetime import datetime
+
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.waits import Wait
+
+DATES_MAX: Final = 4_096
+"""Beyond this many, the least recently used date is forgotten. That delays its timer by one more backlog."""
+
+
+def date_of(wait: Wait) -> datetime | None:
+    """Return the date of a `SleepUntil`, or None for any other wait."""
+    if isinstance(wait, TimerWait) and isinstance(wait.effect, SleepUntil):
+        return wait.effect.until
+    return None
+
+
+class _Backlog(NamedTuple):
+    """The generation and path of a date's first overdue timer, and each mailbox's next number at that time."""
+
+    first: tuple[int, str]
+    ends: dict[str, int]
+
+
+class OverdueDates:
+    """The backlogs of the dates that have passed, for the runs of a group on one node.
+
+    It outlives their `RunOwner` objects, because a loop may be evicted or continue as new.
+    """
+
+    def __init__(self) -> None:
+        self._backlogs: dict[tuple[RunId, int, datetime], _Backlog] = {}
+
+    def overtaking(
+        self, reader: Reader, run: Run, replay: Replay, may_fire: Callable[[str], bool]
+    ) -> set[str]:
+        """Return the paths of the timers that must fire before their rivals take a message, and of those rivals."""
+        dates = {
+            path: date
+            for path, wait in replay.waits.items()
+            if type(wait) is TimerWait
+            and (date := date_of(wait))
+            and may_fire(path)
+            and _has_passed(reader, run, wait)
+        }
+        rivals: dict[str, dict[str, str]] = {}
+        for path, rival in mailboxes.rivals(replay, [*dates]):
+            rivals.setdefault(path, {})[rival.path] = mailboxes.mailbox_of(rival)
+        paths = set[str]()
+        for path, names in rivals.items():
+            unread = {name: mail.unread_numbers(reader, run.id, name) for name in names.values()}
+            if any(unread.values()) and self._is_backlog_taken(run, path, dates[path], unread):
+                paths.update((path, *names))
+        return paths
+
+    def _is_backlog_taken(
+        self, run: Run, path: str, date: datetime, unread: dict[str, range]
+    ) -> bool:
+        """Note the backlog of a date, and return whether all ``unread`` messages came after it."""
+        key, timer = (run.id, run.started_at, date), (run.generation, path)
+        backlog = self._backlogs[key] = self._backlogs.pop(key, None) or _Backlog(timer, {})
+        if len(self._backlogs) > DATES_MAX:
+            del self._backlogs[next(iter(self._backlogs))]
+        for name, numbers in unread.items():
+            backlog.ends.setdefault(name, numbers.stop)
+        # `mailboxes.Backlogs` decides for the first timer, as for any other.
+        return backlog.first != timer and all(
+            numbers.start >= backlog.ends[name] for name, numbers in unread.items() if numbers
+        )
+
+    def forget(self, run: Run, date: datetime) -> None:
+        """Forget a date whose timer has fired."""
+        self._backlogs.pop((run.id, run.started_at, date), None)
+
+
+def _has_passed(reader: Reader, run: Run, wait: TimerWait) -> bool:
+    """Return whether an entry from after a timer's date is applied, and therefore every message from before it."""
+    applied_at = Millis(runs.clock(reader) - run.clock_offset)
+    due = wait.due or timer_due(wait.effect, applied_at, runs.clock_ahead(reader, run))
+    return due is not None and due < applied_at
