@@ -74,6 +74,7 @@ _REASONS: Final[dict[Rule, str]] = {
     ),
 }
 """The run-time wording of each rule. Frozen, because workflow code can read it and histories record it."""
+_REASONS[rules.DJANGO] = _REASONS[rules.IO]
 
 
 class RefusedName:

@@ -159,5 +159,5 @@ def test_the_run_time_wording_is_frozen() -> None:
     """Histories record these messages. Every rule that the guard can apply has one."""
     applied = {each for each in vars(rules).values() if isinstance(each, rules.Rule)}
     assert refusals._REASONS.keys() == applied - {rules.UNKNOWN}
-    digest = sha256("\n".join(sorted(refusals._REASONS.values())).encode()).hexdigest()
+    digest = sha256("\n".join(sorted({*refusals._REASONS.values()})).encode()).hexdigest()
     assert digest[:16] == "02c24690f0f8cd90"
