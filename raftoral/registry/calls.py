@@ -10,13 +10,19 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.convert import signature_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Container, Iterable
     from inspect import Signature
 
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Invocation
 
 _NOT_REGISTERED: Final = "is not registered. Add it to the node's Registry"
+NOT_OFFERED: Final = "has remote=True, but no worker or node registers it"
+
+_RESTART_NODE: Final = "; the run resumes when a node restarts with the fix"
+_START_TAKER: Final = (
+    "; the run resumes when a worker or node starts whose activity takes this call"
+)
 
 
 def why_not_callable(registry: Registry, call: Invocation) -> str:
@@ -86,7 +92,39 @@ def refusal(activity: str, path: str, reason: str) -> str:
     """Return the reason to report for a run that cannot continue until a fix is deployed."""
     if "raftoral resume" in reason:
         return f"activity {activity} (step `{path}`) {reason}"
-    return f"activity {activity} (step `{path}`) {reason}; the run resumes when a node restarts with the fix"
+    return f"activity {activity} (step `{path}`) {reason}{_RESTART_NODE}"
+
+
+def without_advice(reason: str) -> str:
+    """Return a `refusal` without its advice to restart a node."""
+    return reason.removesuffix(_RESTART_NODE)
+
+
+def refused_by(taker: str, reason: str, length_max: int) -> str:
+    """Return the reason to report for the `refusal` of the last taker that was tried."""
+    advice = f". That was on {taker}; the run resumes when it or a new worker starts with the fix"
+    return without_advice(reason)[: length_max - len(advice)] + advice
+
+
+def offer_refusal(activity: str, path: str, reason: str) -> str:
+    """Return the `refusal` of a remote call that no offer takes."""
+    return f"activity {activity} (step `{path}`) {reason}{_START_TAKER}"
+
+
+def is_offer_refusal(activity: str, path: str, reason: str) -> bool:
+    """Return whether ``reason`` is an `offer_refusal` of this step."""
+    start = f"activity {activity} (step `{path}`) "
+    return reason.startswith(start) and reason.endswith(_START_TAKER)
+
+
+def awaited_activities(reason: str, remote: Container[str]) -> list[str]:
+    """Return the activities for which a run is parked with ``reason``, if they are missing or ``remote``."""
+    if found := re.match(r"activity (.+?) \(step `.*?`\) (.*)", reason):
+        is_missing = found[2].startswith((_NOT_REGISTERED, NOT_OFFERED))
+        return [found[1]] if is_missing or found[1] in remote else []
+    # See `Loader.unregistered`. A long list is truncated.
+    found = re.search(" needs the activity (.+), ", reason)
+    return found[1].split(", ") if found else []
 
 
 def unregistered_activity(reason: str) -> str:

@@ -206,9 +206,7 @@ class Offers:
             return ""
         if offers := self.by_name.get(call.activity):
             return offers[0].mismatch(shape_of(call))
-        return (
-            "has remote=True, but no worker or node registers it. Start `raftoral worker` with it"
-        )
+        return f"{calls.NOT_OFFERED}. Start `raftoral worker` with it"
 
 
 def shape_of(call: Invocation) -> Shape:

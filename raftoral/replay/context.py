@@ -180,7 +180,10 @@ class ActivityContext:
         plain = self.rules.values.encode_heartbeat(details)
         packed = b""
         if plain is not None:
-            packed = pack(plain, bytes_max=DETAILS_BYTES_MAX, depth_max=DETAILS_DEPTH_MAX)
+            try:
+                packed = pack(plain, bytes_max=DETAILS_BYTES_MAX, depth_max=DETAILS_DEPTH_MAX)
+            except LimitExceeded as error:
+                raise LimitExceeded(f"a heartbeat's details exceed their limit: {error}") from None
         self.pulse.beat(packed)
 
     def forget(self, part: str) -> None:

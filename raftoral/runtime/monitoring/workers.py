@@ -12,15 +12,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import InvalidInput
+from raftoral.ids import RunId
 from raftoral.machines.cluster import management
+from raftoral.machines.records import counters, runs
+from raftoral.registry.calls import awaited_activities
 from raftoral.runtime.explanations import with_verb
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.worker_views import RemoteActivityView, TakerView, WorkersView
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import AsyncIterator, Iterator, Mapping
 
-    from raftoral.ids import NodeId
+    from raftoral.ids import GroupId, NodeId
     from raftoral.runtime.execution.remote.sessions import Session
     from raftoral.runtime.monitoring.observed import Observed
     from raftoral.runtime.monitoring.symptoms import Symptoms
@@ -38,6 +41,22 @@ def remote_activities(engine: Observed) -> set[str]:
     offers = engine.loader.offers.by_name
     always = {name for name, each in offers.items() if any(offer.remote for offer in each)}
     return always | {each.name for each in engine.remote.offering.of_workers}
+
+
+async def parked_steps(engine: Observed, group: GroupId) -> AsyncIterator[dict[str, int]]:
+    """Yield counts, by activity, of a group's parked runs that a new worker may resume. It reads one run per cause."""
+    routing, offers = engine.services.routing, engine.loader.offers
+    if not (offers.is_enabled and any(runs.parked_ids(routing.state(group)))):
+        return
+    remote = remote_activities(engine) | offers.elsewhere
+    causes = [each for each in counters.causes(routing.state(group)) if each[0].kind == runs.PARKED]
+    for cause, number in causes:
+        state = routing.state(group)
+        oldest = next(counters.runs_of(state, cause), None)
+        run = runs.find(state, RunId(oldest[1])) if oldest else None
+        if run is not None and not run.owner:
+            yield dict.fromkeys(awaited_activities(run.reason, remote), number)
+        await asyncio.sleep(0)
 
 
 # ------------------------------------------------------------------ the list

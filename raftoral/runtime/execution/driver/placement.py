@@ -57,6 +57,7 @@ class Placement:
                 return ""  # A run with a turn or a claim is not handed over.
             if offers.is_remote(call) and not self._can_move(self._members_for_step(cached, call)):
                 reason = offers.why_not_offered(call)
+                return reason and calls.offer_refusal(call.activity, wait.path, reason)
         return reason and calls.refusal(call.activity, wait.path, reason)
 
     def may_keep(self, cached: CachedRun) -> bool:
@@ -80,7 +81,9 @@ class Placement:
                 own = calls.refusal(
                     call.activity, path, calls.why_not_callable(self._registry, call)
                 )
-                if reason == own and self._offers.find(call):
+                # An offer may have arrived since the refusal, while other steps were finishing.
+                needs_offer = reason == own or calls.is_offer_refusal(call.activity, path, reason)
+                if needs_offer and self._offers.find(call):
                     return self._choose(cached, self._members_for_step(cached, call))
         return NO_NODE
 

@@ -4,7 +4,7 @@ Nothing here is stored, so an attempt ends with its owner.
 
 Invariants:
 
-- A job is given to one session, once. An attempt gets another job only if its activity was not called.
+- A job is given to one session, once. An attempt gets another job only if a taker has returned it unstarted.
 - A job's turn and permit are released only at its `Exit`, or `MARGIN_S` after its taker's lease has ended.
 - A refused request changes nothing, and renews no lease.
 """
@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import unpack_trusted
 from raftoral.convert import holds_objects
 from raftoral.errors import Forbidden, SessionEnded, Unavailable
+from raftoral.machines.runs.mail import REASON_LENGTH_MAX
 from raftoral.owner import interruptions
+from raftoral.registry import calls
 from raftoral.runtime.execution.activities.runners import Runner
 from raftoral.runtime.execution.remote import protocol, validation
 from raftoral.runtime.execution.remote.sessions import RemoteJob, Session
@@ -70,6 +72,8 @@ class Dispatcher(Runner):
         """When to offer parked runs again, in ascending order."""
         self._refused_runs: OrderedDict[str, int] = OrderedDict()
         """The runs that will be handed over for a refusal, each with the ``_openings`` at that time."""
+        self._refused_steps: OrderedDict[tuple[str, int, str], frozenset[str]] = OrderedDict()
+        """Carries `RemoteJob.refused_by` from an attempt that a refusal has interrupted to the next one."""
         self._openings = 0
         self._attempts, self._loop = attempts, attempts.loop
         self._unique, self._invite = unique, invite
@@ -94,6 +98,11 @@ class Dispatcher(Runner):
             job.move_to(backlog.probes)
             for each in backlog.sessions:
                 each.has_news.set()
+        elif job.step in self._refused_steps:
+            job.refused_by = self._refused_steps.pop(job.step)
+            if not self._untried_sessions(job):
+                job.refused_by = frozenset()  # They have left, so another refusal parks the run.
+            self._share(job)
         elif len(backlog.sessions) > 1:
             best = min(
                 backlog.sessions,
@@ -116,21 +125,21 @@ class Dispatcher(Runner):
             self._share(job)
 
     def _share(self, job: RemoteJob) -> None:
-        if job.unreadable_at:
-            self._reserve_for_reader(job)
+        if job.refused_by:
+            self._reserve_for_untried(job)
             return
         backlog = self.backlog_of(job.shape)
         job.move_to(backlog.jobs)
         for each in backlog.sessions:
             each.announce(job.shape)
 
-    def _possible_readers(self, job: RemoteJob) -> list[Session]:
+    def _untried_sessions(self, job: RemoteJob) -> list[Session]:
         sessions = self.backlog_of(job.shape).sessions
-        return [each for each in sessions if each.key not in job.unreadable_at]
+        return [each for each in sessions if each.key not in job.refused_by]
 
-    def _reserve_for_reader(self, job: RemoteJob) -> None:
+    def _reserve_for_untried(self, job: RemoteJob) -> None:
         """Reserve a job for the least loaded taker that has not returned it. Each tick chooses again."""
-        if not (sessions := self._possible_readers(job)):
+        if not (sessions := self._untried_sessions(job)):
             self._attempts.withdraw(job.attempt)
             return
         job.move_to(None)
@@ -138,20 +147,46 @@ class Dispatcher(Runner):
         job.move_to(best.reserved[best.pool_of(job.shape)])
         best.announce(job.shape)
 
+    def _pass_on(self, job: RemoteJob) -> None:
+        """Give an attempt that has not started to one of the `_untried_sessions`."""
+        attempt = job.attempt
+        job.has_ended, attempt.begun_at = True, None
+        attempt.job = RemoteJob(next(self._numbers), attempt, job.request.arguments, job.shape)
+        attempt.job.refused_by = job.refused_by
+        self._reserve_for_untried(attempt.job)
+
+    def _on_refused(self, session: Session, report: protocol.Refused) -> None:
+        """Pass a step on to another taker, as a new attempt if its code has run. After the last one, the run parks."""
+        job = session.jobs[report.job]
+        attempt, context = job.attempt, job.attempt.context
+        job.refused_by |= {session.key}
+        has_run = report.ran or job.has_new_parts
+        is_wanted = not (attempt.is_probe or context.pulse.cancelled or job.is_abandoned)
+        may_repeat = not (has_run and attempt.effect.options.once)
+        if not (is_wanted and may_repeat and self._untried_sessions(job)):
+            self._note_refusal(job)
+            taker = session.name if session.node else f"worker {session.name}"
+            reason = calls.refused_by(taker, report.reason, REASON_LENGTH_MAX)
+            session.apply(report._replace(reason=reason))
+        elif has_run:
+            self._refused_steps[job.step] = job.refused_by
+            if len(self._refused_steps) > REFUSED_RUNS_MAX:  # A step may get no further attempt.
+                self._refused_steps.popitem(last=False)
+            session.interrupt(job, interruptions.WORKER_REFUSED)
+        else:
+            self._pass_on(job)
+
     def _on_unreadable(self, session: Session, report: protocol.Done) -> None:
         """Pass an attempt on to another taker. After the last one, raw data is invalid, and objects park the run."""
         job = session.jobs[report.job]
         attempt, request = job.attempt, job.request
-        job.unreadable_at |= {session.key}
+        job.refused_by |= {session.key}
         if attempt.is_probe:
             session.apply(report)
         elif attempt.context.pulse.cancelled or job.is_abandoned:
             session.apply(protocol.Interrupted(job.number, "withdrawn"))
-        elif self._possible_readers(job):
-            job.has_ended, attempt.begun_at = True, None
-            attempt.job = RemoteJob(next(self._numbers), attempt, request.arguments, job.shape)
-            attempt.job.unreadable_at = job.unreadable_at
-            self._reserve_for_reader(attempt.job)
+        elif self._untried_sessions(job):
+            self._pass_on(job)
         elif request.by_name and not holds_objects(unpack_trusted(request.arguments)):
             session.apply(report)
         else:
@@ -282,7 +317,7 @@ class Dispatcher(Runner):
             for session in self.sessions.values()
             for jobs in session.reserved
             for job in jobs
-            if job.unreadable_at
+            if job.refused_by
         ]
         for job, session in reserved:
             self._end_reservation(job, session)
@@ -361,8 +396,8 @@ class Dispatcher(Runner):
         session.last, session.last_orders, session.is_slow = request, None, False
         for report in reports:
             if isinstance(report, protocol.Refused):
-                self._note_refusal(session.jobs[report.job])
-            if isinstance(report, protocol.Done) and report.is_unreadable:
+                self._on_refused(session, report)
+            elif isinstance(report, protocol.Done) and report.is_unreadable:
                 self._on_unreadable(session, report)
             else:
                 session.apply(report)

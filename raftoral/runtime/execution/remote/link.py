@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -22,6 +22,7 @@ from raftoral.errors import (
     SessionEnded,
     Unauthenticated,
 )
+from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution.remote import contract_checks, protocol
 from raftoral.runtime.execution.remote.protocol import POOLS
 from raftoral.runtime.execution.remote.taken import TakenJob
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.remote.taker import Taker
 
 log = logging.getLogger("raftoral.remote")
+log.addFilter(escape_record)
 
 REFUSALS: Final = (Forbidden, InvalidInput, LimitExceeded, Unauthenticated)
 """The errors after which repeating a request cannot help."""
@@ -62,6 +64,8 @@ class Link:
         """Whether to end the session once all reports are sent."""
         self._news = protocol.News(0, [], False, [(0, 0), (0, 0)], [])
         self._outbox = protocol.Outbox()
+        self._unacknowledged: deque[tuple[str, str] | None] = deque()
+        """An entry for each report that is queued or in flight: the run and the step if it is an outcome."""
         self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         self._with_items: dict[TakenJob, None] = {}
         self._just_freed = [0, 0]
@@ -100,12 +104,24 @@ class Link:
         del self.taker.links[self.owner]
         for task in self._tasks:
             task.cancel()
+        for step in filter(None, self._unacknowledged):
+            log.warning(
+                "run %s, step %s: its attempt has finished, but the session ended before node %d acknowledged "
+                "the outcome. Unless that has arrived, the attempt counts as interrupted",
+                *step,
+                self.owner,
+            )
         for job in [*self.jobs.values()]:
             job.abandon()
             job.close()
         self.taker.wake()
 
     # -------------------------------------------------------------- called by jobs and the taker
+    @property
+    def has_reported(self) -> bool:
+        """Whether the owner has acknowledged all reports, and no job can be in flight that needs one."""
+        return not (self._unacknowledged or any(self.reserved))
+
     def wake(self) -> None:
         """Check whether an exchange is needed."""
         self._due.set()
@@ -113,6 +129,11 @@ class Link:
     def send(self, report: protocol.Report | protocol.Checked, delay_s: float = 0.0) -> None:
         """Queue a report, and start an exchange within ``delay_s``."""
         self._outbox.add(report)
+        step: tuple[str, str] | None = None
+        if isinstance(report, protocol.Done):
+            context = self.jobs[report.job].attempt.context
+            step = context.run_id, context.path
+        self._unacknowledged.append(step)
         if delay_s:
             self.loop.call_later(delay_s, self.wake)
         else:
@@ -229,6 +250,8 @@ class Link:
                 await self._due.wait()
             self._exchanging_since, state = self.loop.time(), request.state
             response, sent_at = await self._call("exchange", request)
+            for _ in request.reports:
+                self._unacknowledged.popleft()
             if state == "closed":
                 return
             self._exchanging_since = math.inf

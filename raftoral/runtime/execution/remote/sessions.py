@@ -54,9 +54,15 @@ class RemoteJob:
         self.is_abandoned = False
         self.is_awaited = True
         self.parts = {*context.memory.earlier_names()}
+        self.has_new_parts = False
         self.blocked_parts: set[str] = set()
-        self.unreadable_at: frozenset[str] = frozenset()
-        """The keys of the sessions that have returned its attempt, because they cannot read the arguments."""
+        self.refused_by: frozenset[str] = frozenset()
+        """The keys of the sessions that have returned its step, because their code cannot run it."""
+
+    @property
+    def step(self) -> tuple[str, int, str]:
+        """What all attempts of its step at this owner have in common."""
+        return self.request.run_id, self.request.epoch, self.request.path
 
     @property
     def since(self) -> int:
@@ -247,6 +253,7 @@ class Session:
                     "`Attempts` sets it for every remote attempt"
                 )
                 job.parts.add(part)
+                job.has_new_parts = True
                 context.memory.has_resumed |= has_resumed
                 settling = context.memory.settle(part, unpack_trusted(data))
                 settling.add_done_callback(partial(self._on_settled, job, part))
@@ -298,12 +305,16 @@ class Session:
             job.attempt.job = None
             self._sink.report_exit(job.attempt)
 
+    def interrupt(self, job: RemoteJob, cause: str) -> None:
+        """End a job's attempt without an outcome; see `raftoral.owner.interruptions`."""
+        job.attempt.interruption = cause
+        self._end(job, None)
+
     def interrupt_all(self, cause: str) -> None:
         """End all jobs, because the taker no longer runs them."""
         for job in [*self.jobs.values()]:
             if not job.has_ended:
-                job.attempt.interruption = cause
-                self._end(job, None)
+                self.interrupt(job, cause)
             self._exit(job)
 
     def close(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from collections import deque
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftoral.codec import pack, pack_value, unpack_trusted
 from raftoral.errors import Unavailable
+from raftoral.registry.calls import without_advice
 from raftoral.replay.context import Pulse
 from raftoral.replay.effects import Compute, Invocation, RetryPolicy
 from raftoral.replay.effects.compute import Options
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.activities.attempt import Attempt, Outcome
     from raftoral.runtime.execution.remote.link import Link
     from raftoral.values import Value
+
+log = logging.getLogger("raftoral.remote")
 
 ITEMS_DELAY_S: Final = 0.025
 """How long an item waits for others that can share its exchange."""
@@ -185,6 +189,11 @@ class TakenJob:
             self._end(protocol.Interrupted(self.number, "stopped"))
         elif (refusal := attempt.refusal) is not None:
             reason = refusal.reason[:REASON_LENGTH_MAX].encode(errors="replace").decode()
+            log.warning(
+                "run %s: this process returns a step: %s",
+                attempt.context.run_id,
+                without_advice(reason),
+            )
             self._end(protocol.Refused(self.number, reason, refusal.ran))
         elif attempt.is_withdrawn:
             self._end(protocol.Interrupted(self.number, "withdrawn"))

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.remote")
 
 GOODBYE_S: Final = 3.0
-"""How long a stopping taker tries to deliver its last reports."""
+"""How long a stopping taker tries to deliver its last reports, once its grace has ended."""
 
 
 class Taker:
@@ -106,13 +106,13 @@ class Taker:
         self.wake()
 
     async def drain(self, grace_s: float, linger_s: float = math.inf) -> None:
-        """Let the jobs finish within ``grace_s``, interrupt the others, and end all sessions.
+        """Let the jobs finish and report within ``grace_s``, interrupt the others, and end all sessions.
 
         This waits up to ``linger_s`` for code that ignores its interruption, so that no other taker repeats it yet.
         """
         self.stop_taking()
         try:
-            await poll_until(self._withdraw_idle_jobs, grace_s)
+            await poll_until(lambda: self._withdraw_idle_jobs() and self._has_reported(), grace_s)
             for attempt in [job.attempt for job in self.jobs() if not job.attempt.over]:
                 log.warning(
                     "run %s, step %s: %s did not finish within %g s and is interrupted, since %s is stopping",
@@ -143,6 +143,9 @@ class Taker:
         for job in jobs:
             self.attempts.end_if_idle(job.attempt)
         return not jobs
+
+    def _has_reported(self) -> bool:
+        return all(each.has_reported for each in self.links.values())
 
     def close(self) -> None:
         """Abandon all jobs without notifying their owners."""
