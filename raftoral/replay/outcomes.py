@@ -16,6 +16,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay.frames import is_library
+from raftoral.replay.retry_delay import requested_delay
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -50,7 +51,7 @@ _SERVERS: Final = frozenset(
 def outcome_of(error: BaseException) -> str:
     """Return the verdict for an exception, with its causes and group members."""
     verdicts, seen = set[str](), set[int]()
-    stack = [(error, False)]
+    stack, default = [(error, False)], FAILED
     while stack and len(seen) < _ERRORS_MAX:
         current, connecting = stack.pop()
         if id(current) in seen:
@@ -65,11 +66,21 @@ def outcome_of(error: BaseException) -> str:
         if verdict == UNKNOWN:
             return UNKNOWN
         verdicts.add(verdict)
+        if not declared and _asks_for_retry(current, verdict):
+            default = UNREACHED
         stack += [(related, connecting or verdict == UNREACHED) for related in inner]
     if stack:
         return UNKNOWN
     ranked = INDETERMINATE, UNREACHED, INCONCLUSIVE
-    return next((each for each in ranked if each in verdicts), FAILED)
+    return next((each for each in ranked if each in verdicts), default)
+
+
+def _asks_for_retry(error: BaseException, verdict: str) -> bool:
+    """Return whether an exception has a ``retry_after``. Only a positive delay overrules the verdict of its class."""
+    with suppress(Exception):  # Its property raises.
+        if not verdict:
+            return getattr(error, "retry_after", None) is not None
+    return requested_delay(error) > 0
 
 
 def _declared_outcome(error: BaseException) -> str:

@@ -7,8 +7,10 @@ from decimal import Decimal
 
 import pytest
 
-from raftoral import Compute, Registry, WorkflowFailed, activity, current_attempt, workflow
+from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, current_attempt, workflow
 from raftoral.replay.history import ActivityEnded, AttemptFailed
+from raftoral.replay.outcomes import outcome_of
+from raftoral.testing import InTurn, run
 from raftoral.testing.world import World
 
 
@@ -84,3 +86,24 @@ def test_a_delay_beyond_the_deadline_fails_the_step_at_once():
     assert starts == [0]
     with pytest.raises(WorkflowFailed, match="BusyError"):
         world.result()
+
+
+@pytest.mark.parametrize(("delay", "last"), [(9, "free"), (0, "free"), (None, "hold")])
+def test_a_request_to_wait_keeps_the_doubt_about_an_earlier_attempt(delay, last):
+    """The saga asks until the service responds, and then compensates."""
+
+    @workflow("w", version=1)
+    def w():
+        yield from Saga(twice(Compute("seat", "hold")).compensate("free"))
+
+    hold = InTurn(TimeoutError(), BusyError(delay), BusyError(delay), "12A")
+    assert run(w, mocks={"hold": hold, "free": None}).calls[-1][0] == last
+
+
+def test_a_request_to_wait_yields_to_a_lost_response_and_to_a_declared_outcome():
+    """Both say more about the attempt."""
+    error = BusyError(9)
+    error.__cause__ = TimeoutError()
+    assert outcome_of(error) == "unknown"
+    error.outcome = "failed"
+    assert outcome_of(error) == "failed"
