@@ -91,3 +91,19 @@ def test_turns_of_earlier_releases_store_what_those_stored():
     assert queues.session(group.state, "a").lapses_after_s == 12
     group.say("a", lease=62_000)
     assert queues.session(group.state, "a").lapses_after_s == 66
+
+
+@pytest.mark.parametrize("between", [{"rate": 1}, {"concurrency": 0}])
+@pytest.mark.parametrize("cluster_format", [4, 5])
+def test_a_restored_rate_counts_the_earlier_starts(between, cluster_format):
+    """Release 0.5 forgets them, so a cluster that may have such nodes does too."""
+    group = Queues(rate=2)
+    group.cluster_format = cluster_format
+    group.say("a", (1,))
+    group.now += 300
+    group.say("a", (2,), (3,), (4,))
+    group.set(**between)
+    group.set(rate=2)
+    assert (group.held() == [1, 2]) == (cluster_format == 5)
+    if cluster_format == 5:
+        assert [granted_after(group, ms) for ms in (699, 1, 299, 1)] == [[], [3], [], [4]]
