@@ -139,6 +139,8 @@ class Warned:
     run_id: RunId
     text: str
     is_about_length: bool = False
+    detail: str = ""
+    """The part that may quote a value, which ``text`` must not."""
 
 
 @dataclass(frozen=True, slots=True)

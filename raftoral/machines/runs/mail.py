@@ -386,8 +386,8 @@ def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
     if waiting is None or unpack_record(waiting)[0] != command.signal_id:
         return ["ok", "taken"]
     _move_aside(context, run, name, number, command.reason)
-    text = f"signal {name} ({command.signal_id}) is invalid and was set aside: {command.reason}"
-    context.events += [Warned(run.id, text), Signalled(run.id, name)]
+    text = f"signal {name} ({command.signal_id}) is invalid and was set aside"
+    context.events += [Warned(run.id, text, detail=command.reason), Signalled(run.id, name)]
     return ["ok", "aside"]
 
 

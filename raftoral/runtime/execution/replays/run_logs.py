@@ -40,5 +40,10 @@ def write_log(run: Run, cached: CachedRun | None, data: bytes) -> None:
 def write_warning(warning: Warned, cached: CachedRun | None) -> None:
     """Write a warning of the group. A long history needs none if the run's code uses `HistoryIsLong`."""
     replay = None if cached is None else cached.core.replay
-    if not (warning.is_about_length and replay is not None and replay.checks_length):
-        log.warning("run %s: %s", warning.run_id, warning.text, extra={"run": warning.run_id})
+    if warning.is_about_length and replay is not None and replay.checks_length:
+        return
+    # With encryption, `PrivateLogs` hides the last argument of a message that ends with ": %s".
+    message = "run %s: %s: %s" if warning.detail else "run %s: %s%s"
+    log.warning(
+        message, warning.run_id, warning.text, warning.detail, extra={"run": warning.run_id}
+    )
