@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.errors import LimitExceeded
+from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
@@ -40,7 +41,7 @@ def run_unguarded(_run: Run, function: Callable[[], ActivityEnded]) -> ActivityE
 def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeRunner) -> bytes:
     """Return the encoded answer for the wait at ``path``, with its attempted call, compensation and marks.
 
-    Without ``since``, only the end of a step with a mark or an explicit key changes.
+    Without ``since``, only the end of a step with a mark, an explicit key or a trigger changes.
     """
     wait = replay.waits.get(path)
     if not isinstance(wait, WorkWait):
@@ -49,7 +50,12 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
     key = b""
     if options.token and isinstance(wait, ComputeWait) and wait.rules.records_outcomes:
         key = key_of_activity(wait)
-    if not (key or options.any_arguments) and options.undo is None and is_kind(data, ActivityEnded):
+    trigger = replay.trigger_of(path.removeprefix(UNDO)) if UNDO in path else None
+    if (
+        not (key or trigger or options.any_arguments)
+        and options.undo is None
+        and is_kind(data, ActivityEnded)
+    ):
         return data
     event = decode_for_replay(data)
     if isinstance(event, Attempt) and replay.is_editable:
@@ -61,6 +67,8 @@ def with_calls(replay: Replay, path: str, data: bytes, run: Run, run_code: CodeR
             any_arguments=options.any_arguments or event.any_arguments,
             attempted_key=event.attempted_key or key,
         )
+        if trigger and not event.trigger:
+            event = event._replace(trigger=trigger[0], depth=trigger[1])
         if replay.is_editable and options.undo is not None and not event.undo:
             # The result is settled even if this fails. The replay then meets the same error.
             event = run_code(run, partial(_with_compensation, replay, wait, event, data)) or event

@@ -34,7 +34,7 @@ from raftoral.replay.attempt_outcomes import (
     recorded_outcome,
     step_outcomes,
 )
-from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.effects.sagas import OUTCOME, REUSED, UNDO
 from raftoral.replay.failures import outcome_of_failure
 from raftoral.replay.history import (
     ActivityEnded,
@@ -136,6 +136,14 @@ def is_completed(reader: Reader, run: Run, path: str) -> bool:
     return isinstance(end, ActivityEnded) and end.ok
 
 
+def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
+    """Drop the reusable compensation of a step that was executed again, and return whether it had one."""
+    if not is_completed(context.txn, run, UNDO + path):
+        return False
+    put(context, run, UNDO + path, ReusableStep(b"", 0, run.generation, renewal=run.generation))
+    return True
+
+
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
     """Return the call that a step made before the retry; empty if there is no record."""
     record = None if run.keys == run.generation else find(reader, run.id, path)
@@ -159,7 +167,11 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
 
 
 def is_pinned(reader: Reader, run: Run, path: str) -> bool:
-    """Return whether a retry has pinned a step."""
+    """Return whether a step keeps its earlier end even if its call changes, as every reused compensation does."""
+    return path.startswith(UNDO) or _has_pin(reader, run, path)
+
+
+def _has_pin(reader: Reader, run: Run, path: str) -> bool:
     return reader.get(keyspace.pinned_step_key(run.id, path)) is not None
 
 
@@ -175,7 +187,7 @@ def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut:
     for path in sorted({*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}):
         txn.delete(keyspace.pinned_step_key(run.id, path))
         for resolution in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
-            if is_pinned(txn, run, resolution):
+            if _has_pin(txn, run, resolution):
                 txn.delete(keyspace.pinned_step_key(run.id, resolution))
                 txn.delete(keyspace.dropped_step_key(run.id, resolution))
     for path in sorted(cut.pinned):
@@ -310,7 +322,8 @@ def record_dropped(
                 else:
                     is_marked = event.any_arguments
                     keys = key_generation(context.txn, run, path, call, is_marked=is_marked)
-                    answer = encode(event, floats=True) if is_reusable else b""
+                    end = event._replace(trigger=REUSED) if event.trigger else event
+                    answer = encode(end, floats=True) if is_reusable else b""
                     renewal = _renewal(context.txn, run, path)
                     outcome = "" if is_reusable else effects.get(path, "")
                     record = ReusableStep(

@@ -73,13 +73,13 @@ class Options(NamedTuple):
 class Cut(NamedTuple):
     """The positions in a history that a retry keeps, and those that it drops.
 
-    - ``undone``: the steps that were compensated.
+    - ``undone``: the steps that were compensated, and are repeated.
     - ``retries_compensations``: the retry only repeats failed compensations, and keeps every event.
 
     A retry before cluster format 3 sets none of the other fields:
 
     - ``causes``: the positions of the events that caused the run's end.
-    - ``handled``: the steps whose failures the code handled. They are not attempted again.
+    - ``handled``: the steps whose failures the code handled, and the compensations that stay. None runs again.
     - ``cleanup``: the steps that ran only because the run was ending, or that cleaned up after a step which is
       attempted again, as `releases` do. They are executed again.
     - ``origin``: the position at which the run's end started. The cut is earlier if steps were compensated.

@@ -115,6 +115,8 @@ INTERRUPTIONS = ("cancel", "terminate", "pause", "migrate", "fork", "amend", "cr
 SERVICES_OF = {"work": ("work",), "book": ("book", "unbook"), "lease": ("open", *["close"] * 3)}
 COORDINATED = 1_000_000_000
 """From this seed on, two of three stories also have `tests.harness.runs.coordination`."""
+WITH_BATCHES = COORDINATED + 1_000_000
+"""From this seed on, stories may have `_add_batch`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -129,6 +131,8 @@ def generate(seed, without=()):
     _add_items(story, Random(f"items {seed}"))
     _add_slow_losers(story, Random(f"losers {seed}"))
     _add_reuse(story)
+    if seed >= WITH_BATCHES:
+        _add_batch(story, Random(f"batch {seed}"))
     if seed >= COORDINATED and seed % 3:
         add_coordination(story, Random(f"coordination {seed}"))
     return story
@@ -173,6 +177,21 @@ def _add_failing_sagas(story, random):
         generation.append(["work", "work0", {"script": ["no"] * random.randint(1, 2)}])
         retry = {"do": "retry", "gap": 8, "patient": True}
         story["actions"] += [retry, {**retry}]
+
+
+def _add_batch(story, random):
+    """Start some stories that have a retry with two branches of sagas, of which one fails."""
+
+    def branch(n, script):
+        book = ["book", f"book{n}", {"takes": random.choice(SPANS)}]
+        work = ["work", f"work{n}", {"takes": random.choice(SPANS), "script": script}]
+        saga = ["regret", f"regret{n}", {}, book, work]
+        return ["steps", f"steps{n}", {}, saga, ["work", f"work{n + 1}", {}]]
+
+    if any(each["do"] == "retry" for each in story["actions"]) and random.random() < 0.3:
+        branches = branch(950, ["no"] * random.randint(1, 2)), branch(952, [])
+        story["runs"][0]["generations"][0].insert(3, ["parallel", "parallel950", {}, *branches])
+        story["actions"] += [{"do": "retry", "gap": 8, "patient": True} for _ in range(2)]
 
 
 def _add_slow_losers(story, random):

@@ -23,7 +23,7 @@ from raftoral.machines import deduplication, keyspace, outbox, settling
 from raftoral.machines.children import children, earlier_children
 from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
-from raftoral.machines.retry import outcomes
+from raftoral.machines.retry import finished_sagas, outcomes
 from raftoral.machines.runs import deletion, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
@@ -56,7 +56,7 @@ from raftoral.runtime.operations.deletion import Delete
 from raftoral.runtime.operations.schedules import PauseSchedule, ShowSchedule
 from tests.harness.runs import coordination_bugs, regressions
 from tests.harness.runs.checks.resources import LEFT_BOOKED
-from tests.harness.runs.generator import COORDINATED
+from tests.harness.runs.generator import COORDINATED, WITH_BATCHES
 from tests.harness.sim.mutants import Mutant
 from tests.harness.sim.stack.mutants import OWNER_MUTANTS
 
@@ -430,6 +430,8 @@ MUTANTS = (
               runs.Retry, _start_over, "work retry"),
     _bug("accounting/a retry decides a wait differently", "retry: forget how the dropped waits ended",
          outcomes, "record", lambda _: lambda *arguments: arguments[-1], "book0"),
+    _bug("accounting/a retry repeats a finished saga", "retry: repeat the sagas of all branches",
+         finished_sagas, "keep", lambda _: lambda *given: given[-1], "parallel950")._replace(first=WITH_BATCHES),
     _bug("accounting/an outcome denies a step's work", "take an interrupted attempt for one that never started",
          endings, "outcome_of_interruption", _returning(AttemptOutcome.NOT_STARTED), "work takes race"),
     _bug("accounting/a completed run has bypassed work", "retry: guess the causes, as without a cut",

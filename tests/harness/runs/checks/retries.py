@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 
 from raftoral.replay import history as h
@@ -10,6 +11,8 @@ from tests.harness.runs.story import trees, walk
 
 CHOICES = ("try", "save", "race", "parallel", "each", "tolerate", "enough")
 """The kinds of tree that can continue although a part has failed or is stopped by a bug."""
+IN_BRANCH = re.compile(r"(?P<branch>(?P<group>(parallel|each|tolerate)\d+[\[/])[^/]+/)book\d+")
+"""The path of a booking in a branch of an outermost group."""
 
 
 def _retries(record):
@@ -143,4 +146,40 @@ def retries_take_the_same_path(record):
                 yield "accounting/a retry decides a wait differently", detail
 
 
-LAWS = (retries_take_the_same_path,)
+def _finished_bookings(events):
+    """Yield the bookings that a branch gave back before it did more work, with trouble only in its siblings."""
+    for end in events:
+        found = isinstance(end, h.ActivityEnded) and IN_BRANCH.fullmatch(end.path)
+        if not (found and end.ok):
+            continue
+        group, branch = found["group"], found["branch"]
+        is_undone = False
+        for event in events:
+            path = getattr(event, "path", "")
+            step = path.removeprefix("undo/")
+            if step.startswith(group) and not step.startswith(branch):
+                continue
+            is_stop = isinstance(event, h.CancelRequested | h.ChildAbandoned | h.StepSkipped)
+            is_whole = getattr(event, "ok", True) and not getattr(event, "partial", False)
+            is_other_booking = "book" in step and step != end.path
+            if is_stop or is_other_booking or not is_whole:
+                break
+            if isinstance(event, h.ActivityEnded):
+                is_undone |= path == f"undo/{end.path}"
+                if is_undone and path.startswith(f"{branch}work") and not event.cleanup:
+                    yield end
+                    break
+
+
+def retries_keep_finished_sagas(record):
+    """A retry for the failure of one branch does not book again what another has finished with."""
+    for run, old, new in _retries(record):
+        if not getattr(old[-1], "causes", None) or has_other_code(record, run, old):
+            continue
+        ends = {each.path: each for each in new if isinstance(each, h.ActivityEnded)}
+        for end in _finished_bookings(old):
+            if ends.get(end.path, end).value != end.value:
+                yield "accounting/a retry repeats a finished saga", f"{run} {end.path}"
+
+
+LAWS = (retries_take_the_same_path, retries_keep_finished_sagas)

@@ -1,0 +1,75 @@
+"""Find the compensated steps that a retry does not repeat, because their compensation is unrelated to the run's end.
+
+A cut is one position for all branches, so it also drops the sagas that other branches finished meanwhile. Such a step
+keeps its result only together with its compensation. The branch must therefore reach that compensation as it did
+before: nothing that leads to it may run again.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.machines.retry.lanes import Lane, following, preceding
+from raftoral.machines.retry.steps import is_cancellation, is_failure, path_of
+from raftoral.machines.retry.truncation import is_code_failure
+from raftoral.replay.attempt_outcomes import has_whole_result
+from raftoral.replay.effects.sagas import BY_REQUEST, REUSED, UNDO
+from raftoral.replay.history import ActivityEnded
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from raftoral.machines.retry.truncation import Cut
+    from raftoral.replay.history import Event
+
+
+def keep(events: Sequence[Event], lanes: Sequence[Lane], work: Collection[int], cut: Cut) -> Cut:
+    """Return a cut that reuses these steps and their compensations. ``work`` holds the positions of lasting work."""
+    if not cut.undone:
+        return cut
+    lanes = [*lanes]
+    ends = {
+        end.path: (at, end) for at in cut.dropped if isinstance(end := events[at], ActivityEnded)
+    }
+    last_work = {lanes[at][:n]: at for at in sorted(work) for n in range(2, len(lanes[at]) + 1, 2)}
+    # The positions of the compensations by step, and the steps after which their branch may have failed at once.
+    finished, trailing = dict[str, int](), set[str]()
+    for path in {*cut.undone} - {*cut.cleanup}:
+        if path not in ends or UNDO + path not in ends:
+            continue
+        (done_at, step), (at, undo) = ends[path], ends[UNDO + path]
+        if not (undo.trigger and undo.ok and has_whole_result(step)):
+            continue
+        lanes[at] = lanes[done_at][: 2 * undo.depth]
+        worked_at = last_work.get(lanes[at], 0)
+        if undo.trigger == REUSED or worked_at > (done_at if undo.trigger == BY_REQUEST else at):
+            finished[path] = at
+            if worked_at < at:
+                trailing.add(path)
+    if is_code_failure(events, cut) and finished.keys() == {*cut.undone}:
+        # Nothing else could change the end, so the code may have compensated in order to fail.
+        finished = {path: at for path, at in finished.items() if path not in trailing}
+    while finished:
+        narrow = cut._replace(undone={*cut.undone} - finished.keys())
+        repeated = {at for at in cut.dropped if _runs_again(events[at], narrow)}
+        affected = following(lanes, {*cut.causes, *repeated})
+        if affected.isdisjoint(finished.values()):
+            leading = preceding(lanes, {*finished.values()})
+            steps = (at for at in leading if lanes[at])
+            return narrow._replace(
+                handled={*cut.handled, *(UNDO + path for path in finished)},
+                ordinary={*cut.ordinary, *steps},
+            )
+        finished = {path: at for path, at in finished.items() if at not in affected}
+    return cut
+
+
+def _runs_again(event: Event, cut: Cut) -> bool:
+    path = path_of(event)
+    if path in cut.undone or path in cut.cleanup:
+        return True
+    if path in cut.handled or path.startswith(UNDO):
+        return False
+    if isinstance(event, ActivityEnded):
+        return not has_whole_result(event)
+    return is_failure(event) or is_cancellation(event)

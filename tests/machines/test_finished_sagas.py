@@ -1,0 +1,120 @@
+"""A retry leaves alone the sagas that other branches have finished."""
+
+import pytest
+
+from raftoral import ForEach, Parallel, Saga, Sleep, WorkflowFailed, undo_now
+from tests.machines.test_retry_safety import Shipping, either, packed, step
+
+
+def lift(crate="", *, then=undo_now):
+    """Rent a crane for one lift."""
+    crane = yield from step("rent", crate).compensate("serve", "return")
+    yield from step("lift", crane)
+    yield from then()
+
+
+def load():
+    """Continue after the saga."""
+    yield from Saga(lift())
+    yield from step("seal")
+
+
+def refuse():
+    """Fail without a step."""
+    yield from ()
+    raise WorkflowFailed("TooHeavy")
+
+
+def with_two_cranes():
+    """Compensate the steps of an inner group."""
+    rent = step("rent").compensate("serve", "return")
+    yield from step("lift", (yield from ForEach("cranes", "ab", lambda _: rent)))
+    yield from undo_now()
+
+
+def beside_customs(branch, limit=2):
+    """Return a workflow whose first branch fails before ``branch`` has done anything."""
+
+    def body():
+        group = Parallel("port", step("customs"), branch()).limit(limit)
+        (yield from group.tolerate()).raise_first()
+
+    return body
+
+
+@pytest.mark.parametrize(
+    ("branch", "down", "limit"),
+    [
+        (load, "", 2),
+        (load, "", 1),
+        (lambda: Saga(lift()), "", 2),
+        (lambda: Saga(with_two_cranes()), "", 2),
+        (lambda: either(Saga(lift()), step("carry")), "lift", 2),
+        (lambda: either(Saga(lift(then=refuse)), step("carry")), "", 2),
+    ],
+)
+def test_a_finished_branch_stays_finished(branch, down, limit):
+    """That holds in later retries too."""
+    run = Shipping(beside_customs(branch, limit), f"customs {down}")
+    assert run.retry("customs") == ("failed", "")
+    assert run.retry() == ("completed", "customs")
+
+
+def test_a_branch_that_failed_after_its_saga_continues_there():
+    """It would do the same without a sibling."""
+    status, work = Shipping(beside_customs(load), "customs seal").retry()
+    assert (status, sorted(work.split())) == ("completed", ["customs", "seal"])
+
+
+@pytest.mark.parametrize(("pause", "again"), [("0s", []), ("1h", ["lift", "rent", "return"])])
+def test_a_cancelled_branch_repeats_only_a_saga_that_was_interrupted(pause, again):
+    """The sibling's saga moves the cut before both."""
+
+    def then():
+        yield from Sleep(pause)
+        yield from undo_now()
+
+    def branch():
+        yield from Saga(lift(then=then))
+        yield from Sleep("1h")
+
+    def body():
+        yield from Parallel("port", packed(lambda _: Sleep("1m"))(), branch())
+
+    status, work = Shipping(body, "bill").retry()
+    assert (status, sorted(work.split())) == ("completed", sorted(["pack", "bill", *again]))
+
+
+def test_a_saga_is_repeated_if_a_step_in_it_or_before_it_runs_again():
+    """That work may need the crane."""
+    run = Shipping(beside_customs(load), "lift")
+    assert run.retry() == ("completed", "rent lift return seal")
+    run = Shipping(packed(lambda _: beside_customs(load)()), "bill")
+    assert run.retry() == ("completed", "pack rent lift return bill")
+
+
+def test_a_branch_that_compensated_in_order_to_fail_is_repeated():
+    """Another crane may succeed."""
+
+    def branch():
+        yield from Saga(lift())
+        yield from refuse()
+
+    assert Shipping(beside_customs(branch), "").retry() == ("failed", "rent lift return")
+
+
+def test_a_step_whose_call_a_sibling_changes_is_compensated_again():
+    """The call of its compensation is the same as before."""
+
+    def body():
+        cleared = []
+
+        def clear():
+            cleared.append((yield from step("customs")))
+
+        def branch():
+            yield from Saga(lift(len(cleared)))
+
+        (yield from Parallel("port", clear(), branch()).limit(1).tolerate()).raise_first()
+
+    assert Shipping(body, "customs").retry() == ("completed", "customs rent lift return")
