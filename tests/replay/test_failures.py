@@ -104,7 +104,8 @@ def test_each_declared_field_that_can_be_stored_is_kept() -> None:
         "code": 429,
         "retry_after": 1.5,
         RETRY_AFTER: 1500,
-    }  # The owner removes the last.
+        "outcome": "unreached",
+    }  # The owner removes the last two.
     assert failure.message.startswith("slow down (field `response` is left out")
     assert "field `body` is left out" in failure.message
 
