@@ -80,7 +80,7 @@ class OverdueDates:
     ) -> bool:
         """Note the backlog of a date, and return whether all ``unread`` messages came after it."""
         key, timer = (run.id, run.started_at, date), (run.generation, path)
-        backlog = self._backlogs[key] = self._backlogs.pop(key, None) or _Backlog(timer, {})
+        backlog = self._backlogs[key] = self._backlogs.pop(key, _Backlog(timer, {}))
         if len(self._backlogs) > DATES_MAX:
             del self._backlogs[next(iter(self._backlogs))]
         for name, numbers in unread.items():

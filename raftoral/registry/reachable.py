@@ -132,6 +132,8 @@ class _Walk:
                     self._call_all(node)  # Its code can run without being named.
                 _forget(node, frame)
                 return False
+            case _:
+                pass
         _forget(node, frame)
         return self._compound(node, frame)
 
@@ -171,6 +173,8 @@ class _Walk:
             case ast.MatchOr(patterns):
                 results = [self._matches(each, subject, frame) for each in patterns]
                 return None if None in results else any(results)
+            case _:
+                pass
         return None
 
     # -------------------------------------------------------------- expressions
@@ -214,6 +218,8 @@ class _Walk:
                 return self._value(yes if value else no, frame)
             case ast.Lambda() | ast.GeneratorExp():  # They run later.
                 frame = frame._replace(variables=self._closure(frame.function, frame))
+            case _:
+                pass
         self._children(node, frame)
         return UNKNOWN
 
