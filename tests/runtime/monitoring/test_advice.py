@@ -49,7 +49,7 @@ def test_a_scrape_is_incomplete_while_nobody_counts_a_group(monkeypatch, leader,
         "_cache_metrics",
         "_background_metrics",
     ):
-        monkeypatch.setattr(metrics, name, lambda _engine: [])
+        monkeypatch.setattr(metrics, name, lambda *_: [])
     engine = SimpleNamespace(
         node=1,
         host=SimpleNamespace(groups={1: SimpleNamespace(leader=leader, is_active_leader=False)}),
