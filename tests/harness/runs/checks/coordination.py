@@ -265,13 +265,18 @@ def results_skip_no_generation(record):
 
 
 def asks_take_effect_once(record):
-    """Through all retries, a step delivers a second message only after the first was refused or compensated."""
+    """Through all retries, a step delivers a second message only after the first was refused or compensated.
+
+    A retry with new keys also replaces one whose step had failed. Later histories may keep its `RunAsked`.
+    """
     whole = dict(whole_runs(record))
     for run in whole:
-        standing = {}
+        standing, replaceable = {}, set()
         for history in record.histories[run] if not record.replacements(run) else ():
             start = history.events[0].generation
-            for ask in history.of(h.RunAsked):
+            ended = [*_ended_asks([history])]
+            replaceable -= {ask.id for ask, end in ended if end.ok}
+            for ask in (each for each in history.of(h.RunAsked) if each.id not in replaceable):
                 is_judged = ask.target in whole and not record.replacements(ask.target)
                 if is_judged and not ask.path.startswith("undo/") and _has_effect(record, ask):
                     step = start, ask.path, ask.target
@@ -280,6 +285,7 @@ def asks_take_effect_once(record):
             undone = _compensated(history)
             if any("new_keys" in each.action for each in record.inherited(run, "retry")):
                 undone |= {each.path for each in history.of(h.AskEnded) if not each.ok}
+                replaceable |= {ask.id for ask, end in ended if not end.ok}
             standing = {step: each for step, each in standing.items() if step[1] not in undone}
 
 
