@@ -76,6 +76,7 @@ class EditingPlayer(Player):
         self._releases = Random(dumps(story))
         self.workflows[1] = RELEASES[0]
         self.second_version = SECOND_VERSION
+        self.record.is_editable = True
 
     def definition(self, workflow):
         """Return what is deployed for a workflow. The catalog keeps the first code of a version."""

@@ -39,6 +39,7 @@ from raftoral import (
     scope,
     undo_now,
 )
+from tests.harness.runs.reading import booking_key
 
 FLOW = "flow"
 FIRST_RETRY_S = 0.3
@@ -116,15 +117,23 @@ def _work(name, options, _parts, version):
 
 
 def _book(name, options, _parts, _version):
-    """A step with a compensation: one with the options ``undo``, or one that is refused ``refusals`` times."""
+    """A step with a compensation: one with the options ``undo``, or one that is refused ``refusals`` times.
+
+    Code that ``mutates`` then changes the result, and an argument of the compensation.
+    """
+    extra = {"notes": []} if options.get("mutates") else {}
     step = _step(name, "book", {key: options[key] for key in options if key != "undo_edit"})
     if "undo" in options:
-        undo = options["undo"] | options.get("undo_edit", {})
+        undo = options["undo"] | options.get("undo_edit", {}) | extra
         step = step.undone_by(lambda key: _step(None, "unbook", {**undo, "of": key}))
     else:
         script = {"script": ["busy"] * options.get("refusals", 0)}
-        step = step.compensate("service.unbook", script, booking=RESULT)
-    return [(yield from step)]
+        step = step.compensate("service.unbook", script | extra, booking=RESULT)
+    result = yield from step
+    if options.get("mutates"):
+        result["notes"].append("changed")
+        extra["notes"].append("changed")
+    return [booking_key(result)]
 
 
 def _lease(name, options, parts, version):

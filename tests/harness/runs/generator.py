@@ -12,6 +12,7 @@ from typing import get_args
 
 from raftoral.runtime.views import Overlap, Policy
 from tests.harness.runs.coordination import add_coordination
+from tests.harness.runs.hazards import add_hazards
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
 
@@ -117,6 +118,8 @@ COORDINATED = 1_000_000_000
 """From this seed on, two of three stories also have `tests.harness.runs.coordination`."""
 WITH_BATCHES = COORDINATED + 1_000_000
 """From this seed on, stories may have `_add_batch`."""
+WITH_HAZARDS = 3_000_000_000
+"""From this seed on, stories may have `tests.harness.runs.hazards`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -135,6 +138,8 @@ def generate(seed, without=()):
         _add_batch(story, Random(f"batch {seed}"))
     if seed >= COORDINATED and seed % 3:
         add_coordination(story, Random(f"coordination {seed}"))
+    if seed >= WITH_HAZARDS:
+        add_hazards(story, Random(f"hazards {seed}"))
     return story
 
 

@@ -103,6 +103,7 @@ def as_rwf(story):
             tree[:2] = "steps", tree[1].replace("save", "steps")
         options.pop("booked", None)
         options.pop("forgets", None)
+        options.pop("mutates", None)
         options.pop("priority", None)
         options.get("undo", {}).pop("priority", None)
         if kind == "race":

@@ -29,6 +29,11 @@ def outcome_unknown(failure):
     return name in _NO_RESPONSE or details.get("outcome") == "unknown"
 
 
+def booking_key(result):
+    """Return the key in the result of a booking, which is a dict for code that ``mutates`` it."""
+    return result.get("key") if isinstance(result, dict) else result
+
+
 def is_unstarted(view):
     """Return whether a run only records that its start was refused."""
     return not view.epoch and view.error is not None and view.error.name == "StartRefused"

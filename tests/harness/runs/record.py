@@ -113,6 +113,8 @@ class Record:
     """The schedule, just before it was dropped."""
     in_order: bool = True
     """Whether calls that overlap reach the log in the order of their starts, as they do through a single node."""
+    is_editable: bool = False
+    """Whether version 1 has ``since``. Version 2 never has."""
     calm_at: int = NEVER
     ended_at: int = NEVER
     views: dict[str, RunView] = field(default_factory=dict)
@@ -145,6 +147,15 @@ class Record:
     def inherited(self, run, *actions):
         """Like `accepted`, for a run and its ancestors."""
         return [each for each in self.accepted(None, *actions) if is_within(run, each.run)]
+
+    def has_since(self, run):
+        """Return whether all code that has executed a run is known to have ``since``."""
+        if not self.is_editable or run not in self.views or self.accepted(run, "migrate"):
+            return False
+        histories = self.histories[run] + [each for of, each in self.exported if of == run]
+        return self.views[run].version == 1 and all(
+            each.events and each.events[0].version == 1 for each in histories
+        )
 
     def with_start(self, run):
         """Return the callers' messages with start that may have reached a run. An update may be refused afterwards."""

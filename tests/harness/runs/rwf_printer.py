@@ -20,6 +20,7 @@ UNSAYABLE = {
     "booked": "a service gets its options as constant text, so no result is added to them",
     "later": "a wait that responds later has no check, so it accepts unwelcome updates too",
     "forgets": "the compiler requires an `answer` on each path",
+    "mutates": "values are immutable",
     "priority": "`limit` has no priority",
     "race.limit": "all arms of a `race` start together",
 }

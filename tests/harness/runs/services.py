@@ -14,6 +14,8 @@ The options of a step say how its service behaves:
     The activity remembers a part: the ``same`` in each attempt, a ``fresh`` one, or one that is too ``big``.
 ``large``
     The activity returns the `cargo` of that number, which a Python workflow also passes to it.
+``mutates``
+    The activity returns its key in a dict, with an empty list of ``notes``.
 ``emits``
     The activity emits a `Word` when it starts, in its part, and before it responds.
 """
@@ -28,6 +30,7 @@ from typing import Any, NamedTuple
 
 from raftoral import WorkflowFailed, activity, current_attempt, emit, remember
 from tests.harness.runs.flows import cargo
+from tests.harness.runs.reading import booking_key
 
 SERVICES = ("work", "book", "unbook", "open", "close")
 SECRET = "secret-"
@@ -72,6 +75,8 @@ class Call:
     """Its position among all calls."""
     generation: int = 0
     """The generation in its idempotency key, which a retry may keep."""
+    booking: Any = None
+    """The result of the step that it has compensated."""
 
     @property
     def seconds(self):
@@ -224,7 +229,8 @@ class Services:
                 self.booked.setdefault(call.key, call.run)
             case "unbook":
                 release = Release(call.run, call.key, self._now())
-                self.released[booking or call.options["of"]].append(release)
+                call.booking = booking or call.options["of"]
+                self.released[booking_key(call.booking)].append(release)
             case "open":
                 self.leases[call.run, call.path.removesuffix("-open")] = True
 
@@ -239,4 +245,4 @@ class Services:
             return TOO_BIG
         if "large" in call.options:
             return call.options.get("cargo") or cargo(call.options["large"])
-        return call.key
+        return {"key": call.key, "notes": []} if call.options.get("mutates") else call.key

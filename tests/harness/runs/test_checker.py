@@ -17,7 +17,7 @@ from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
 from tests.harness.runs.generator import COORDINATED
 from tests.harness.runs.mutants import MUTANTS
-from tests.harness.runs.player import play
+from tests.harness.runs.places import PLACES
 from tests.harness.runs.surface import surface
 from tests.harness.sim.mutants import planted
 
@@ -28,7 +28,10 @@ MORE_SEEDS = [seed for n in range(400) for seed in (300 + n, COORDINATED + 30 + 
 REGRESSIONS = [
     *map(json.loads, Path(__file__).with_name("regressions.jsonl").read_text().splitlines())
 ]
-"""Each has a ``name``, the ``story`` and the ``law`` that it broke. One that is ``open`` still breaks it."""
+"""Each has a ``name``, the ``story`` and the ``law`` that it broke. One that is ``open`` still breaks it.
+
+It may name its ``place``, and a ``mutant`` that restores the fault.
+"""
 
 EXEMPT = {
     "AccessCalls": "tokens and certificates decide who may call, and change no run; see tests/api",
@@ -106,14 +109,28 @@ def test_no_exemption_is_stale(totals):
         assert not below & totals.used.keys(), f"{name} is used"
 
 
+def _play(regression):
+    return PLACES[regression.get("place", "node")](regression["story"])
+
+
 @pytest.mark.parametrize("regression", REGRESSIONS, ids=lambda each: each["name"])
 def test_a_story_that_broke_a_law_keeps_all_laws(regression):
     """A fault that was fixed stays fixed, and one that is fixed is no longer listed as open."""
-    record = play(regression["story"])
+    record = _play(regression)
     if regression.get("open"):
         assert regression["law"] in record.laws, "the fault is fixed: delete its `open`"
     else:
         assert record.violations == []
+
+
+@pytest.mark.parametrize(
+    "regression", [each for each in REGRESSIONS if "mutant" in each], ids=lambda each: each["name"]
+)
+def test_a_story_catches_its_mutant(regression):
+    """The story still reaches the fault, and the law still sees it."""
+    (bug,) = [each for each in MUTANTS if each.mutant.name == regression["mutant"]]
+    with planted(bug.mutant):
+        assert regression["law"] in _play(regression).laws
 
 
 def _law_patterns(function, constants):

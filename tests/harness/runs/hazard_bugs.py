@@ -1,0 +1,21 @@
+"""Bugs that only the stories of `tests.harness.runs.hazards` find; see `tests.harness.runs.mutants`."""
+
+from __future__ import annotations
+
+from raftoral.replay import arguments, recorded_calls
+from tests.harness.sim.mutants import Mutant
+
+
+def _no_copy(_right):
+    return lambda value: value
+
+
+# fmt: off
+BUGS = (
+    ("resources/a compensation gets a changed result", "mutates", "node",
+     Mutant("hazard: share a result with its compensation", recorded_calls, "copy_value", _no_copy)),
+    ("resources/a compensation gets changed arguments", "mutates", "edits",
+     Mutant("hazard: share the arguments of a compensation", arguments, "copy_call", _no_copy)),
+)
+"""The law that catches each bug, the words that a story needs for it, its place, and the bug."""
+# fmt: on
