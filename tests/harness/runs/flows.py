@@ -7,6 +7,7 @@ must stay, values that a replay must reproduce (``=...``), and faults that the c
 from __future__ import annotations
 
 from datetime import timedelta
+from itertools import accumulate, chain, count, cycle, islice, repeat
 from typing import Any
 
 from raftoral import (
@@ -47,6 +48,14 @@ ASKED = "-asked"
 """Is in the payloads that runs send. Unlike those of callers, they are not unique."""
 UNDOABLE = " undoable"
 """Marks the payload of an ask that has a compensation."""
+ITERATORS = {
+    "accumulate": lambda: accumulate(repeat(1), initial=0),
+    "chain": lambda: chain([0], range(1, 99)),
+    "count": count,
+    "cycle": lambda: cycle(range(99)),
+    "islice": lambda: islice(count(), 99),
+}
+"""Ways to count from 0 whose state is in no Python object's attributes."""
 
 
 def follow(tree, version):
@@ -241,8 +250,25 @@ def _later(name, options, parts, version):
     return kept
 
 
-def _tally(name, _options, _parts, _version):
+def _tally_by_iterator(name, numbers):
+    """Like `_tally`, but the handler changes nothing except an iterator."""
+
+    def handler(value):
+        response = respond(value)
+        next(numbers)
+        return response
+
+    won = yield from Race(name, Update("t", str, handler), Sleep("6s"))
+    kept = yield from _taken(name, won.value)
+    if won.value is not None and (calls := next(numbers)) != 1:
+        return [f"!the handler of {won.value} counted {calls}"]
+    return kept
+
+
+def _tally(name, options, _parts, _version):
     """An update whose handler changes the workflow's state. It may be refused, so the wait has a limit."""
+    if "iterator" in options:
+        return (yield from _tally_by_iterator(name, ITERATORS[options["iterator"]]()))
     seen = []
 
     def handler(value):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftoral.owner.snapshot import Snapshot
 from raftoral.replay import arguments, recorded_calls
 from tests.harness.sim.mutants import Mutant
 
@@ -10,12 +11,22 @@ def _no_copy(_right):
     return lambda value: value
 
 
+def _skip_iterators(right):
+    def visit(self, variable, item):
+        if type(item).__module__ != "itertools":
+            right(self, variable, item)
+
+    return visit
+
+
 # fmt: off
 BUGS = (
     ("resources/a compensation gets a changed result", "mutates", "node",
      Mutant("hazard: share a result with its compensation", recorded_calls, "copy_value", _no_copy)),
     ("resources/a compensation gets changed arguments", "mutates", "edits",
      Mutant("hazard: share the arguments of a compensation", arguments, "copy_call", _no_copy)),
+    ("accounting/an update handler does not take effect once", 'iterator "t" "crash"', "node",
+     Mutant("hazard: take an iterator for unchanged", Snapshot, "_visit_instance", _skip_iterators)),
 )
 """The law that catches each bug, the words that a story needs for it, its place, and the bug."""
 # fmt: on

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.harness.runs.flows import ITERATORS
 from tests.harness.runs.story import trees
 
 
@@ -12,6 +13,14 @@ def _add_mutations(story, random):
             options["mutates"] = True
 
 
+def _add_iterators(story, random):
+    """Keep the state of half of the update handlers in an iterator."""
+    for kind, _, options, *_ in trees(story):
+        if kind == "tally" and random.random() < 0.5:
+            options["iterator"] = random.choice([*ITERATORS])
+
+
 def add_hazards(story, random):
     """Change a story in place."""
     _add_mutations(story, random)
+    _add_iterators(story, random)
