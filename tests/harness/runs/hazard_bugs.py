@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftoral.machines.retry import doubts
 from raftoral.owner.snapshot import Snapshot
 from raftoral.replay import arguments, recorded_calls
 from tests.harness.sim.mutants import Mutant
@@ -19,6 +20,10 @@ def _skip_iterators(right):
     return visit
 
 
+def _never(_right):
+    return lambda *_: False
+
+
 # fmt: off
 BUGS = (
     ("resources/a compensation gets a changed result", "mutates", "node",
@@ -27,6 +32,8 @@ BUGS = (
      Mutant("hazard: share the arguments of a compensation", arguments, "copy_call", _no_copy)),
     ("accounting/an update handler does not take effect once", 'iterator "t" "crash"', "node",
      Mutant("hazard: take an iterator for unchanged", Snapshot, "_visit_instance", _skip_iterators)),
+    ("accounting/a step in doubt gets another key", "work960", "edits",
+     Mutant("hazard: withhold no step in doubt", doubts, "must_withhold", _never)),
 )
 """The law that catches each bug, the words that a story needs for it, its place, and the bug."""
 # fmt: on

@@ -20,7 +20,29 @@ def _add_iterators(story, random):
             options["iterator"] = random.choice([*ITERATORS])
 
 
+def _has_action(story, do):
+    return any(each["do"] == do for each in story["actions"])
+
+
+def _start_with(story, random, tree):
+    """Start ``r0`` with a tree that fails, and add two retries. `reuse_id` must stay the last action."""
+    story["runs"][0]["generations"][0].insert(3, tree)
+    for _ in range(2):
+        retry = {"do": "retry", "patient": True}
+        retry |= {"new_keys": True} if random.random() < 0.3 else {}
+        story["actions"].insert(random.randrange(len(story["actions"])), retry)
+
+
+def _add_doubt(story, random):
+    """In some stories with a retry, lose the response to a step whose arguments that retry changes."""
+    if _has_action(story, "retry") and random.random() < 0.15:
+        options = {"booked": True, "script": ["lost"], "takes": random.choice((0, 1))}
+        options |= random.choice(({}, {}, {"once": True}, {"own_key": True}))
+        _start_with(story, random, ["work", "work960", options])
+
+
 def add_hazards(story, random):
     """Change a story in place."""
     _add_mutations(story, random)
     _add_iterators(story, random)
+    _add_doubt(story, random)
