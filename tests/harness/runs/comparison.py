@@ -40,7 +40,7 @@ class Step(NamedTuple):
 
 
 def _step(kind, path, outcome=None, *, named=True):
-    names = re.findall(r"[a-z]+\d+(?:[-_](?:open|close|publish|input))?(?=$|#|/)", path)
+    names = re.findall(r"[a-z]+\d+(?:[-_](?:open|close|publish|input|again))?(?=$|#|/)", path)
     name = names[-1].replace("_", "-") if named else ""
     return Step(kind, tuple(_BRANCH.findall(path)), name, outcome)
 

@@ -125,11 +125,26 @@ def _work(name, options, _parts, version):
     return booked
 
 
-def _book(name, options, _parts, _version):
+def _book_twice(name, options, parts, version):
+    """Book under an explicit key, execute the parts, and send the same request from another step."""
+    key = yield from Uuid(f"{name}-key")
+    first, second = (
+        _step(each, "book", {**options, "own_key": key}).idempotency_key(key)
+        for each in (name, f"{name}-again")
+    )
+    booking = yield from first.compensate("service.unbook", {}, booking=RESULT)
+    kept = yield from _steps(name, options, parts, version)
+    yield from second
+    return [booking, *kept]
+
+
+def _book(name, options, parts, version):
     """A step with a compensation: one with the options ``undo``, or one that is refused ``refusals`` times.
 
     Code that ``mutates`` then changes the result, and an argument of the compensation.
     """
+    if options.get("shares_key"):
+        return (yield from _book_twice(name, options, parts, version))
     extra = {"notes": []} if options.get("mutates") else {}
     step = _step(name, "book", {key: options[key] for key in options if key != "undo_edit"})
     if "undo" in options:

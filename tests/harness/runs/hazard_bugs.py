@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftoral.machines.retry import doubts
+from raftoral.machines.retry import doubts, explicit_keys
 from raftoral.owner.snapshot import Snapshot
 from raftoral.replay import arguments, recorded_calls
 from tests.harness.sim.mutants import Mutant
@@ -24,6 +24,10 @@ def _never(_right):
     return lambda *_: False
 
 
+def _renew_by_path(right):
+    return lambda reader, run, path, key, _stored: right(reader, run, path, key, b"")
+
+
 # fmt: off
 BUGS = (
     ("resources/a compensation gets a changed result", "mutates", "node",
@@ -34,6 +38,8 @@ BUGS = (
      Mutant("hazard: take an iterator for unchanged", Snapshot, "_visit_instance", _skip_iterators)),
     ("accounting/a step in doubt gets another key", "work960", "edits",
      Mutant("hazard: withhold no step in doubt", doubts, "must_withhold", _never)),
+    ("accounting/a compensated key is sent again", "shares_key", "node",
+     Mutant("hazard: renew an explicit key only for its step", explicit_keys, "to_send", _renew_by_path)),
 )
 """The law that catches each bug, the words that a story needs for it, its place, and the bug."""
 # fmt: on

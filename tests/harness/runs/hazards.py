@@ -41,8 +41,22 @@ def _add_doubt(story, random):
         _start_with(story, random, ["work", "work960", options])
 
 
+def _add_shared_key(story, random):
+    """In some stories with a retry, fail between or after two steps that have the same explicit key.
+
+    A fork would send that key too, and so share a booking with its source.
+    """
+    if _has_action(story, "retry") and not _has_action(story, "fork") and random.random() < 0.2:
+        book = ["book", "book970", {"shares_key": True, "takes": random.choice((0, 1))}]
+        steps = ["steps", "steps970", {}, book]
+        work = ["work", "work970", {"script": ["no"] * random.randint(1, 2)}]
+        random.choice((book, steps)).append(work)
+        _start_with(story, random, steps)
+
+
 def add_hazards(story, random):
     """Change a story in place."""
     _add_mutations(story, random)
     _add_iterators(story, random)
     _add_doubt(story, random)
+    _add_shared_key(story, random)

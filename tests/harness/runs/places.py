@@ -104,6 +104,7 @@ def as_rwf(story):
         options.pop("booked", None)
         options.pop("forgets", None)
         options.pop("mutates", None)
+        options.pop("shares_key", None)
         options.pop("priority", None)
         options.get("undo", {}).pop("priority", None)
         if kind == "race":

@@ -21,6 +21,7 @@ UNSAYABLE = {
     "later": "a wait that responds later has no check, so it accepts unwelcome updates too",
     "forgets": "the compiler requires an `answer` on each path",
     "mutates": "values are immutable",
+    "shares_key": "the key is a random value, so it is printed as one plain booking",
     "priority": "`limit` has no priority",
     "race.limit": "all arms of a `race` start together",
 }

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 from raftoral.replay import history as h
 from tests.harness.runs.checks.accounting import whole_runs
+from tests.harness.runs.reading import booking_key
 
 
 def _key_changes(record, run):
@@ -47,4 +48,14 @@ def steps_in_doubt_keep_their_keys(record):
                 yield "accounting/a step in doubt gets another key", f"{one.key}, then {other.key}"
 
 
-LAWS = (steps_in_doubt_keep_their_keys,)
+def compensated_keys_are_not_sent_again(record):
+    """No step of a run sends an explicit key whose booking that run has released."""
+    released = set()
+    for call in record.services.calls:
+        if call.booking is not None:
+            released.add((call.run, booking_key(call.booking)))
+        elif "own_key" in call.options and (call.run, call.key) in released:
+            yield "accounting/a compensated key is sent again", f"{call.run} {call.path} {call.key}"
+
+
+LAWS = (steps_in_doubt_keep_their_keys, compensated_keys_are_not_sent_again)
