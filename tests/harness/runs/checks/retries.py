@@ -161,7 +161,7 @@ def _finished_bookings(events):
                 continue
             is_stop = isinstance(event, h.CancelRequested | h.ChildAbandoned | h.StepSkipped)
             is_whole = getattr(event, "ok", True) and not getattr(event, "partial", False)
-            is_other_booking = "book" in step and step != end.path
+            is_other_booking = ("book" in step or step.endswith("-input")) and step != end.path
             if is_stop or is_other_booking or not is_whole:
                 break
             if isinstance(event, h.ActivityEnded):
