@@ -2,13 +2,17 @@
 
 import asyncio
 import contextvars
+import inspect
 import threading
+import time
 
 import pytest
 
+from raftoral import Registry
 from raftoral.errors import NodeStopped
 from raftoral.runtime.execution.thread_bridge import Bridge
 from raftoral.runtime.execution.threads import loop_in_thread
+from raftoral.runtime.node import Node
 
 who = contextvars.ContextVar("who", default="none")
 
@@ -84,3 +88,21 @@ def test_the_response_of_the_last_turn_arrives():
             await bridge.call(where(1))
 
     asyncio.run(main())
+
+
+def test_a_cancelled_start_leaves_no_call_that_never_ran():
+    """The node's loop gets the call and its stop in one iteration."""
+    calls = []
+
+    class Busy(Node):
+        def _create_engine(self, *args):
+            is_busy = threading.Event()
+            self._loop.call_soon_threadsafe(lambda: (is_busy.set(), time.sleep(0.1)))
+            is_busy.wait()
+            asyncio.current_task().cancel()
+            calls.append(super()._create_engine(*args))
+            return calls[0]
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(Busy(Registry()).start())
+    assert inspect.getcoroutinestate(calls[0]) == inspect.CORO_CLOSED
