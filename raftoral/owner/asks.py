@@ -97,7 +97,7 @@ def _decide_unsent(core: RunOwner, reader: Reader, wait: AskWait, stored_call: b
     if is_update and reuse.other_call_in_doubt(reader, run, path, stored_call):
         text = (
             f"the retry has changed the update of step `{path}`, and the earlier one may have done its work, so "
-            "nothing was sent; check the earlier one at its target, then `raftoral retry --new-key` sends the new one"
+            "nothing was sent; check the earlier one at its target, then `raftoral retry RUN --new-key` sends this one"
         )
         return _end(wait, ["Unanswered", text, {}], AttemptOutcome.PARTIAL.value)
     request = decode(wait.request)

@@ -19,7 +19,7 @@ MIB: Final = 1024 * 1024
 GIB: Final = 1024 * MIB
 
 FREE_SPACE_ADVICE: Final = (
-    "Delete ended runs, for example with `raftoral bulk delete --where 'ended < \"YYYY-MM-DD\"'`, "
+    "Delete ended runs, for example with `raftoral bulk delete --where 'age > 1d'`, "
     "or free other space on the disk"
 )
 

@@ -49,7 +49,7 @@ def withheld_event(wait: ComputeWait) -> ActivityEnded:
     """Return the event that ends a withheld step."""
     message = (
         f"step `{wait.path}` may have done its work before the retry, and would now get another idempotency key, so "
-        "it was not attempted; check the earlier call at its service, then `raftoral retry --new-key` attempts it"
+        "it was not attempted; check the earlier call at its service, then `raftoral retry RUN --new-key` attempts it"
     )
     name = "Cancelled" if wait.cancelling else UNKNOWN
     failure: Failure = [name, message, {"outcome": "unknown"}]
