@@ -20,7 +20,7 @@ from raftoral.replay import history as h
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.handlers import StaleReplay
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.recorded_calls import as_called, has_activity
+from raftoral.replay.recorded_calls import as_called, has_activity, key_of_activity
 from raftoral.replay.rules import CURRENT, rules_of
 from raftoral.replay.waits import (
     AskWait,
@@ -379,6 +379,8 @@ class ForkRun:
             case h.SignalReceived(), SignalWait():
                 self.add(event._replace(path=wait.path))
             case h.ActivityEnded(), ComputeWait():
+                if getattr(entry.event, "attempted_key", b""):
+                    event = event._replace(attempted_key=key_of_activity(wait))
                 self.add(event._replace(attempts=max(event.attempts, wait.attempt)))
             case _:
                 self.add(event)
