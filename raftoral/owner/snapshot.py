@@ -39,7 +39,6 @@ from types import (
     ModuleType,
 )
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
-from zoneinfo import ZoneInfo
 
 from raftoral.owner.layouts import is_global_class, is_immutable_class, native_base, slot_names
 from raftoral.replay.effects import Cell
@@ -52,7 +51,7 @@ _IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, complex, str,
 _CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 
 _CONSTANT_BASES: Final = _IMMUTABLE_TYPES | {
-    object, Decimal, date, datetime, time, timedelta, timezone, ZoneInfo, Pattern, MethodDescriptorType,
+    object, Decimal, date, datetime, time, timedelta, timezone, Pattern, MethodDescriptorType,
 }  # fmt: skip
 """Native bases whose instances can change only in their attributes."""
 
@@ -231,7 +230,9 @@ class Snapshot:
         kind: type = type(item)
         if not is_immutable_class(kind):
             self._visit_attribute(variable, item, "__class__")
-        if (base := native_base(kind)) not in _CONSTANT_BASES:
+        base = native_base(kind)
+        # `ZoneInfo` is constant too, and importing it would slow down every start.
+        if base not in _CONSTANT_BASES and base.__module__ != "zoneinfo":
             has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
             self.is_complete &= (
                 has_position or base in _READABLE_BASES or base.__module__ == "_random"
