@@ -16,9 +16,14 @@ from tests.harness.bench.processes import Cluster
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
 
-def _start(cluster: Cluster, run_id: str, turns: int, member: int = 0) -> None:
-    body = {"name": "bench.long", "input": {"turns": turns}, "id": run_id}
+def _start(cluster: Cluster, run_id: str, turns: int, member: int = 0, gated: bool = False) -> None:
+    body = {"name": "bench.long", "input": {"turns": turns, "gated": gated}, "id": run_id}
     cluster.post(cluster.members[member], "/v1/runs", body)
+
+
+def _finish(cluster: Cluster, member: int, run_id: str) -> Any:
+    cluster.post(cluster.members[member], f"/v1/runs/{run_id}/signals/finish", {"payload": True})
+    return _wait(cluster, member, run_id)
 
 
 def _wait(cluster: Cluster, member: int, run_id: str, seconds: float = 60) -> Any:
@@ -58,12 +63,12 @@ def test_a_killed_owner_is_replaced_and_the_result_arrives_on_the_third_node(
     """Kill -9 of the owner in mid-run loses no step, and every node ends with the same history."""
     with Cluster(tmp_path) as cluster:
         for number in range(6):
-            _start(cluster, f"r-{number}", 20, number % 3)
+            _start(cluster, f"r-{number}", 20, number % 3, gated=number == 0)
         view = _wait_events(cluster, 0, "r-0", 10)
         victim = cluster.members[view["owner"] - 1]
         others = [n for n in range(3) if cluster.members[n] is not victim]
         victim.kill()
-        ended = _wait(cluster, others[0], "r-0")
+        ended = _finish(cluster, others[0], "r-0")
         assert (ended["status"], ended["result"]) == ("completed", 20)
         assert ended["owner"] != victim.number
         assert ended["epoch"] > view["epoch"]
@@ -146,7 +151,7 @@ def test_a_removed_node_leaves_though_the_leaders_are_killed_in_the_middle(tmp_p
     """Kill -9 of the leaders while a node leaves: it goes, a spare takes its places, runs go on."""
     with Cluster(tmp_path, size=4, arguments=("--groups", "2")) as cluster:
         for number in range(8):
-            _start(cluster, f"r-{number}", 30, number % 4)
+            _start(cluster, f"r-{number}", 30, number % 4, gated=True)
         before = _wait_events(cluster, 0, "r-0", 8)
         leaver = cluster.members[before["owner"] - 1]
         rest = [member for member in cluster.members if member is not leaver]
@@ -166,7 +171,7 @@ def test_a_removed_node_leaves_though_the_leaders_are_killed_in_the_middle(tmp_p
         assert leaver.process.wait(timeout=20) == 0
         assert "was removed from cluster" in leaver.log.read_text()
         for number in range(8):
-            ended = _wait(cluster, cluster.members.index(asked), f"r-{number}")
+            ended = _finish(cluster, cluster.members.index(asked), f"r-{number}")
             assert (ended["status"], ended["result"]) == ("completed", 30), ended
             assert ended["owner"] != leaver.number
         staying = sorted(member.number for member in rest)

@@ -38,13 +38,15 @@ def ten(seed: int) -> Flow[int]:
 
 
 @workflow("bench.long", version=1)
-def long(turns: int) -> Flow[int]:
-    """Run many slow steps and record the progress."""
+def long(turns: int, gated: bool = False) -> Flow[int]:
+    """Run many slow steps and record the progress. A gated run ends only after a signal."""
     done = yield from Checkpoint("done", 0)
     for turn in range(turns):
         with scope(f"turn-{turn}"):
             yield from Compute("step", slow, turn)
         yield from done.set(turn + 1)
+    if gated:
+        yield from ReceiveSignal("finish", bool)
     return turns
 
 
