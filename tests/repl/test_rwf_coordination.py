@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 def test_each_hint_for_a_send_works():
     """The sample is a value of the declared record."""
     session = opened(shutil.copy(PATTERNS / "27_pool.rwf", "."))
-    start = 'new patterns.pool_job("s")'
+    start = 'new patterns.pool_holder("s", "lab")'
     returns, fails, mocks = hinted(typed(session, start))
     assert "RunEnded failed" in typed(session, start, fails)
     assert "-> Grant(seat: " in typed(session, start, returns, "history")

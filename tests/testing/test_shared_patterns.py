@@ -70,8 +70,13 @@ class Lab:
         if self.world.status(job) == "running":
             self.world.cancel(job)
 
+    def terminate(self, job):
+        """Terminate a job if it runs."""
+        if self.world.status(job) == "running":
+            self.world.propose(commands.Terminate(job, ""))
+
     def retry(self, job):
-        """Retry a job if it has failed or was cancelled."""
+        """Retry a job if it has ended without a result."""
         if self.world.status(job) in ("failed", "cancelled", "terminated"):
             generation = runs.find(self.world.reader, job).generation
             self.world.propose(commands.RetryRun(job, generation, thorough=True))
@@ -90,7 +95,8 @@ class Lab:
 
 
 @pytest.mark.long
-def test_a_job_that_is_cancelled_at_any_moment_loses_no_seat(language):
+@pytest.mark.parametrize("stop", [Lab.cancel, Lab.terminate])
+def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop):
     """Another job takes that seat before the retry."""
     for moment in count():
         lab, steps = Lab(language), count()
@@ -98,8 +104,9 @@ def test_a_job_that_is_cancelled_at_any_moment_loses_no_seat(language):
         lab.world.run(until=lambda: next(steps) >= moment)  # noqa: B023
         if lab.world.status("a") == "completed":
             break
-        lab.cancel("a")
+        stop(lab, "a")
         lab.world.run()
+        assert lab.held == {}
         lab.world.start("patterns.pool_job", ["b"], run_id="b")
         lab.world.at("1s", partial(lab.retry, "a"))
         lab.finish(["a", "b"])
@@ -109,12 +116,12 @@ def test_a_job_that_is_cancelled_at_any_moment_loses_no_seat(language):
 @pytest.mark.long
 @pytest.mark.usefixtures("short_histories")
 def test_a_pool_never_has_too_many_holders(language):
-    """Its jobs fail, and are cancelled and retried, while it continues as new."""
+    """Its jobs fail, and are cancelled, terminated and retried, while it continues as new."""
     random, jobs = Random(1), [f"job-{n}" for n in range(30)]
     lab = Lab(language, fails=lambda: random.random() < 0.2)
     for job in jobs:
         lab.world.start("patterns.pool_job", [job], run_id=job)
-        for act in (lab.cancel, lab.retry) * 2:
+        for act in (lab.cancel, lab.retry) * 2 + (lab.terminate, lab.retry):
             lab.world.at(f"{random.randrange(20) * 30}s", partial(act, job))
     lab.finish(jobs)
     assert lab.most == 3

@@ -1,8 +1,10 @@
 """A pool of seats, and a job that holds one while it works.
 
 The pool takes `acquire` only while a seat is free, so its mailbox is the waiting line. Each grant has a new ticket, so
-a late or repeated `release` frees no other holder's seat. A job that fails or is cancelled releases its seat as a
-compensation, and its retry acquires one again.
+a late or repeated `release` frees no other holder's seat.
+
+A terminated run compensates nothing, but its children are cancelled. So a child holds the job's seat, and releases it
+however the job ends. A retry of the job acquires one again. Never terminate the child itself: it would keep the seat.
 """
 
 from collections.abc import Mapping
@@ -10,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftoral import (
+    CallWorkflow,
     Checkpoint,
     Compute,
     ContinueAsNew,
@@ -81,6 +84,11 @@ def measure(sample: str, pool: RunRef) -> Flow[str]:
     return reading
 
 
+@workflow("patterns.pool_holder", version=1, since=1)
+def holder(sample: str, pool: str) -> Flow[str]:
+    return (yield from Saga(measure(sample, RunRef(pool))))
+
+
 @workflow("patterns.pool_job", version=1, since=1)
 def job(sample: str, pool: str = "lab") -> Flow[str]:
-    return (yield from Saga(measure(sample, RunRef(pool))))
+    return (yield from CallWorkflow("reading", holder, sample, pool))

@@ -1,6 +1,6 @@
 """The shipped cart and pool on three real nodes, of which one is killed every few seconds.
 
-At size 100, 500 concurrent additions go to 20 carts, and 100 jobs, which are cancelled and retried, share three seats.
+At size 100, 500 concurrent additions go to 20 carts, and 100 jobs, which are stopped and retried, share three seats.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class _Workloads:
             await asyncio.sleep(POLL_S)
 
     async def job(self, number):
-        """Run a job. Two of three are cancelled, in the line or on their seat, and most of those are retried."""
+        """Run a job. Two of three are cancelled or terminated, in the line or on a seat; most of those are retried."""
         client, job = self.client, f"job-{number}"
         await client.start("patterns.pool_job", job, id=job)
         if number % 3:
@@ -106,9 +106,9 @@ class _Workloads:
                 limit = self.random.uniform(0, 10) if number % 3 == 1 else None
                 await asyncio.wait_for(self.seated[job].wait(), limit)
             with suppress(RunEnded):
-                await client.cancel(job)
+                await (client.cancel if number % 4 < 2 else client.terminate)(job)
         view = await client.wait(job, PATIENCE_S)
-        if number % 3 and view.status == "cancelled":
+        if number % 3 and view.status in ("cancelled", "terminated"):
             self.counts["seated" if self.seated[job].is_set() else "waiting"] += 1
             if number % 5 == 0:
                 return
@@ -120,6 +120,8 @@ class _Workloads:
     async def pool(self, size):
         client, counts = self.client, self.counts
         await asyncio.gather(*map(self.job, range(size)))
+        for holder in await client.list(name="patterns.pool_holder", limit=size):
+            await client.wait(holder.id, PATIENCE_S)
         while (view := await client.show(POOL)).unread:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(POLL_S)
         for _ in range(100):  # The last release is received before its checkpoint is set.
@@ -134,7 +136,7 @@ class _Workloads:
         assert max(most, len(used)) <= SEATS, (most, used)
         assert not self.noted("shared"), f"a seat had two holders: {self.noted('shared')}"
         print(
-            f"{size} jobs through {counts['kills']} kills, {counts['waiting']} cancelled in the line and "
+            f"{size} jobs through {counts['kills']} kills, {counts['waiting']} stopped in the line and "
             f"{counts['seated']} on a seat, {counts['retried']} retried: at most {most} holders, no seat shared, "
             "all seats free"
         )

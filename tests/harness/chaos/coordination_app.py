@@ -48,5 +48,5 @@ async def measure(sample: str, seat: int) -> str:
 
 
 registry = Registry(
-    workflows=[cart.shopping, pool.seat_pool, pool.job], activities=[quote, measure]
+    workflows=[cart.shopping, pool.seat_pool, pool.holder, pool.job], activities=[quote, measure]
 )
