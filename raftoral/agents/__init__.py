@@ -17,6 +17,7 @@ try:
     from pydantic_ai.capabilities import AbstractCapability
     from pydantic_ai.exceptions import ModelAPIError, UnexpectedModelBehavior
 
+    from raftoral.agents.outer_hooks import warn_of_outer_hooks
     from raftoral.agents.outputs import OutputCall
     from raftoral.agents.responses import CompactingModel, Request, StoringModel, has_hook
     from raftoral.agents.tool_results import Call
@@ -129,6 +130,7 @@ class Durable(AbstractCapability[Any]):
         """Execute a tool once for each call by the model, or return the stored result."""
         if self._turn is None:
             return await handler(args)
+        warn_of_outer_hooks(ctx, self, "wrap_tool_execute")
         return await Call(self._turn, self._request_name(ctx), ctx, call).run(lambda: handler(args))
 
     def _request_name(self, ctx: RunContext[Any]) -> str:
@@ -144,6 +146,7 @@ class Durable(AbstractCapability[Any]):
             return await handler(output)
         if not await request.ensure_stored():
             return await handler(output)  # A stored result would outlast its response.
+        warn_of_outer_hooks(ctx, self, "wrap_output_process")
         call = OutputCall(turn, request.name, ctx, output_context.tool_call)
         return await call.run(lambda: handler(output))
 

@@ -1,0 +1,68 @@
+"""Warns of hooks that enclose `Durable`, and so run again around a stored result.
+
+They are not moved inside it, since programs use them to rebuild ``deps`` from those results.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    CombinedCapability,
+    Hooks,
+    WrapperCapability,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from pydantic_ai import RunContext
+
+log = logging.getLogger("raftoral.agents")
+
+_warned: set[tuple[str, str, str]] = set()
+"""The hook, module and name of each warning so far. Agents may be built, and named, for each call."""
+
+
+def warn_of_outer_hooks(ctx: RunContext[Any], durable: AbstractCapability[Any], hook: str) -> None:
+    """Log each implementation of ``hook`` that encloses ``durable``, once per process."""
+    if ctx.root_capability is None:
+        return
+    for capability in _outermost_first(ctx.root_capability):
+        if isinstance(capability, type(durable)):
+            return
+        for module, name in _implementations(capability, hook):
+            if (hook, module, name) not in _warned:
+                _warned.add((hook, module, name))
+                log.warning(
+                    "agent %r has the capability %s before Durable(), so its %s hook runs again for finished "
+                    "calls in each later attempt. List Durable() first, unless the hook is safe to repeat",
+                    (ctx.agent and ctx.agent.name) or "agent",
+                    name,
+                    hook,
+                )
+
+
+def _outermost_first(capability: AbstractCapability[Any]) -> Iterator[AbstractCapability[Any]]:
+    """Yield a capability and those inside it. `AbstractCapability.apply` would omit a wrapped one."""
+    yield capability
+    if isinstance(capability, WrapperCapability):
+        yield from _outermost_first(capability.wrapped)
+    elif isinstance(capability, CombinedCapability):
+        for each in capability.capabilities:
+            yield from _outermost_first(each)
+
+
+def _implementations(capability: AbstractCapability[Any], hook: str) -> Iterator[tuple[str, str]]:
+    """Yield the module and name of each implementation, except Pydantic AI's, which only delegate or trace."""
+    kind = type(capability)
+    if not str(getattr(getattr(kind, hook), "__module__", "")).startswith("pydantic_ai."):
+        yield kind.__module__, kind.__name__
+    if isinstance(capability, Hooks):
+        # There is no public list of its functions, and a warning must not fail if this one changes.
+        for entry in getattr(capability, "_registry", {}).get(hook, ()):
+            function = getattr(entry, "func", entry)
+            name = getattr(function, "__qualname__", type(function).__name__)
+            yield getattr(function, "__module__", ""), f"{kind.__name__}({name})"
