@@ -1,7 +1,7 @@
 """Keep querying the seeds, the ``--join`` addresses, while a node runs.
 
 That finds peers that have all moved, and seeds that are in another cluster. The check at startup misses the latter if
-they are down or starting, as when one backup is restored on several machines that start together.
+they do not respond, as when one backup is restored on both sides of a partition.
 
 A restored or recovered node that no other has joined then stops. Any other node only reports an error, since a stray
 process at a seed's address must not stop an established cluster.
@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral.ids import MANAGEMENT
-from raftoral.machines.cluster import management
-from raftoral.runtime.cluster.joining import FOUNDER
+from raftoral.runtime.cluster.joining import is_restored_and_alone
 from raftoral.runtime.cluster.seeds import SeedInfo
 from raftoral.runtime.views import WarningView
 
@@ -65,10 +64,4 @@ async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[War
 
 
 def _is_restored_and_alone(host: Host) -> bool:
-    """Ids are never reused, so only a restore or a recovery gives the first node another id than `FOUNDER`."""
-    topology = host.groups[MANAGEMENT].state
-    return (
-        host.node != FOUNDER
-        and management.has_had_one_node(topology)
-        and management.node(topology, host.node) is not None
-    )
+    return is_restored_and_alone(host.groups[MANAGEMENT].state, host.node)

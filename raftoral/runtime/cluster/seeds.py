@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import PeerError, RaftoralError, Unavailable
-from raftoral.ids import NodeId
+from raftoral.ids import NO_NODE, NodeId
 from raftoral.runtime.base.background import DNS, Background
 from raftoral.runtime.cluster.bootstrap import Newcomer
 from raftoral.transport.addresses import ip_of, resolve_all, split_address
@@ -35,12 +35,15 @@ LOOKUP_TIMEOUT_S: Final = 30.0
 RECENT_S: Final = 10.0
 """How long a newcomer counts as present after it has queried this node."""
 NEWCOMERS_MAX: Final = 256
+_RESTORED: Final = "restored"
+"""The query of a restored node that is starting. Earlier releases treat it as an empty one."""
 
 
 class SeedInfo(NamedTuple):
     """A node's response to a query. For a newcomer, ``cluster`` is empty and ``node`` is 0.
 
-    ``promised`` is the address of the founder that a newcomer waits for, or empty.
+    ``promised`` is the address of the founder that a newcomer waits for, or empty. A restored node that is starting
+    responds with its cluster and node 0.
     """
 
     cluster: str
@@ -55,6 +58,9 @@ class Seeds:
     def __init__(self, transport: Transport, config: NodeConfig, background: Background) -> None:
         self.me: Newcomer | None = None
         """This node's announcement while it has no cluster. None if it does not take part in a bootstrap."""
+        self.restored_cluster = ""
+        """The cluster of a restored node that is alone. While it starts, it tells only other such nodes: it may yet
+        be refused, so it must not stop a running node or mislead a newcomer."""
         self._transport = transport
         self._config = config
         self._background = background
@@ -86,8 +92,12 @@ class Seeds:
         return [seed]
 
     async def _query_one(self, address: str) -> SeedInfo | RaftoralError:
-        me = self.me
-        body: Value = None if me is None or self._transport.local.cluster else [*me]
+        body: Value = None
+        if not self._transport.local.cluster:
+            if self.me is not None:
+                body = [*self.me]
+            elif self.restored_cluster:
+                body = _RESTORED
         try:
             match await self._transport.call(address, METHOD, body, CALL_TIMEOUT_S):
                 case [str(cluster), int(node), str(advertised), str(promised), *_]:
@@ -108,6 +118,8 @@ class Seeds:
                     self._newcomers[address] = self._now(), Newcomer(address, promised)
         local = self._transport.local
         if not local.cluster and self.me is None:
+            if self.restored_cluster and body == _RESTORED:
+                return [self.restored_cluster, NO_NODE, self._config.reachable_at, ""]
             raise Unavailable("this node is starting; try again")
         promised = self.me.promised if self.me is not None and not local.cluster else ""
         return [local.cluster, local.node, self._config.reachable_at, promised]
