@@ -1,14 +1,20 @@
 """The input of a message with start, which is validated for one version and may start a generation of another.
 
 Validation fills in defaults. The start records their names, so that the other version can supply its own.
+
+For the omitted fields of a `.rwf` argument it records ``NAME:MASK``. The mask is hexadecimal, with one bit for each
+entry of a map, depth first and by key. Unlike paths, it stays small and shows no key of an encrypted value. Python
+objects need none, because a class ignores unknown fields that hold their defaults.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from raftoral import lang
 from raftoral.convert import PLAIN_VALUES
+from raftoral.errors import InvalidInput
 from raftoral.registry.defaults import defaults_tag
 from raftoral.registry.definition import Interface
 from raftoral.registry.python import passed_names
@@ -16,7 +22,7 @@ from raftoral.replay.rules import rules_of
 from raftoral.tagged import tagged
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
 
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
@@ -27,14 +33,48 @@ if TYPE_CHECKING:
 
 
 def default_names(loader: Loader, code: Definition, given: object, stored: Any) -> list[Any]:
-    """Return the parameters that the validation of ``given`` has added to its ``stored`` form."""
+    """Return the parameters and fields that the validation of ``given`` has added to its ``stored`` form."""
+    masks = []
     if code.kind == "rwf":
-        passed = _names(lang.compile.input_names(code.ir), PLAIN_VALUES.encode(given) or ())
+        plain: Any = PLAIN_VALUES.encode(given) or ()
+        passed = _names(lang.compile.input_names(code.ir), plain)
+        arguments = plain.values() if isinstance(plain, dict) else plain
+        for name, argument in zip(passed, arguments, strict=True):
+            if "1" in (bits := "".join(_omitted_bits(argument, stored[name]))):
+                masks.append(f"{name}:{int(bits[::-1], 2):x}")
     elif (workflow := loader.local_workflow(code.name, code.version)) is not None:
         passed = passed_names(workflow, given)
     else:
         passed = _names(Interface.of(code).parameters, given)
-    return sorted(stored.keys() - passed)
+    return sorted([*(stored.keys() - passed), *masks])
+
+
+def _omitted_bits(given: Any, stored: Value) -> Iterator[str]:
+    """Yield "1" for each entry of a map in ``stored`` that ``given`` lacks, and "0" for each other."""
+    if isinstance(stored, dict):
+        for key in sorted(stored):
+            if given is not None and key in given:
+                yield "0"
+                yield from _omitted_bits(given[key], stored[key])
+            else:
+                yield "1"
+    elif isinstance(stored, list):
+        items = [given, None] if isinstance(given, str) else given  # An enum case by its name.
+        for item, stored_item in zip(items, stored, strict=True):
+            yield from _omitted_bits(item, stored_item)
+
+
+def _without_omitted(stored: Value, bits: Iterator[str]) -> Value:
+    """Return a stored argument without the entries that its `_omitted_bits` mark."""
+    if isinstance(stored, dict):
+        return {
+            key: _without_omitted(stored[key], bits)
+            for key in sorted(stored)
+            if next(bits, "0") == "0"
+        }
+    if isinstance(stored, list):
+        return [_without_omitted(item, bits) for item in stored]
+    return stored
 
 
 def _names(parameters: Collection[str], given: object) -> list[str]:
@@ -46,9 +86,10 @@ def _names(parameters: Collection[str], given: object) -> list[str]:
 def with_defaults_of(
     loader: Loader, code: Definition, started: RunStarted, defaults: Collection[str]
 ) -> Value:
-    """Return a stored input in which the defaults of ``code`` replace the parameters named in ``defaults``.
+    """Return a stored input in which the defaults of ``code`` replace the `default_names` in ``defaults``.
 
-    A parameter that ``code`` requires keeps its value. Raises `InvalidInput` if a default cannot be stored.
+    A parameter that ``code`` requires keeps its value. If it requires an omitted field, all fields do. Raises
+    `InvalidInput` if a default cannot be stored.
     """
     stored, rules = cast("dict[str, Value]", started.input), rules_of(started.rules)
     passed = {name: value for name, value in stored.items() if name not in defaults}
@@ -58,6 +99,14 @@ def with_defaults_of(
     else:
         names, own = (*workflow.signature.parameters,), _python_defaults(workflow, passed, rules)
     new = {name: stored[name] for name in names if name in stored} | own | passed
+    as_sent = {
+        name: _without_omitted(stored[name], reversed(f"{int(mask, 16):b}"))
+        for name, mask in (each.split(":") for each in defaults if ":" in each)
+    }
+    if as_sent:
+        required = {name: value for name, value in new.items() if name not in own}
+        with suppress(InvalidInput):
+            return loader.checked_input(code, required | passed | as_sent, rules)
     if workflow and workflow.since and (tag := defaults_tag(workflow, new, passed, rules)):
         return cast("Value", tagged(tag, dict(sorted(new.items()))))
     return new

@@ -80,6 +80,41 @@ def test_a_restart_follows_a_rollback(state, first, given, expected, is_encrypte
     virtual.run(main())
 
 
+def with_records(version, field, case):
+    """Return a `source` whose input has a record and an enum inside a list and a map."""
+    return f"""
+        enum Wrap {{ Foil{case} }}
+        record Box {{ size: int = {version}, wrap: Wrap?{field} }}
+        {source(version, "boxes: map<string, list<Box>>?")}"""
+
+
+@pytest.mark.parametrize(
+    ("box", "version", "expected", "is_encrypted"),
+    [
+        ({"wrap": "Foil"}, 1, {"size": 1, "wrap": "Foil"}, True),
+        ({"size": 2, "wrap": ["Foil", {}]}, 1, {"size": 2, "wrap": "Foil"}, False),
+        ({"label": None}, 2, {"size": 2, "wrap": None, "label": None}, False),
+    ],
+)
+def test_omitted_fields_follow_a_rollback_too(box, version, expected, is_encrypted, tmp_path):
+    """A field that the sender has passed stays, even if it equals its default."""
+    create_ring(keys := tmp_path / "keys")
+    encryption = str(keys) if is_encrypted else None
+
+    async def main():
+        async with virtual_node(Registry(), encryption=encryption) as node, asyncio.timeout(99):
+            await node.deploy(with_records(1, "", ""))
+            await node.signal("r", "go", {}, start="ship")
+            await node.deploy(with_records(2, ", label: string?", "(layers: int = 2)"))
+            await node.signal("r", "go", {}, start="ship", input=[{"z": [{}, box], "a": []}])
+            await node.set_version("ship", 2, "retiring")
+            assert (await node.wait("r")).result == version
+            first, second = h.decode((await node.history("r")).events[0]).input["boxes"]["z"]
+            assert (first["size"], second) == (version, expected)
+
+    virtual.run(main())
+
+
 @pytest.mark.parametrize(
     ("by_run", "is_rollback", "expected"),
     [(False, False, [7, 1, 2, 2]), (True, False, [7, 1, 2, 2]), (False, True, [7, 1, 1])],
