@@ -6,7 +6,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from raftoral import UsageError
+from raftoral import Queue, UsageError
 from raftoral.owner import capacity
 from raftoral.registry import accepted
 from raftoral.replay.history import AttemptFailed
@@ -299,6 +299,28 @@ async def test_a_compensation_in_flight_is_no_new_failure(tmp_path):
         assert not (await hotel.check(hotel.code(declines, HARMLESS))).is_refused
         (found,) = (await hotel.check(hotel.code())).incompatible
         assert "compensation of `room` has started" in found.reason
+
+
+@run
+async def test_an_evicted_run_that_fails_on_its_own_code_blocks_no_release(tmp_path):
+    """A queued run records its failure only once it is admitted. A new failure is still refused."""
+
+    def declines(*guests):
+        first = 'yield from ReceiveSignal("ask"'
+        return {first: f'if guest in {guests}:\n        raise WorkflowFailed("Full")\n    {first}'}
+
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, declines("late"), runs={})
+        executors = hotel.engines[0].executors.values()
+        for executor in executors:
+            executor.cached_runs_max = 0
+        await hotel.node().set_queue(Queue("desk", concurrency=1))
+        for guest in ("first", "late", "next"):
+            await hotel.node().start_run("stay", [guest], id=guest, queue="desk")
+            await asyncio.sleep(1)
+        assert any("late" in executor.evicted for executor in executors)
+        (found,) = (await hotel.check(hotel.code(declines("late", "next")))).incompatible
+        assert found.key.id == "next"
 
 
 @pytest.mark.sampled

@@ -189,7 +189,9 @@ class BatchReader:
                 records = records and [*replay.outbox, *records]
             if run.encrypted and records:
                 to_encrypt.append(records)
-            states.append([run_id, replay is not None and is_failing(replay), pending, records])
+            evicted = executor.evicted.get(run_id)
+            failing = evicted.is_failing if evicted else replay is not None and is_failing(replay)
+            states.append([run_id, failing, pending, records])
         for records in to_encrypt:  # Last, since the runs change while this waits.
             sealer = self._routing.encryption.sealer()
             records[:] = [await sealer.seal_event(each, ()) for each in records]
