@@ -81,7 +81,7 @@ def _steps(record, history):
                 is_race = path.rsplit("/")[-1].startswith(("race", "either", "tally"))
                 yield _step("group", path, tuple(order[:1] if is_race else sorted(order)))
             case h.StepSkipped(path):
-                yield _step("skip", path)
+                yield _step("skip", path, named="send#" not in path)
             case h.CancelRequested(unadmitted=True):
                 yield Step("cancel", name="before its admission")
             case h.CancelRequested():
