@@ -72,18 +72,14 @@ def why_kept(
 
     Two facts show that it was sent for other code: this code would have refused it at the sender, or it is an object
     of the class that ``wait`` declares. With ``since`` either is enough, because an edit can always free the run.
-    A function that serves several versions also keeps a signal unless its source shows that none of them reads it.
     """
     code, rules = loader.registry.workflows.get((workflow, version)), wait.rules
     noun, name = "signal" if isinstance(wait, SignalWait) else "update", wait.effect.name
     if code is None or not rules.values.is_exact or (noun == "update" and not code.since):
         return ""
-    mailboxes = loader.registry.mailboxes[workflow, version]
-    kinds = mailboxes.accepted(noun).kinds.get(name, [])
-    is_shared = noun == "signal" and code.since and code.since < code.declared.version
-    others = mailboxes.signal_kinds_of_any_version(name) if is_shared else []
+    kinds = loader.registry.mailboxes[workflow, version].accepted(noun).kinds.get(name, [])
     try:
-        check_exponents(payload, name, [wait.effect.kind, *kinds, *others])
+        check_exponents(payload, name, [wait.effect.kind, *kinds])
     except UsageError:
         return ""  # No code accepts it.
     if not (reason := _why_unreadable(payload, [wait.effect.kind], rules)):
@@ -93,15 +89,11 @@ def why_kept(
         UNKNOWN not in kinds and _why_unreadable(payload, kinds, rules),
         classes and classes <= _declared_classes(wait.effect.kind),
     )
-    if any(facts) if code.since else all(facts):
-        remedy = "restore the code that accepted it"
-    elif is_shared and (UNKNOWN in others or not _why_unreadable(payload, others, rules)):
-        remedy = "`migrate` the run if it was meant for another version"
-    else:
+    if not (any(facts) if code.since else all(facts)):
         return ""
     return (
         f"its unread {noun} `{name}` cannot be read: {reason}. It stays in the mailbox; "
-        f"{remedy}, or widen the type that the run waits for"
+        "restore the code that accepted it, or widen the type that the run waits for"
     )
 
 

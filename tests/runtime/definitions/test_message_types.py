@@ -178,49 +178,6 @@ def test_a_signal_for_another_wait_parks_no_run(tmp_path):
         assert (view.status, len(view.set_aside)) == ("completed", 1)
 
 
-UNDECIDED = f"if str(run_version()) == '2': return ({INT})\nreturn ({STR})"
-
-
-@pytest.mark.parametrize(
-    "body",
-    [
-        UNDECIDED,
-        pytest.param(UNDECIDED.replace("'m'", "'M'.lower()"), marks=pytest.mark.long),
-        "return (yield from receive({1: str}.get(run_version(), int)))",
-    ],
-)
-def test_a_signal_that_may_be_for_another_version_is_kept(tmp_path, body):
-    """The sender cannot be refused, because the source does not show the type of the run's version."""
-    app = Project(tmp_path)
-
-    @app.play
-    async def _():
-        await app.release(f"return ({STR})")
-        await app.start()
-        await app.release(body, SECOND, more=MODELS)
-        await app.node.signal("r", "m", 7)
-        view = await app.view()
-        assert (view.status, len(view.unread), view.set_aside) == ("parked", 1, [])
-        await app.node.migrate("r", 2)
-        assert (await app.view()).result == 7
-
-
-def test_a_signal_that_no_version_reads_parks_no_run(tmp_path):
-    """Neither a helper's type nor a computed name is checked at the sender."""
-    app = Project(tmp_path)
-    body = "yield from receive(int)\nyield from ReceiveSignal('N'.lower(), int)"
-
-    @app.play
-    async def _():
-        await app.release(body, SECOND, more=MODELS)
-        await app.start()
-        for name in "mn":
-            for payload in ("many", 1):
-                await app.node.signal("r", name, payload)
-        view = await app.view()
-        assert (view.status, len(view.set_aside)) == ("completed", 2)
-
-
 @pytest.mark.long
 @in_virtual_time
 async def test_a_run_moves_to_the_node_that_can_read_its_signal(tmp_path):
