@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftoral.convert import result_as, result_type
 from raftoral.errors import Forbidden, InvalidInput, RunParked, WorkflowFailed
+from raftoral.formats import RELEASES, upgrade_required_message
 from raftoral.tagged import replace_times, unescape
 
 if TYPE_CHECKING:
@@ -152,7 +153,8 @@ def why_stopped(view: RunView) -> str:
     if view.status == "parked":
         return f"it is parked, and `raftoral show {view.id}` says why"
     if view.status != "paused":
-        return ""
+        needs_upgrade = view.reason.endswith(tuple(map(upgrade_required_message, RELEASES)))
+        return view.reason if needs_upgrade else ""
     return f"it waits in queue {view.queue}" if view.queue else "it is paused until you resume it"
 
 

@@ -399,7 +399,7 @@ def test_until_an_upgrade_is_finished_the_run_waits_and_says_why(monkeypatch):
             await node.update("r", "add", "tea", start=either)
         for run_id in "r", "cancelled":
             await node.start(either, id=run_id)
-            with pytest.raises(TimeoutError):
+            with pytest.raises(TimeoutError, match=r"waits to accept .*upgrade --finish"):
                 await node.update(run_id, "add", "tea", id="1", timeout=1.5)
         await node.signal("r", "order")
         await node.cancel("cancelled")
