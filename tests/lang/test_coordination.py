@@ -232,6 +232,19 @@ def test_an_editor_knows_the_messages_of_a_target():
     assert parameters('send desk(id).book("a") with start (') == [("size: int",)]
 
 
+def test_an_editor_completes_an_answer_and_names_its_events():
+    """An unfinished `answer` lacks the words that make it a statement."""
+    text = around("await u as item\n  if true { answer item with 1 } else { fail id }")
+    document = Document("x.rwf", text, lambda _: None)
+
+    def offered(at):
+        return [each.text for each in document.completions(text.index(at))]
+
+    assert "item" in offered("item with")
+    assert offered("with 1") == ["fails", "with"]
+    assert "`UpdateAccepted`" in document.hover(text.index("item"))[0]
+
+
 def test_send_is_highlighted_only_as_a_statement():
     """Elsewhere it is a name."""
     text = "send = send + 1  send desk(id).send()  compute send(1)"

@@ -95,8 +95,19 @@ class Document:
             return None
         where = next(use for use in symbol.uses if use.start <= offset <= use.end)
         parts = [f"```rwf\n{self.signature(symbol)}\n```"]
-        parts += [part for part in (self.doc(symbol), _describe_events(symbol)) if part]
+        parts += [part for part in (self.doc(symbol), self._describe_events(symbol)) if part]
         return "\n\n".join(parts), where
+
+    def _describe_events(self, symbol: Symbol) -> str:
+        if isinstance(symbol.node, ast.Await) and self.index is not None:
+            awaited = self.index.at(symbol.node.source.span.start)
+            if awaited is not None and awaited.kind in ("update", "callback"):
+                symbol = awaited
+        event = _STEPS.get(type(symbol.node)) if symbol.kind == "result" else None
+        if event is not None:
+            return f"In the history `{symbol.name}`: {event}."
+        about = _EVENTS.get(symbol.kind)
+        return f"In the history: {about}." if about else ""
 
     def signature(self, symbol: Symbol) -> str:
         """Return the header of a definition, or the name and type of a variable."""
@@ -227,6 +238,7 @@ class Document:
 
 _TYPE_KINDS: Final = ("record", "enum", "error", "constant")
 _KEYWORDS: Final = (*EFFECTS, "send", *CONTROL, *CLAUSES, *DEFINITIONS)
+_UNFINISHED_ANSWER: Final = re.compile(r"[{\n][ \t]*answer +(?!(?:if|not) )([a-z_]\w* +)?\Z")
 
 
 def _member_completion(name: str, definition: Any) -> Completion:
@@ -244,14 +256,6 @@ def _member_completion(name: str, definition: Any) -> Completion:
     )
 
 
-def _describe_events(symbol: Symbol) -> str:
-    event = _STEPS.get(type(symbol.node)) if symbol.kind == "result" else None
-    if event is not None:
-        return f"In the history `{symbol.name}`: {event}."
-    about = _EVENTS.get(symbol.kind)
-    return f"In the history: {about}." if about else ""
-
-
 @functools.cache
 def _parser() -> Any:
     return grammar.build(None)
@@ -262,6 +266,10 @@ def _accepted_after(before: str) -> tuple[list[str], bool, bool]:
 
     After a syntax error this is unknown, so everything is offered.
     """
+    # The lexer recognises an `answer` statement only by its third word.
+    answer = _UNFINISHED_ANSWER.search(before[-300:])
+    if answer is not None and answer[1]:
+        return ["fails", "with"], False, False
     parser = _parser()
     reading = parser.parse_interactive(before, start="start")
     try:
@@ -275,4 +283,4 @@ def _accepted_after(before: str) -> tuple[list[str], bool, bool]:
         "ANSWER_LATER": "answer",
     }
     words = sorted(w for t in accepted if (w := fixed.get(t, "")).replace("_", "").isalpha())
-    return words, "NAME" in accepted, "UNAME" in accepted
+    return words, "NAME" in accepted or answer is not None, "UNAME" in accepted
