@@ -235,9 +235,11 @@ def deploy(
             state = "deployed" if view.new else "is already deployed"
             draft = ", a draft until enough nodes have its code" * (view.state == "draft")
             print(f"{view.name} version {view.version} {state}{draft} ({view.meaning_hash[:12]})")
-        if dry_run and not (new or models or refused or editable):
-            print("no changes: every version in these files is already deployed")
-        for name in editable if views else ():
+        if dry_run and not (new or models or refused):
+            print(
+                f"no changes{' to deploy' if editable else ''}: every version in these files is already deployed"
+            )
+        for name in () if refused else editable:
             print(f"restart the nodes to release edits of {name}")
         for line in hints:
             print(line)

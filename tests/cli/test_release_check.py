@@ -148,6 +148,10 @@ def test_both_commands_check_all_live_runs(app, tmp_path, capsys):
         assert [each["run"] for each in offline["stay"]["incompatible"]] == ["a", "b", "c"]
         assert main(["deploy", renamed, "--json", *url]) == 1
         assert json.loads(capsys.readouterr().out)["checks"] == offline
+        assert main(["deploy", app(HARMLESS), "--dry-run", *url]) == 0
+        outcome, advice = capsys.readouterr().out.splitlines()[-2:]
+        assert outcome.startswith("no changes to deploy")
+        assert advice == "restart the nodes to release edits of stay"
         assert main(["deploy", app(HARMLESS), *url]) == 0
         assert main(["amend", app(HARMLESS), *url]) == 2
         assert main(["deploy", app(SECOND), "--percent", "10", *url]) == 0
