@@ -1,4 +1,4 @@
-"""Which installed files belong to one project.
+"""Which files belong to one project.
 
 In ``site-packages`` an application lies among its libraries. Its code is its own package, and the files that the
 ``RECORD`` of the same distribution lists. Anywhere else, all code that lies with the application is its own.
@@ -13,6 +13,28 @@ from pathlib import Path, PurePath
 from typing import Final
 
 SITE_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})
+_PROJECT_MARKERS: Final = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
+
+
+def project_folder(file: Path) -> Path | None:
+    """Return the root of the checkout that contains a file, or its ``site-packages``."""
+    for folder in file.parents:
+        if folder.name in SITE_FOLDERS or any(
+            (folder / each).exists() for each in _PROJECT_MARKERS
+        ):
+            return folder
+    return None
+
+
+def search_folders(file: Path) -> list[Path]:
+    """Return the folders to search for the imports of a file, innermost first.
+
+    These are the enclosing folders that are not packages, up to the `project_folder`. Without one, only the first
+    such folder is used.
+    """
+    project = project_folder(file)
+    folders = [each for each in file.parents if not (each / "__init__.py").is_file()]
+    return [each for each in folders if each.is_relative_to(project)] if project else folders[:1]
 
 
 def is_same_distribution(home: str | PurePath, file: str | PurePath) -> bool:

@@ -97,11 +97,12 @@ class Targets:
         """Resolve an imported name to its definition; return others unchanged. ``depth`` bounds import cycles."""
         if not isinstance(named, Imported):
             return named
-        located = self.project.find(named.dotted, module)
+        dotted = self.project.name_of(named)
+        located = self.project.find(dotted, module)
         if located is None:
-            return External(named.dotted, module, named.node)
+            return External(dotted, module, named.node)
         inside = self._resolve_in_module(located[0], located[1], depth)
-        return External(named.dotted, module, named.node) if inside is None else inside
+        return External(dotted, module, named.node) if inside is None else inside
 
     def _resolve_in_module(self, module: Module, rest: str, depth: int) -> Target | None:
         """Resolve the dotted name ``rest`` inside a module. An empty name means the module itself."""
@@ -120,7 +121,7 @@ class Targets:
         if name in module.names:
             return self._follow_import(module.names[name], module, depth)
         for star in module.stars:
-            located = self.project.find(star.dotted, module)
+            located = self.project.find(self.project.name_of(star), module)
             if located is None and _star_binds(star.dotted, name):
                 return External(f"{star.dotted}.{name}", module, star.node)
             if located is not None and not located[1] and depth < 20:

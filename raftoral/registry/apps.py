@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RaftoralError, UsageError
+from raftoral.installed import search_folders
 from raftoral.registry.targets import import_roots, package_module, package_root, split_target
 
 if TYPE_CHECKING:
@@ -203,7 +204,8 @@ def _is_found_at(name: str, path: Path) -> bool:
 def _import_script(path: Path) -> ModuleType:
     """Execute a file as a module, adding its folder to ``sys.path`` and the module to ``sys.modules``."""
     _add_to_path(path.resolve().parent)
-    for root in (package_root(path.resolve()), Path.cwd()):  # The project's other packages.
+    # The project's other packages.
+    for root in (package_root(path.resolve()), Path.cwd(), *search_folders(path.resolve())):
         _add_to_path(root, last=True)
     spec = importlib.util.spec_from_file_location(path.stem, path.resolve())
     assert spec is not None

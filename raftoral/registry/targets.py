@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from raftoral.errors import UsageError
+from raftoral.installed import search_folders
 from raftoral.registry.pyproject import find_application
 
 
@@ -96,11 +97,31 @@ def package_module(path: Path) -> tuple[Path, str] | None:
     """
     imported, level = _imports(path)
     root = package_root(path, level)
+    if level:
+        root = _namespace_root(path, root, imported)
     parts = path.relative_to(root).with_suffix("").parts
     uses_package = "" in imported or (parts[0] in imported and not _has_namesake(path, root))
     if len(parts) == 1 or not uses_package or any("." in part for part in parts):
         return None
     return root, ".".join(parts).removesuffix(".__init__")
+
+
+def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
+    """Return the folder above the enclosing package that the file or ``[tool.raftoral]`` names, or else ``root``.
+
+    That package needs no ``__init__.py``. Under any other name, its modules would be imported twice.
+    """
+    names = set(imported)
+    with suppress(UsageError):
+        if (application := find_application()) and not (
+            module := split_target(application.app)[0]
+        ).endswith(".py"):
+            names.add(module.partition(".")[0])
+    for folder in search_folders(path):
+        is_named = root.is_relative_to(folder) and path.relative_to(folder).parts[0] in names
+        if is_named and not _has_namesake(path, folder):
+            return folder
+    return root
 
 
 def _has_namesake(path: Path, root: Path) -> bool:

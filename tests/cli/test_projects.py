@@ -103,6 +103,28 @@ def test_a_file_and_its_module_are_imported_once():
     assert load_app("src/depot/flows.py") is load_app("depot:registry")
 
 
+@pytest.mark.parametrize(
+    ("imports", "table"),
+    [
+        ("from depot.north import prices", ""),
+        ("import depot.north.prices\nfrom . import prices", ""),
+        ("from . import prices", '[tool.raftoral]\napp = "depot.north.flows:registry"'),
+    ],
+)
+def test_a_file_in_a_namespace_package_imports_its_modules_once(imports, table):
+    """The folder `depot` has no `__init__.py`."""
+    write("pyproject.toml", table)
+    write("src/depot/north/__init__.py")
+    write("src/depot/north/prices.py", "BASE = 7\n")
+    write("src/depot/north/flows.py", imports + FLOWS)
+    session = opened("src/depot/north/flows.py")
+    assert "completed 7" in typed(session, "new quote()")
+    write("src/depot/north/prices.py", "BASE = 80\n")
+    typed(session, "reload")
+    assert "completed 80" in typed(session, "new")
+    assert load_file(Path("src/depot/north/flows.py")).prices.__name__ == "depot.north.prices"
+
+
 def test_a_path_wins_over_another_copy_of_its_package():
     """Otherwise a check would pass on code that it was not given."""
     package(root="old")
