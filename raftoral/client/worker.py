@@ -25,6 +25,7 @@ from raftoral.client.work_calls import DatabaseClient, WorkCalls
 from raftoral.errors import Forbidden, RaftoralError, UsageError
 from raftoral.groups.clock import SystemClock
 from raftoral.runtime.base.encryption import PrivateLogs
+from raftoral.runtime.base.logs import WithoutFrames
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.activities.processes import MAIN
 from raftoral.runtime.execution.remote.enrolment import RETRY_S, Enrolment
@@ -140,8 +141,9 @@ class Worker:
         resources.callback(thread.join)
         resources.callback(self._loop.call_soon_threadsafe, self._loop.stop)
         resources.push_async_callback(lambda: self._call(self._close()))
-        self._private_logs = PrivateLogs()
-        resources.callback(self._private_logs.remove)
+        self._log_filters = PrivateLogs(), WithoutFrames()
+        for each in self._log_filters:
+            resources.callback(each.remove)
         try:
             await self._call(self._open(asyncio.get_running_loop()))
         except BaseException:
@@ -234,7 +236,7 @@ class Worker:
             slots=self.slots,
             processes=self._processes,
         )
-        self._taker.on_encrypted = self._private_logs.install
+        self._taker.on_encrypted = self._redact_logs
         self._enrolment = Enrolment(self._taker, self.registry.queues.values())
         self._running = asyncio.create_task(self._enrolment.run())
         ready = asyncio.create_task(self._enrolment.is_ready.wait())
@@ -242,6 +244,10 @@ class Worker:
         if self._running.done():
             self._running.result()
         self._running.add_done_callback(_log_refusal)
+
+    def _redact_logs(self) -> None:
+        for each in self._log_filters:
+            each.install()
 
     async def _close(self) -> None:
         if self._enrolment is not None:

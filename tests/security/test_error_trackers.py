@@ -1,11 +1,20 @@
-"""Sentry, with a mock as its transport, sees the API's requests but none of their values."""
+"""An error tracker sees the requests and the errors of a node with keys, but none of their values."""
 
+import asyncio
+import importlib
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+import raftoral
+from raftoral import Compute, Interceptor, Node, Registry, workflow
 from raftoral.cli import main
+from raftoral.runtime.base.encryption import PRIVATE_LOGS
+from raftoral.runtime.base.logs import WithoutFrames
+from tests.waiting import until_async
 
 PROGRAM = """
 import asyncio, json, os, sentry_sdk
@@ -82,3 +91,91 @@ def test_sentry_gets_no_body_search_or_variable_of_a_request(tmp_path, monkeypat
     assert "diagnosis7" not in exported
     for expected in ("/mounted/v1/runs", "failed unexpectedly", "weather3"):
         assert expected in exported
+
+
+WORKER = """
+import asyncio, sys
+import sqlalchemy as sa
+from sqlalchemy.orm import sessionmaker
+from raftoral import Registry, Worker
+from raftoral.sqlalchemy import Transactions
+
+sql, registry = Transactions(sessionmaker(sa.create_engine("sqlite:///db"))), Registry()
+
+@sql.transactional
+def store(session, text: str) -> None:
+    session.execute(sa.text("select 1"))
+    sa.event.listen(session, "after_commit", lambda _: int(text))
+
+@registry.activity("in_thread")
+def in_thread(text: str) -> None:
+    store(text)
+
+@registry.activity("in_process", process=True)
+def in_process(text: str) -> None:
+    store(text)
+
+async def main(url, token):
+    async with Worker(registry, url, token=token):
+        print(flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+
+if __name__ == "__main__":
+    sql.create_table()
+    asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@workflow("admit", version=1)
+def admit(text: str):
+    """Call both activities of `WORKER`."""
+    yield from Compute("first", "in_thread", text)
+    yield from Compute("second", "in_process", text)
+
+
+class Exporter(Interceptor):
+    """An interceptor whose service is down."""
+
+    def ended(self, history):
+        """Fail, with the decrypted history in a variable."""
+        raise ConnectionError
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_errors_beside_attempts_are_logged_without_values(tmp_path, caplog):
+    """A hook fails after a commit, in a worker and in its activity process; then the node's interceptor fails."""
+    keys = str(tmp_path / "keys")
+    assert main(["keys", "create", keys]) == 0
+    (tmp_path / "ward.py").write_text(WORKER)
+    registry = Registry(workflows=[admit], interceptors=[Exporter()])
+    address, pipes = "127.0.0.1:0", dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+
+    async def log_of_worker():
+        async with Node(registry, listen=address, http=address, groups=1, encryption=keys) as node:
+            command = sys.executable, "ward.py", node.url, await node.create_token("work")
+            worker = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, **pipes)
+            try:
+                assert await worker.stdout.readline()
+                await node.run(admit, "diagnosis7")
+                await until_async(lambda: "Exporter.ended failed" in caplog.text)
+            finally:
+                _, output = await worker.communicate(b"stop")
+        return output.decode()
+
+    logged = asyncio.run(log_of_worker())
+    assert (logged.count("\nValueError\n"), logged.count("diagnosis7")) == (2, 0), logged
+    assert "ConnectionError" in caplog.text
+    assert not any(record.exc_info for record in caplog.records)
+
+
+def test_each_logger_of_exceptions_is_filtered():
+    """A filter applies only to its own logger, so each one must be listed."""
+    package = Path(raftoral.__file__).parent
+    modules = [
+        ".".join(file.relative_to(package.parent).with_suffix("").parts)
+        for file in package.rglob("*.py")
+        if re.search(rb"exc_info=|log\.exception\(", file.read_bytes())
+    ]
+    loggers = {importlib.import_module(each).log.name for each in modules}
+    assert loggers - {*PRIVATE_LOGS} == {*WithoutFrames._LOGGERS}

@@ -68,9 +68,20 @@ def escape_record(record: logging.LogRecord) -> bool:
 
 
 class WithoutFrames(logging.Filter):
-    """Turns the tracebacks of failed requests into text, because error trackers export the variables of frames."""
+    """Turns logged exceptions into text, because error trackers export the variables of frames."""
 
-    _LOGGERS: tuple[str, ...] = ("raftoral.api", "raftoral.transport.rpc")
+    _LOGGERS: tuple[str, ...] = (
+        "raftoral.api",
+        "raftoral.groups.host",
+        "raftoral.interceptors",
+        "raftoral.node",
+        "raftoral.outbox",
+        "raftoral.remote",
+        "raftoral.transactions",
+        "raftoral.transport.rpc",
+        "raftoral.workers",
+    )
+    """Every logger that logs exceptions, apart from those of `PrivateLogs`. A test checks that."""
 
     def install(self) -> None:
         """Filter until `remove`."""

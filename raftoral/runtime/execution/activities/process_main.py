@@ -32,7 +32,7 @@ from raftoral.replay.failures import attempt_failure
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
 from raftoral.replay.text import visible
-from raftoral.runtime.base.logs import json_handler
+from raftoral.runtime.base.logs import WithoutFrames, json_handler
 from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.jobs import JobRequest, read_arguments, split_arguments
 from raftoral.runtime.execution.activities.process_group import (
@@ -99,6 +99,7 @@ class JobServer:
         self._results: RemoteResults | None = None
         self._parts: ProcessParts | None = None
         self._known: dict[str, bytes] = {}
+        self._log_filter = WithoutFrames()
         after_fork(self._forbid_parts)
 
     def _forbid_parts(self) -> None:
@@ -148,6 +149,8 @@ class JobServer:
             if job.info is not None:
                 request = partial(self._request, self._pulse)
                 self._pulse.results = self._results = RemoteResults(job.info, request)
+                if job.info.salt:  # The run is encrypted.
+                    self._log_filter.install()
             memory, self._known = job.memory(self._known), {}
             self._parts = ProcessParts(memory, partial(self._send_for_job, self._pulse))
             self._work.put(

@@ -7,6 +7,7 @@ import re
 from contextlib import contextmanager
 
 from raftoral import Unavailable
+from raftoral.runtime.base.encryption import PRIVATE_LOGS
 from tests.harness.runs.record import NEVER
 from tests.harness.runs.services import SECRET
 
@@ -20,8 +21,11 @@ class _Handler(logging.Handler):
 
     def emit(self, record):
         message = record.getMessage()
-        if record.levelno >= logging.ERROR and record.exc_info and not _EXPECTED.search(message):
-            self._report("errors/an exception is logged", f"{message} {record.exc_info[1]!r}")
+        # With encryption, only the text of an exception is left. `_EXPECTED` cannot match a redacted message.
+        text = None if record.name in PRIVATE_LOGS else record.exc_text
+        error = repr(record.exc_info[1]) if record.exc_info else text
+        if record.levelno >= logging.ERROR and error and not _EXPECTED.search(message):
+            self._report("errors/an exception is logged", f"{message} {error}")
 
 
 @contextmanager
