@@ -24,7 +24,7 @@ ARRIVALS_MS = range(100, 8_000, 400)
 """Six of them precede the date, and eight the first race after it."""
 
 
-@workflow("desk", version=1)
+@workflow("desk", version=1, since=1)
 def desk(shape: str, served: int = 0, closes: datetime | None = None):
     """Serve one ticket a second, and return their number at closing time."""
     closes = closes or (yield from Now()) + timedelta(seconds=2.3)
@@ -37,6 +37,8 @@ def desk(shape: str, served: int = 0, closes: datetime | None = None):
         if shape == "generations":
             yield from ContinueAsNew(shape, served, closes)
 
+
+plain_desk = workflow("plain_desk", version=1)(desk.function)
 
 DESK = """
 workflow counter version 1 (shape: string) -> int {
@@ -68,31 +70,32 @@ def test_a_date_yields_to_one_backlog(shape):
 
 
 @pytest.mark.parametrize(
-    ("name", "shape"),
+    ("name", "shape", "served"),
     [
-        ("desk", "signal"),
-        ("desk", "generations"),
-        pytest.param("counter", "", marks=pytest.mark.long),
+        ("desk", "signal", 8),
+        ("desk", "generations", 8),
+        ("plain_desk", "signal", 14),
+        pytest.param("counter", "", 14, marks=pytest.mark.long),
     ],
 )
 @executors.run
-async def test_a_date_yields_to_one_backlog_on_a_node(name, shape):
-    """In both languages."""
-    async with virtual_node(Registry(workflows=[desk])) as node:
+async def test_a_date_yields_to_one_backlog_on_a_node(name, shape, served):
+    """Without `since`, the loop empties its mailbox, as on 0.5.0."""
+    async with virtual_node(Registry(workflows=[desk, plain_desk])) as node:
         if name == "counter":
             await node.deploy(DESK)
         await node.start(name, shape, id="r")
         for _ in range(14):
             await node.signal("r", "ticket", {})
             await asyncio.sleep(0.4)
-        assert (await node.reaches("r", "completed")).result == 8
+        assert (await node.reaches("r", "completed")).result == served
 
 
 @pytest.mark.parametrize("limit", ["timeout", "sleep", "now", "same date"])
 def test_a_polling_loop_gets_every_message(limit):
     """A zero timeout ends only at an empty mailbox, and a date that has fired yields to the next backlog."""
 
-    @workflow("polling", version=1)
+    @workflow("polling", version=1, since=1)
     def polling():
         opened, taken = (yield from Now()), []
         for _ in range(len(ARRIVALS_MS) + 5):
