@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftoral import ForEach, Parallel, Saga, Sleep, WorkflowFailed, undo_now
-from tests.machines.test_retry_safety import Shipping, either, packed, step
+from raftoral import CallWorkflow, ForEach, Parallel, Race, Saga, Sleep, WorkflowFailed, undo_now
+from tests.machines.test_retry_safety import Shipping, either, errand, packed, step
 
 
 def lift(crate="", *, then=undo_now):
@@ -25,11 +25,27 @@ def refuse():
     raise WorkflowFailed("TooHeavy")
 
 
+def check_briefly():
+    """Lose a race inside the saga."""
+    yield from Race("r", step("check"), Sleep("100ms"))
+    yield from undo_now()
+
+
 def with_two_cranes():
     """Compensate the steps of an inner group."""
     rent = step("rent").compensate("serve", "return")
     yield from step("lift", (yield from ForEach("cranes", "ab", lambda _: rent)))
     yield from undo_now()
+
+
+def after(group):
+    """Return a branch that loads after a group."""
+
+    def branch():
+        yield from group
+        yield from load()
+
+    return branch
 
 
 def beside_customs(branch, limit=2):
@@ -47,6 +63,10 @@ def beside_customs(branch, limit=2):
     [
         (load, "", 2),
         (load, "", 1),
+        (after(Race("r", step("quote"), Sleep("100ms"))), "", 1),
+        (after(Race("r", CallWorkflow("c", errand, ["quote"]), Sleep("100ms"))), "", 1),
+        (after(Parallel("r", step("quote"), Sleep("100ms")).enough(1)), "", 1),
+        (lambda: Saga(lift(then=check_briefly)), "", 2),
         (lambda: Saga(lift()), "", 2),
         (lambda: Saga(with_two_cranes()), "", 2),
         (lambda: either(Saga(lift()), step("carry")), "lift", 2),
@@ -91,6 +111,23 @@ def test_a_saga_is_repeated_if_a_step_in_it_or_before_it_runs_again():
     assert run.retry() == ("completed", "rent lift return seal")
     run = Shipping(packed(lambda _: beside_customs(load)()), "bill")
     assert run.retry() == ("completed", "pack rent lift return bill")
+
+
+def test_a_new_result_can_need_a_step_that_a_finished_saga_compensated():
+    """The history does not show whether the lift depends on the box, so the crane is rented again."""
+
+    def run_with(crate_of):
+        def saga(box):
+            yield from step("rent").compensate("serve", "return")
+            yield from step("lift", crate_of(box))
+            yield from undo_now()
+
+        return Shipping(packed(lambda box: beside_customs(lambda: Saga(saga(box)))()), "bill")
+
+    dependent, constant = run_with(lambda box: box), run_with(lambda _: 1)
+    assert dependent.world.history("run")[1:] == constant.world.history("run")[1:]
+    assert dependent.retry() == ("completed", "pack rent lift return bill")
+    assert constant.retry() == ("completed", "pack rent return bill")
 
 
 def test_a_branch_that_compensated_in_order_to_fail_is_repeated():

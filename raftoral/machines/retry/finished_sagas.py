@@ -14,7 +14,7 @@ from raftoral.machines.retry.steps import is_cancellation, is_failure, path_of
 from raftoral.machines.retry.truncation import is_code_failure
 from raftoral.replay.attempt_outcomes import has_whole_result
 from raftoral.replay.effects.sagas import BY_REQUEST, REUSED, UNDO
-from raftoral.replay.history import ActivityEnded
+from raftoral.replay.history import ActivityEnded, AskDetached, AskEnded
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -50,8 +50,11 @@ def keep(events: Sequence[Event], lanes: Sequence[Lane], work: Collection[int], 
         # Nothing else could change the end, so the code may have compensated in order to fail.
         finished = {path: at for path, at in finished.items() if path not in trailing}
     while finished:
+        losers = _losers(events, lanes, finished.values())
         narrow = cut._replace(undone={*cut.undone} - finished.keys())
-        repeated = {at for at in cut.dropped if _runs_again(events[at], narrow)}
+        repeated = {
+            at for at in cut.dropped if _runs_again(events[at], narrow, has_lost=at in losers)
+        }
         affected = following(lanes, {*cut.causes, *repeated})
         if affected.isdisjoint(finished.values()):
             leading = preceding(lanes, {*finished.values()})
@@ -64,11 +67,28 @@ def keep(events: Sequence[Event], lanes: Sequence[Lane], work: Collection[int], 
     return cut
 
 
-def _runs_again(event: Event, cut: Cut) -> bool:
+def _losers(
+    events: Sequence[Event], lanes: Sequence[Lane], compensations: Collection[int]
+) -> set[int]:
+    """Return the positions of the steps that an inner group cancelled before their branch's ``compensations``.
+
+    That branch had not been cancelled, so the group decided by itself. They lose again, unless its winner runs again.
+    """
+    last = {lanes[at]: at for at in sorted(compensations)}
+    return {
+        at
+        for at, lane in enumerate(lanes)
+        if is_cancellation(events[at])
+        and not isinstance(events[at], AskEnded | AskDetached)
+        and any(last.get(lane[:n], 0) > at for n in range(2, len(lane), 2))
+    }
+
+
+def _runs_again(event: Event, cut: Cut, *, has_lost: bool) -> bool:
     path = path_of(event)
     if path in cut.undone or path in cut.cleanup:
         return True
-    if path in cut.handled or path.startswith(UNDO):
+    if has_lost or path in cut.handled or path.startswith(UNDO):
         return False
     if isinstance(event, ActivityEnded):
         return not has_whole_result(event)
