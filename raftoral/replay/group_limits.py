@@ -2,6 +2,9 @@
 
 A limit decides which branches start, so a history may not replay under another. Code with ``since`` can be rolled back
 without a check. Its groups therefore record their limits in `BranchesOpened`, and a replay uses those.
+
+A retry may drop that event, and still reuse steps in the group or after it. If the code's limit has been edited, the
+group starts again with the recorded one. Otherwise the code decides, since it may compute its limit from a new result.
 """
 
 from __future__ import annotations
@@ -14,12 +17,20 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 
+def inherited(earlier: BranchesOpened, limit: int | None) -> int | None:
+    """Return the limit of a group that starts again, perhaps with more branches, on code that has ``limit``."""
+    if earlier.limit < earlier.n:
+        return earlier.limit
+    return None if limit is None else max(limit, earlier.n)
+
+
 def as_retried(ended: Sequence[bytes], kept: Sequence[bytes]) -> list[bytes]:
-    """Return an ended history with the limits of its retry. A group that is not in ``kept`` will get the code's."""
-    limits = {group.path: group.limit for _, group in _groups(kept)}
+    """Return an ended history in which the code decides the limit of each group that has none in ``kept``."""
+    recorded = {group.path for _, group in _groups(kept) if group.limit}
     events = [*ended]
     for position, group in _groups(ended):
-        events[position] = encode(group._replace(limit=limits.get(group.path, 0)))
+        if group.path not in recorded:
+            events[position] = encode(group._replace(limit=0))
     return events
 
 

@@ -29,6 +29,8 @@ class Project:
         self.calls, self.keys = [], []
         self.errors = {}
         """What an activity raises, by its first argument."""
+        self.results = {}
+        """What it returns instead of that argument."""
         self.running = None
 
     @property
@@ -58,7 +60,7 @@ class Project:
                 self.keys.append(current_attempt().idempotency_key)
                 if str(value) in self.errors:
                     raise self.errors[str(value)]("Refused")
-                return value
+                return self.results.get(str(value), value)
 
             return activity(name)(call)
 
