@@ -88,14 +88,17 @@ class Calendar:
         written = _NICKNAMES.get(self._cron.lower(), self._cron)
         self._cron = _ALIASES.get(written.lower()) or _RANGE_TO_SUNDAY.sub(r"\1-7", written)
         self.uses_aliases = self._cron != written
-        from cronsim import CronSimError
+        from cronsim import CronSim, CronSimError
 
         try:
             self._wall_times(EPOCH)
         except CronSimError as error:
+            advice = "write a cron expression such as '0 9 * * MON-FRI', or 'every 15m'"
+            with suppress(CronSimError):
+                CronSim(self._cron.replace("-", ","), EPOCH)  # Valid without its ranges.
+                advice = "a range must ascend, so split one that wraps around: '22-23,0-2', 'FRI-SUN,MON'"
             raise UsageError(
-                f"{when!r} is not a schedule ({str(error).lower()}); write a cron expression "
-                "such as '0 9 * * MON-FRI', or 'every 15m'"
+                f"{when!r} is not a schedule ({str(error).lower()}); {advice}"
             ) from None
 
     def check_new(self) -> None:

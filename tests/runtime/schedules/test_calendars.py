@@ -243,3 +243,14 @@ def test_other_spellings_have_the_same_times(when, same, is_alias):
     assert calendar.between(0, 10**12, 15) == Calendar(same).between(0, 10**12, 15)
     assert calendar.uses_aliases == is_alias
     assert calendar.describe().startswith("At ")
+
+
+def test_a_range_that_wraps_around_is_refused_with_a_form_that_works():
+    """An error in another field gets no advice on ranges."""
+    for when in ("0 9 * * FRI-MON", "0 22-2/2 * * *", "0 0 1 NOV-FEB *"):
+        with pytest.raises(UsageError, match="must ascend"):
+            Calendar(when)
+    with pytest.raises(UsageError, match=r"\(bad hour\); write a cron expression"):
+        Calendar("0 25 * * MON-FRI")
+    advised, listed = "0 22-23,0-2 * * FRI-SUN,MON", "0 0,1,2,22,23 * * 0,1,5,6"
+    assert times(advised, "UTC", "2026-01-01", 25) == times(listed, "UTC", "2026-01-01", 25)
