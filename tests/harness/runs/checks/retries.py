@@ -147,7 +147,11 @@ def retries_take_the_same_path(record):
 
 
 def _finished_bookings(events):
-    """Yield the bookings that a branch gave back before it did more work, with trouble only in its siblings."""
+    """Yield the bookings that a branch gave back before it did more work, with trouble only in its siblings.
+
+    After another compensated step, the retry repeats the saga by design: that step's new result may need it.
+    """
+    paths = {getattr(each, "path", "") for each in events}
     for end in events:
         found = isinstance(end, h.ActivityEnded) and IN_BRANCH.fullmatch(end.path)
         if not (found and end.ok):
@@ -161,8 +165,8 @@ def _finished_bookings(events):
                 continue
             is_stop = isinstance(event, h.CancelRequested | h.ChildAbandoned | h.StepSkipped)
             is_whole = getattr(event, "ok", True) and not getattr(event, "partial", False)
-            is_other_booking = ("book" in step or step.endswith("-input")) and step != end.path
-            if is_stop or is_other_booking or not is_whole:
+            may_repeat = "book" in step or step.endswith("-input") or f"undo/{step}" in paths
+            if is_stop or (may_repeat and step != end.path) or not is_whole:
                 break
             if isinstance(event, h.ActivityEnded):
                 is_undone |= path == f"undo/{end.path}"
