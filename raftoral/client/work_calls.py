@@ -79,7 +79,7 @@ class DatabaseClient(AsyncClient):
         return await work(self)
 
     async def report_redelivery(self) -> None:
-        """Do nothing: nodes wait only for their own databases."""
+        """Do nothing: nodes learn of a worker's pass from `record_pass`."""
 
     async def _outbox(self, *request: object) -> Any:
         data, _ = await self._transport.call(
@@ -99,6 +99,10 @@ class DatabaseClient(AsyncClient):
         """See `Receipts.restores`."""
         fields = await self._outbox("restores")
         return Restores(*fields) if fields else None
+
+    async def record_pass(self, label: str, cluster: str) -> None:
+        """See `Receipts.record_pass`."""
+        await self._outbox("pass", label, cluster)
 
     async def seal(self, payload: bytes) -> Any:
         """See `Receipts.seal`."""

@@ -116,6 +116,7 @@ EVERY: list[Command] = [
     commands.SetOffers(NodeId(1), [b"offer"], ["order"]),
     commands.AddOffers(["charge"], ["digest"], [b"offer"]),
     commands.ForgetOffers("charge"),
+    commands.MarkOutboxes([b"digest"], "cluster"),
     commands.Emit(RunId("r-1"), Epoch(3), 7, 2, b"batch"),
     commands.Grant(RunId("r-1"), "R1"),
     commands.ReportKeys(NodeId(1), "file", [b"abcd"]),

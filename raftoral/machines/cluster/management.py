@@ -70,6 +70,7 @@ from raftoral.machines.cluster import (
     encryption_keys,
     offers,
     tokens,
+    worker_outboxes,
     zones,
 )
 from raftoral.registry import accepted, catalog
@@ -546,6 +547,9 @@ class Management:
                 case commands.ForgetOffers(name):
                     offers.forget_for_workers(txn, name)
                     return ["ok"], (TopologyChanged(),)
+                case commands.MarkOutboxes() as marked:
+                    worker_outboxes.mark(txn, marked)
+                    return ["ok"], ()
                 case commands.AddToken() as token:
                     tokens.add(txn, now - dev_clock.offset(txn), token)
                     return ["ok"], ()

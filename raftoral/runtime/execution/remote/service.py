@@ -68,6 +68,7 @@ class RemoteSteps:
         lease_s = lease_seconds(config.takeover_after.total_seconds())
         self.dispatcher = attempts.dispatcher = Dispatcher(attempts, lease_s, unique, self._invite)
         self.offering = Offering(routing, declarations, registry, attempts.offers)
+        attempts.redelivery.include_workers(routing)
         self.offering.on_change = self._on_offers_changed
         self.taker: Taker | None = None
         """Exists once an owner has invited this node."""
@@ -122,6 +123,7 @@ class RemoteSteps:
         """End all sessions, as an owner and as a taker."""
         self._may_take = False
         self.offering.close()
+        self._attempts.redelivery.close()
         self.dispatcher.close()
         if self.taker is not None:
             self.taker.close()
