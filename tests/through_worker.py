@@ -24,17 +24,6 @@ from raftoral.runtime.execution.remote.sessions import Session
 from raftoral.runtime.execution.remote.taker import Taker
 from tests.harness.runs.virtual_stage import LockstepThreads
 
-LOCAL_ONLY = {
-    "test_items_arrive_while_the_activity_runs_and_add_no_event": "a taker holds an item for 25 ms more",
-    "test_terminating_drops_the_buffer": "it is timed by the owner's interval alone",
-    "test_an_object_arrives_as_plain_data_or_as_the_type_that_the_reader_names": "it passes an object as `Any`",
-    "test_an_activity_whose_task_is_always_cancelled_parks": "on a taker the first cancellation counts too",
-    "test_a_paused_run_is_not_evicted_while_only_its_owner_knows_of_an_attempt": "it cancels the owner's task",
-    "test_an_unexpected_error_parks_its_run_and_spares_the_batch": "its planted error breaks the taker too",
-    "test_the_timers_of_a_restored_run_wait_for_the_outbox": "a node waits only for its own databases",
-}
-"""The tests that cannot pass on a worker, and why."""
-
 LEASE_S = 60
 _jobs = []
 _tests_with_jobs = []
@@ -62,7 +51,7 @@ class _LoopbackOffers(Offers):
         attempts.threads.pools, attempts.processes.pool = owner.threads.pools, owner.processes.pool
         if isinstance(owner.threads.pools, LockstepThreads):
             owner.threads.pools.serve(attempts)
-        taker = self._taker = Taker(
+        taker = self.taker = Taker(
             self._known,
             attempts,
             self._call,
@@ -87,10 +76,10 @@ class _LoopbackOffers(Offers):
             else self._registry.activities[name]
         )
         activity.name = name
-        self._known.activities[name] = self._taker.activities[name] = activity
+        self._known.activities[name] = self.taker.activities[name] = activity
         self._offers[name] = Offer.of(activity)
         self.by_name[name] = (self._offers[name],)
-        self._taker.connect(1)
+        self.taker.connect(1)
         return True
 
     async def _call(self, _owner, kind, data, wait_s):
@@ -156,12 +145,6 @@ def pytest_configure(config):
     _add_takers(patch)
     _add_workers(patch)
     patch.setattr(Session, "_start", lambda session, job: _jobs.append(start(session, job)))
-
-
-def pytest_runtest_setup(item):
-    """Skip `LOCAL_ONLY`."""
-    if reason := LOCAL_ONLY.get(item.originalname):
-        pytest.skip(reason)
 
 
 def pytest_runtest_logfinish(nodeid):

@@ -129,12 +129,12 @@ def test_a_result_that_fits_only_without_its_path_fails_its_step():
 def test_an_unexpected_error_parks_its_run_and_spares_the_batch(monkeypatch, where):
     real = getattr(*where)
 
-    def broken(self, *args):
+    def broken(self, *args, **options):
         if decoded(args[-1]) == nested(2) or getattr(getattr(args[0], "call", None), "args", ())[
             1:
         ] == (2,):
             raise ZeroDivisionError("planted")
-        return real(self, *args)
+        return real(self, *args, **options)
 
     monkeypatch.setattr(*where, broken)
 

@@ -21,6 +21,7 @@ from raftoral.replay.attempt_outcomes import step_outcomes
 from raftoral.replay.history import decode
 from raftoral.runtime.execution.driver import eviction
 from tests.runtime.executors import run
+from tests.runtime.takers import executing
 from tests.runtime.virtual_node import virtual_node
 
 SEEN = []
@@ -182,7 +183,7 @@ async def test_a_paused_run_is_not_evicted_while_only_its_owner_knows_of_an_atte
         await asyncio.sleep(3)
         await node.pause("r")
         (executor,) = node.engine.executors.values()
-        executor.cached["r"].attempts["work"].task.cancel()
+        executing(executor.cached["r"].attempts["work"]).task.cancel()
         await asyncio.sleep(1)
         assert executor.cached["r"].core.is_evictable()
         assert not eviction._may_evict(executor.cached["r"])

@@ -20,9 +20,11 @@ from raftoral.replay.history import ActivityEnded, AttemptFailed
 from raftoral.replay.notation import PYTHON
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from raftoral.runtime.execution.driver import live_runs
+from raftoral.runtime.explanations import whereabouts
 from raftoral.runtime.views import AttemptView
 from tests.runtime.execution import spawning
 from tests.runtime.executors import cluster, end, events, registry
+from tests.runtime.takers import executing, taker_of
 from tests.waiting import until_async
 
 POOL_SIZES = {"worker process": 1, "thread": 4}
@@ -157,6 +159,7 @@ def test_a_stop_leaves_a_step_that_has_not_started_to_the_next_process(tmp_path,
             (member,) = made.members
             member.executor.stop()
             member.executor.tick()
+            await until_async(lambda: waits_for(made) != pool)
             (tmp_path / "go").touch()
             await until_async(member.executor.is_free)
             failed = [each.error[0] for each in events(made, "r") if type(each) is AttemptFailed]
@@ -199,6 +202,8 @@ def test_show_says_what_a_step_waits_for():
     """It is not running."""
     view = AttemptView("step", "encode", 1, running_ms=3_000, waits_for="worker process")
     assert _attempt_line(view, PYTHON) == "encode: attempt 1, waiting for a worker process for 3 s"
+    taken = AttemptView("step", "encode", 1, waits_for="worker process", taker="gpu-1")
+    assert whereabouts(taken) == "waiting for an activity process on gpu-1"
 
 
 def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, monkeypatch):
@@ -208,13 +213,15 @@ def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, mon
     async def story():
         async with waiting_step(tmp_path, "worker process") as made:
             (member,) = made.members
-            job = member.executor.cached["0"].attempts["step"].job
+            job = executing(member.executor.cached["0"].attempts["step"]).job
             made.do(Pause("r", ""))
             await until_async(lambda: not waits_for(made))
             os.kill(int((tmp_path / "0").read_text()), signal.SIGTERM)
             await until_async(lambda: job.is_terminated)
             member.executor.stop()
             member.executor.tick()
+            if taker := taker_of(member.attempts):
+                await taker.drain(60)
             await until_async(member.executor.is_free)
             assert [type(each).__name__ for each in events(made, "0")] == ["RunStarted"]
 
@@ -358,7 +365,7 @@ def test_a_branch_whose_step_stopped_early_is_no_success(tmp_path, monkeypatch, 
 
 
 def test_a_stop_stores_the_last_heartbeat(tmp_path):
-    """That includes one that the activity sends after it was interrupted."""
+    """That includes one that the activity sends after its own process has interrupted it."""
 
     @activity("train")
     async def train():
@@ -378,7 +385,10 @@ def test_a_stop_stores_the_last_heartbeat(tmp_path):
             await until_async((tmp_path / "started").exists)
             (member,) = made.members
             member.executor.stop()
-            member.attempts.interrupt(*member.executor.attempts_in_flight())
+            if taker := taker_of(member.attempts):
+                await taker.drain(0)
+            else:
+                member.attempts.interrupt(*member.executor.attempts_in_flight())
             await until_async(member.executor.is_free)
             member.executor.load()
             ((wait, _),) = member.executor.attempted_steps("r")

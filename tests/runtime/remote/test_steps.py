@@ -20,8 +20,9 @@ from raftoral import (
     workflow,
 )
 from raftoral.owner import capacity
+from raftoral.replay.failures import outcome_unknown
 from raftoral.replay.history import Remembered
-from raftoral.runtime.execution.remote import taken
+from raftoral.runtime.execution.remote import protocol, taken
 from raftoral.security.keys import create_ring
 from raftoral.testing import run
 from raftoral.transport.frame import encode
@@ -364,3 +365,20 @@ def test_the_test_world_passes_remote_arguments_through_their_stored_form(remote
 
     assert run(w, real=True).result is not remote
     assert run(w, mocks={"same": lambda *_: remote}).result is remote
+
+
+@in_virtual_time
+async def test_a_deadline_does_not_wait_long_for_a_silent_taker(tmp_path):
+    """The step has waited there, but may have started since."""
+    async with cluster(tmp_path) as site:
+        worker = await site.worker(site.work("w"))
+        await site.start_work("r", 100, "deadline")
+        (link,) = worker.taker.links.values()
+        link.send(protocol.Waiting(*link.jobs, "thread"))
+        await asyncio.sleep(1)
+        assert (await site.client.show("r")).attempts[0].waits_for == "thread"
+        worker.kill()
+        await asyncio.sleep(4.5)
+        *_, step, end = await site.events("r")
+        assert (end.status, step.value[0]) == ("failed", "DeadlineExceeded")
+        assert outcome_unknown(step.value)

@@ -39,13 +39,16 @@ from raftoral.replay.streams import STREAM_BYTES_MAX
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.execution.activities.streams import FLUSH_S
+from raftoral.runtime.execution.remote.taken import ITEMS_DELAY_S
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.operations.streams import split_item_id
 from raftoral.storage.disk_space import GIB, DiskSpace
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.virtual_stage import VirtualStage
 from tests.runtime.streams.talking import Usage, read, say, speech, texts, values
+from tests.runtime.takers import taker_of
 from tests.runtime.virtual_node import compiled
+from tests.waiting import until_async
 
 
 def staged(make_stage=VirtualStage):
@@ -110,7 +113,8 @@ async def test_items_arrive_while_the_activity_runs_and_add_no_event(stage):
     arrivals = [(item, stage.now()) async for item in node.stream("r")]
     items = [item for item, _ in arrivals]
     assert shapes(items) == [(number, "0/talk", 1, number == 0) for number in range(20)]
-    assert max(at - emitted_at[item.value] for item, at in arrivals) <= 1000 * FLUSH_S + 5
+    delay_s = FLUSH_S + (ITEMS_DELAY_S if taker_of(node._engine._attempts) else 0)
+    assert max(at - emitted_at[item.value] for item, at in arrivals) <= 1000 * delay_s + 5
     assert sorted({item.id for item in items}) == [item.id for item in items]
     for position in (0, 7, 19):
         assert await read(node, after=items[position].id) == items[position + 1 :]
@@ -147,9 +151,12 @@ async def test_items_keep_their_types_and_are_copied_when_emitted(stage):
 async def test_an_object_arrives_as_plain_data_or_as_the_type_that_the_reader_names(stage):
     """This is as for the result of a query."""
 
+    def report(usage: Usage) -> None:
+        emit(usage)
+
     def flow():
         yield from Compute("text", emit, "text")
-        yield from Compute("usage", emit, Usage(3))
+        yield from Compute("usage", report, Usage(3))
 
     node = await start(stage, flow)
     assert values(await read(node)) == ["text", {"tokens": 3}]
@@ -421,11 +428,18 @@ async def test_a_stream_stays_open_while_a_cancelled_run_cleans_up(stage):
 async def test_terminating_drops_the_buffer(stage):
     """Readers end, and the owner keeps nothing."""
     node = await start(stage, cleaning)
-    reader = asyncio.ensure_future(read(node))
-    seen = await first_items(node, 3)
-    await asyncio.sleep(FLUSH_S * 0.8)
+    arrived = []
+
+    async def follow():
+        async for item in node.stream("r"):
+            arrived.append(item)
+        return arrived
+
+    reader = asyncio.ensure_future(follow())
+    await until_async(lambda: len(arrived) >= 3)
     writers = [each._driver._streams for each in node._engine.executors.values()]
-    assert any(stream.buffer for each in writers for stream in each.outgoing.values())
+    await until_async(lambda: any(one.buffer for each in writers for one in each.outgoing.values()))
+    seen = [*arrived]
     await node.terminate("r")
     assert await reader == seen
     await asyncio.sleep(1)

@@ -96,6 +96,10 @@ class Runner:
         self._sink.report_exit(attempt)
         return True
 
+    def recall(self, attempt: Attempt) -> bool:
+        """Have its taker withdraw an attempt that waits there. Return whether its response is still expected."""
+        return False
+
     def request_stop(self, attempt: Attempt, *, cut: bool) -> None:
         """Pass a cancellation on to running code. With ``cut``, interrupt it if it can still clean up."""
 

@@ -44,6 +44,9 @@ MARGIN_S: Final = 2.0
 RESERVED_S: Final = 0.05
 """How long a job is reserved for the least loaded taker, so that a fan-out spreads, and wakes no more than it needs."""
 
+RECALL_S: Final = 2.0
+"""How long a deadline waits for a taker to confirm that its step has not started."""
+
 LINGER_S: Final = 0.02
 INVITATION_S: Final = 0.1
 REFUSED_RUNS_MAX: Final = 10_000
@@ -204,17 +207,31 @@ class Dispatcher(Runner):
         return not attempt.is_probe
 
     def waits_for(self, attempt: Attempt) -> str:
-        """Return ``worker`` until a taker has the attempt."""
-        return "worker" if attempt.job and attempt.job.waits_in is not None else ""
+        """Return ``worker`` until a taker has the attempt, and then what it waits for there."""
+        job: RemoteJob | None = attempt.job
+        if job is None or job.has_ended:
+            return ""
+        return job.waits_for if job.waits_in is None else "worker"
 
     def withdraw(self, attempt: Attempt) -> bool:
         """See `Runner.withdraw`."""
-        if not self.waits_for(attempt):
+        if self.waits_for(attempt) != "worker":
             return False
         attempt.job.move_to(None)
         attempt.job = None
         self._sink.report_exit(attempt)
         return True
+
+    def recall(self, attempt: Attempt) -> bool:
+        """See `Runner.recall`. If the taker's report of a wait is in flight, the order follows that."""
+        job = attempt.job
+        if not (job and job.session):
+            return False
+        if job.recalled_at is None:
+            job.recalled_at = self._loop.time()
+            if job.waits_for:
+                job.session.send(protocol.Withdraw(job.number))
+        return bool(job.waits_for and self._loop.time() < job.recalled_at + RECALL_S)
 
     def request_stop(self, attempt: Attempt, *, cut: bool) -> None:
         """See `Runner.request_stop`."""

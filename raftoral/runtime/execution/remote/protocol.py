@@ -137,6 +137,12 @@ class Abandon(NamedTuple):
     job: int
 
 
+class Withdraw(NamedTuple):
+    """Return the job unless its code has started; see `Attempts.withdraw`."""
+
+    job: int
+
+
 class Unwanted(NamedTuple):
     """The step no longer wants the job's result, so its transaction must not commit."""
 
@@ -175,7 +181,9 @@ class Check(NamedTuple):
     declarations: bytes
 
 
-Order: TypeAlias = Known | Run | Stop | Abandon | Unwanted | Settled | EndAt | Converted | Check
+Order: TypeAlias = (
+    Known | Run | Stop | Abandon | Unwanted | Settled | EndAt | Converted | Check | Withdraw
+)
 
 
 # ------------------------------------------------------------------ reports
@@ -183,6 +191,13 @@ class Started(NamedTuple):
     """The activity was called. It is sent only for a queue with a rate."""
 
     job: int
+
+
+class Waiting(NamedTuple):
+    """`Attempt.waits_for` has changed: an activity process must start first, or a node's own steps fill a pool."""
+
+    job: int
+    waits_for: Literal["", "thread", "worker process"]
 
 
 class Beat(NamedTuple):
@@ -262,7 +277,9 @@ class Checked(NamedTuple):
     mismatch: str | None
 
 
-Report: TypeAlias = Started | Beat | Item | Part | Convert | Done | Refused | Interrupted | Exit
+Report: TypeAlias = (
+    Started | Beat | Item | Part | Convert | Done | Refused | Interrupted | Exit | Waiting
+)
 
 ORDERS: Final = get_args(Order)
 REPORTS: Final = (*get_args(Report), Checked)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _CAUSES: Final = {
     "withdrawn": "",
     "stopped": interruptions.WORKER_STOPPED,
-    "cancelled": interruptions.TASK_CANCELLED,
+    "cancelled": "",  # The driver counts these as it does for its own tasks.
     "permit": interruptions.PERMIT_LOST,
 }
 
@@ -51,6 +51,10 @@ class RemoteJob:
         self.session: Session | None = None
         self.has_ended = False
         """Whether its taker has reported the end of the attempt. Its code may still be running."""
+        self.waits_for = ""
+        """What it still needs at its taker in order to start, as last reported."""
+        self.recalled_at: float | None = None
+        """Since when its taker is to return it unless it has started."""
         self.is_abandoned = False
         self.is_awaited = True
         self.parts = {*context.memory.earlier_names()}
@@ -242,6 +246,10 @@ class Session:
             case protocol.Started():
                 if attempt.on_start is not None:
                     attempt.on_start()
+            case protocol.Waiting(_, waits_for):
+                job.waits_for = waits_for
+                if waits_for and job.recalled_at is not None:
+                    self.send(protocol.Withdraw(job.number))
             case protocol.Beat(_, details):
                 context.pulse.beat(details)
             case protocol.Item(_, part, data, dropped):

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from datetime import timedelta
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, assert_never
+from typing import TYPE_CHECKING, Any, Final, assert_never, cast
 
 from raftoral.codec import pack, pack_value, unpack_trusted
 from raftoral.errors import Unavailable
@@ -64,6 +64,7 @@ class TakenJob:
         self._function_name = getattr(activity.function, "__qualname__", None)
         self._started_at = link.clock()
         self._is_awaited = True
+        self._reports_start, self._waits_for = order.reports_start, ""
         self._has_ended = self.has_exited = self._is_closed = False
         self._blocked_parts: list[str] = []
         self._lock = threading.Lock()
@@ -81,10 +82,11 @@ class TakenJob:
             None,
             self._on_parts,
             self._on_exit,
-            on_start=self._on_start if order.reports_start else None,
+            on_start=self._on_start if order.reports_start or self.pool else None,
             is_probe=order.is_probe,
             request=request,
         )
+        self._report_wait()
 
     def handle(self, order: protocol.Order) -> None:
         """Execute an order for this job."""
@@ -93,6 +95,8 @@ class TakenJob:
                 self.attempt.stop(cut=cut)
             case protocol.Abandon():
                 self.abandon()
+            case protocol.Withdraw():
+                self._link.taker.attempts.withdraw(self.attempt)
             case protocol.Unwanted():
                 self._is_awaited = False
             case protocol.Settled(_, part, error, refusal):
@@ -115,9 +119,10 @@ class TakenJob:
                 assert_never(order)
 
     def tick(self) -> None:
-        """Report a new heartbeat, and end the attempt if it must not continue."""
+        """Report what has changed, and end the attempt if it must not continue."""
         if self._has_ended:
             return
+        self._report_wait()
         self._report_heartbeat()
         if self._link.clock() >= self.permitted_until:
             self.abandon("permit")
@@ -139,8 +144,16 @@ class TakenJob:
 
     # -------------------------------------------------------------- reports
     def _on_start(self) -> None:
-        if not self._has_ended:
+        if self._has_ended:
+            return
+        self._report_wait()
+        if self._reports_start:
             self._link.send(protocol.Started(self.number))
+
+    def _report_wait(self) -> None:
+        if (waits_for := self.attempt.waits_for) != self._waits_for:
+            self._waits_for = waits_for
+            self._link.send(protocol.Waiting(self.number, cast("Any", waits_for)))
 
     def _report_heartbeat(self) -> None:
         if (details := self.attempt.context.pulse.details) != self.attempt.proposed_heartbeat:

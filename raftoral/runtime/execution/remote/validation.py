@@ -125,7 +125,7 @@ def _check_fields(report: protocol.Report) -> None:
                 _check_failure(_value(data, EVENT_BYTES_MAX, DEPTH_MAX))
         case protocol.Refused(_, reason, _):
             _require(0 < len(reason) <= REASON_LENGTH_MAX, "a reason is empty or too long")
-        case protocol.Started() | protocol.Interrupted() | protocol.Exit():
+        case protocol.Started() | protocol.Waiting() | protocol.Interrupted() | protocol.Exit():
             pass
         case _:
             assert_never(report)
