@@ -138,6 +138,19 @@ def _add_workers(patch):
     patch.setattr(Node, "stop", stop_with_worker)
 
 
+def pytest_addoption(parser):
+    """Add ``--one-case``."""
+    parser.addoption("--one-case", action="store_true", help="run only each test's first case")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    """Apply ``--one-case``."""
+    if config.getoption("one_case"):
+        first = {item.function: item for item in reversed(items)}
+        items[:] = [item for item in items if first[item.function] is item]
+
+
 def pytest_configure(config):
     """Patch nodes and executors for the whole session."""
     patch, start = pytest.MonkeyPatch(), Session._start

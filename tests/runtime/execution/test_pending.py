@@ -30,6 +30,7 @@ from raftoral.testing import run as run_in_test
 from tests import virtual
 from tests.harness.bench.processes import free_port
 from tests.runtime.executors import Cluster, Member, cluster, events, registry, run
+from tests.runtime.takers import executing
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -160,7 +161,7 @@ async def test_an_interrupted_attempt_still_counts_after_a_snapshot() -> None:
         await made.until(lambda: len(begun) == 1)
         owner = made.owner("r")
         owner.executor.stop()
-        owner.executor.attempts_in_flight()[0].task.cancel()
+        executing(owner.executor.attempts_in_flight()[0]).task.cancel()
         await made.until(lambda: not owner.executor.attempts_in_flight())
         owner.executor.reload()
         made.commit(TakeOver(owner.node, [], 0).encode())

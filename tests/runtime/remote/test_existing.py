@@ -9,25 +9,36 @@ import pytest
 pytestmark = pytest.mark.long
 
 ACTIVITIES = [
-    "tests/runtime/streams/test_features.py",
+    "tests/runtime/streams",
+    "tests/runtime/test_value_limits.py::test_an_unexpected_error_parks_its_run_and_spares_the_batch",
     "tests/runtime/test_remembering.py",
     "tests/runtime/test_ending_attempts.py",
     "tests/runtime/execution/test_attempt_outcomes.py",
     "tests/runtime/execution/test_contexts.py",
     "tests/runtime/execution/test_interruptions.py",
-    "-m=not long",
+    "tests/runtime/execution/test_pending.py",
+    "tests/runtime/execution/test_stopped_attempts.py",
+    "tests/runtime/execution/test_workers.py",
 ]
 TRANSACTIONS = [
     "tests/frameworks/test_sqlalchemy.py",
     "tests/frameworks/test_fences.py",
     "-k=postgres and not async or is_barred_until or waiting_for_a_lock",
 ]
+OTHER_TRANSACTIONS = [
+    "tests/frameworks/test_boundaries.py",
+    "tests/frameworks/test_fences.py",
+    "tests/frameworks/test_restores.py::test_the_timers_of_a_restored_run_wait_for_the_outbox",
+    "tests/frameworks/test_sqlalchemy.py",
+    "-k=not (postgres or mariadb)",
+    "--one-case",
+]
 
 
 @pytest.mark.parametrize(
     ("selection", "least"),
-    [(ACTIVITIES, 60), (TRANSACTIONS, 15)],
-    ids=["activities", "transactions"],
+    [(ACTIVITIES, 110), (TRANSACTIONS, 15), (OTHER_TRANSACTIONS, 18)],
+    ids=["activities", "transactions", "other transactions"],
 )
 def test_existing_tests_pass_through_a_worker(request, tmp_path, selection, least):
     """At ``least`` so many of them have run a step there."""

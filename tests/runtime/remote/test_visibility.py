@@ -9,6 +9,7 @@ import pytest
 from raftoral import InvalidInput, Queue
 from raftoral.cli.runs import _attempt_line
 from raftoral.replay.notation import PYTHON
+from raftoral.runtime.explanations import why
 from raftoral.runtime.monitoring import workers
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
 from tests.runtime.virtual_node import VirtualNode
@@ -141,3 +142,11 @@ async def test_a_forgotten_activity_parks_its_runs_until_a_worker_has_it_again(t
         assert (await site.client.wait("r")).result == "w"
         with pytest.raises(InvalidInput, match=f"worker {worker.taker.name} still has"):
             await site.client.forget_activity("work")
+
+
+@in_virtual_time
+async def test_a_run_that_lacks_an_activity_mentions_workers(tmp_path):
+    """A call by name does not say where its activity belongs."""
+    async with cluster(tmp_path) as site:
+        await site.client.start("one", "work", [0], id="r")
+        assert "A worker can provide" in why(await site.client.reaches("r", "parked"), 0).then
