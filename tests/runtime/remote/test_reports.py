@@ -104,6 +104,7 @@ async def test_a_malformed_or_oversized_report_voids_its_whole_exchange(tmp_path
             Done(job, False, one), failed(job, "E", "m"), failed(job, "E", "m", {}, "", {}),
             failed(job, "raftoral.Barred", "", {}),
             failed(job, "E", "m", {"raftoral.retry_after": 2**62}), Beat(job, pack(0.5, floats=True)),
+            protocol.Waiting(job, "worker"),
             Item(job, "a" * 70_000, one, 0), Item(job, "", one, -1),
             Part(job, "a//b", one, False), Part(job, "p", one, False),
             Convert(job, 0, b"\xc1", ""), Refused(job, "", False), Interrupted(job, "bored"), Exit(job),
