@@ -13,6 +13,7 @@ from raftoral import (
     UnknownRun,
     WorkflowFailed,
     activity,
+    current_attempt,
     workflow,
 )
 from raftoral.cli import main
@@ -22,6 +23,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
 PAID = []
 DECLINED = set()
+NOTED = {}
 
 
 @activity("check")
@@ -48,12 +50,26 @@ def till():
         yield from Compute("pay", pay, order).at_most_once()
 
 
+@activity("note")
+async def note(order: str) -> None:
+    """Record an order once for each key."""
+    NOTED.setdefault(current_attempt().idempotency_key, order)
+
+
+@workflow("notes", version=1)
+def notes():
+    """Note an order under the default key, and under its own name."""
+    order = yield from ReceiveSignal("order", str)
+    yield from Compute("default", note, order)
+    yield from Compute("named", note, order).idempotency_key(order)
+
+
 def across_a_restore(folder, before, lost, after):
     """Call ``before``, make a backup and call ``lost``; then call ``after`` with the restored node."""
     PAID.clear()
 
     def node_of(name):
-        application = Registry(workflows=[till], activities=[check, pay])
+        application = Registry(workflows=[till, notes], activities=[check, pay, note])
         return Node(application, data=folder / name, listen="127.0.0.1:0", groups=1)
 
     async def old():
@@ -192,3 +208,18 @@ def test_runs_that_were_not_live_repeat_everything_when_they_are_asked_again(tmp
 
     across_a_restore(tmp_path, before, requests, requests)
     assert PAID == ["started", "restarted"] * 2
+
+
+@pytest.mark.long
+def test_only_a_key_from_the_data_tells_a_new_message_from_a_lost_one(tmp_path):
+    """The backup does not say which call the lost cluster made at that position."""
+
+    def sending(name):
+        async def send(node):
+            await node.signal("r", "order", name)
+            assert (await node.wait("r", 30)).status == "completed"
+
+        return send
+
+    across_a_restore(tmp_path, lambda node: node.start(notes, id="r"), sending("a"), sending("b"))
+    assert NOTED == {"r/0/default": "a", "a": "a", "b": "b"}
