@@ -28,6 +28,7 @@ from raftoral.codec import (
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.machines.retry.steps import path_of
+from raftoral.machines.retry.truncation import failed_compensations
 from raftoral.replay.attempt_outcomes import (
     has_whole_result,
     is_in_doubt,
@@ -137,11 +138,13 @@ def is_completed(reader: Reader, run: Run, path: str) -> bool:
 
 
 def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
-    """Drop the reusable compensation of a step that was executed again, and return whether it had one."""
-    if not is_completed(context.txn, run, UNDO + path):
-        return False
-    put(context, run, UNDO + path, ReusableStep(b"", 0, run.generation, renewal=run.generation))
-    return True
+    """Drop the reusable compensation of a step that was executed again, and return whether it had succeeded."""
+    txn, undo = context.txn, UNDO + path
+    has_succeeded = is_completed(txn, run, undo)
+    if has_succeeded or _has_pin(txn, run, undo):
+        txn.delete(keyspace.pinned_step_key(run.id, undo))
+        put(context, run, undo, ReusableStep(b"", 0, run.generation, renewal=run.generation))
+    return has_succeeded
 
 
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
@@ -184,6 +187,11 @@ def pinned_steps(reader: Reader, run: Run) -> set[str]:
 def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut: Cut) -> None:
     """Store the pins of a cut, and lift those of the steps that it repeats. Call it before `record_dropped`."""
     txn = context.txn
+    for path in sorted(failed_compensations(events) - {*cut.pinned}):
+        if _has_pin(txn, run, path):
+            txn.delete(keyspace.pinned_step_key(run.id, path))
+            if record := find(txn, run.id, path):
+                put(context, run, path, record._replace(answer=b""))
     for path in sorted({*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}):
         txn.delete(keyspace.pinned_step_key(run.id, path))
         for resolution in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":

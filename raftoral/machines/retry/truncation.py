@@ -130,6 +130,11 @@ def compensated_steps(events: Iterable[Event]) -> set[str]:
     return {path for path, ok in compensation_results(events).items() if ok}
 
 
+def failed_compensations(events: Iterable[Event]) -> set[str]:
+    """Return the paths of the compensations whose last end is a failure."""
+    return {UNDO + path for path, ok in compensation_results(events).items() if not ok}
+
+
 def has_open_timer(events: Iterable[Event]) -> bool:
     """Return whether any step with a timer is still open."""
     waiting: set[str] = set()

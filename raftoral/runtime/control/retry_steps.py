@@ -30,7 +30,9 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
     unknown = unknown_steps(events) - {*cut.undone}
     if cut.retries_compensations:
         results = truncation.compensation_results(events)
-        failed = [UNDO + path for path, ok in results.items() if not ok]
+        failed = [
+            UNDO + path for path, ok in results.items() if not (ok or UNDO + path in cut.handled)
+        ]
         return [RetryStepView(path, "failed", unknown=path in unknown) for path in failed]
     children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
     last_of_step, kept = {path_of(event): at for at, event in enumerate(events)}, {*cut.kept}

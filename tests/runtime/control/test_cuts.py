@@ -151,3 +151,39 @@ async def test_the_language_records_the_cause(handler):
         assert decode((await node.history("r")).events[-1]).causes == ["bill"]
         await completes(node)
         assert done == ["pack", "bill"]
+
+
+REFUNDS = """
+activity serve(what: string) -> int timeout 5s idempotent
+workflow refunds version 1 () -> int {
+  saga {
+    compute pack = serve("pack") compensate serve("%s") retry 2
+    try {
+      saga {
+        compute deposit = serve("deposit") compensate serve("air") retry 2
+        undo
+      }
+    } catch CompensationFailed {
+      compute cheque = serve("cheque")
+    }
+    compute bill = serve("bill")
+    return bill
+  }
+}
+"""
+
+
+@pytest.mark.parametrize("release", ["RELEASE_0_5", "CURRENT"])
+@pytest.mark.parametrize("unpack", ["unpack", "bill"])
+@run
+async def test_a_failed_compensation_with_a_fallback_stays(monkeypatch, release, unpack):
+    """If the outer compensation has failed too, the first retry attempts only that."""
+    monkeypatch.setattr(rules, "CURRENT", getattr(rules, release))
+    async with failed("refunds", REFUNDS % unpack) as (node, done):
+        if unpack == "bill":
+            assert recovery_action(await node.show("r")).steps == ("undo/pack (failed)",)
+            await node.retry("r")
+            await node.reaches("r", "failed")
+            assert done.pop() == "bill"
+        await completes(node)
+        assert done == ["pack", "bill"]
