@@ -7,10 +7,10 @@ import re
 from contextlib import contextmanager
 
 from raftoral import Unavailable
-from raftoral.runtime.base.encryption import PRIVATE_LOGS
 from tests.harness.runs.record import NEVER
 from tests.harness.runs.services import SECRET
 
+_REDACTED = ("raftoral.executor", "raftoral.activities", "raftoral.dev")
 _EXPECTED = re.compile("parked|attempt [0-9]+ of|KeyError")
 
 
@@ -22,7 +22,7 @@ class _Handler(logging.Handler):
     def emit(self, record):
         message = record.getMessage()
         # With encryption, only the text of an exception is left. `_EXPECTED` cannot match a redacted message.
-        text = None if record.name in PRIVATE_LOGS else record.exc_text
+        text = None if record.name in _REDACTED else record.exc_text
         error = repr(record.exc_info[1]) if record.exc_info else text
         if record.levelno >= logging.ERROR and error and not _EXPECTED.search(message):
             self._report("errors/an exception is logged", f"{message} {error}")
