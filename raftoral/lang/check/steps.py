@@ -166,7 +166,25 @@ def compensation(checker: Body, node: ast.Compensate) -> Node | None:
     subject = f"activity {activity.name.text}"
     args = check_arguments(checker, node.args, activity.params, subject, node.span)
     clauses = _apply_default_timeout(checker, activity, clauses, node.activity)
+    if clauses[0] is None and not clauses[5]:
+        _warn_of_one_attempt(checker, node)
     return [activity.name.text, args, clauses]
+
+
+def _warn_of_one_attempt(checker: Body, node: ast.Compensate) -> None:
+    """Warn of a `retry` that compiled to no policy. Another IR would change the hashes of deployed versions."""
+    for clause in node.clauses:
+        if isinstance(clause, ast.Retry) or (
+            isinstance(clause, ast.RetryPolicy)
+            and checker.definitions.find("policies", clause.name.text)
+        ):
+            checker.diagnostics.warning(
+                "RWF0510",
+                "a policy of one attempt does not limit a compensation",
+                clause.span,
+                "it is attempted until it succeeds",
+                help=("for a single attempt, write `at_most_once`",),
+            )
 
 
 def _apply_default_timeout(

@@ -160,7 +160,7 @@ workflow refunds version 1 () -> int {
     compute pack = serve("pack") compensate serve("%s") retry 2
     try {
       saga {
-        compute deposit = serve("deposit") compensate serve("air") retry 2
+        compute deposit = serve("deposit") compensate serve("air") at_most_once
         undo
       }
     } catch CompensationFailed {
