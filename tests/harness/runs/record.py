@@ -195,8 +195,15 @@ class Record:
 
     def replacements(self, run):
         """Return the times at which a retry has replaced a child, because its parent passed another input."""
+        return [new.times[0] for _, new in self._replaced_and_new(run)]
+
+    def replaced(self, run):
+        """Return the last generation before each of the `replacements`."""
+        return [old for old, _ in self._replaced_and_new(run)]
+
+    def _replaced_and_new(self, run):
         return [
-            new.times[0]
+            (old, new)
             for old, new in pairwise(self.histories[run] if "/" in run else ())
             if old.events
             and new.events

@@ -332,7 +332,9 @@ def check_lockstep(player):
             node, debugger = (
                 replay_of(run, history, code, lockstep=each) for each in (False, True)
             )
-            if node != debugger:
+            # A node notices an unrecorded event only at the next yielded one, so the debugger may diverge earlier.
+            both_diverge = type(node) is type(debugger) is int and debugger <= node
+            if node != debugger and not both_diverge:
                 player.report(
                     "agreement/the debugger's replay differs from the node's",
                     f"{run} {node} {debugger}",

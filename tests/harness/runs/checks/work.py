@@ -5,7 +5,9 @@ from __future__ import annotations
 from raftoral.replay import history as h
 from tests.harness.runs.checks.accounting import whole_runs
 from tests.harness.runs.checks.retries import has_other_code
+from tests.harness.runs.reading import branches_of
 from tests.harness.runs.record import is_within
+from tests.harness.runs.story import trees
 
 
 def _lasting_work(record):
@@ -40,6 +42,25 @@ def _is_the_operators(record, run, call):
     return any(of_run) and not of_run[-1]
 
 
+def _has_lost_since(record, call):
+    """Return whether work is in a loser of an `enough` that starts all its branches, and had no winner at first.
+
+    The retry may stop that branch before its recorded step. A first execution leaves the work of losers too.
+    """
+    unlimited = {
+        tree[1] for tree in trees(record.story) if tree[0] == "enough" and not tree[2].get("limit")
+    }
+    closed = [
+        each for history in record.histories[call.run] for each in history.of(h.BranchesClosed)
+    ]
+    for group, index in branches_of(call.path):
+        ends = [each for each in closed if each.path == group]
+        is_won_later = ends and not ends[0].alternatives and ends[-1].alternatives
+        if is_won_later and group.rpartition("/")[2] in unlimited and ends[-1].order[0] != index:
+            return True
+    return False
+
+
 def work_belongs_to_the_last_history(record):
     """Lasting work is in a completed run's last history, in one that it continued from, or in a child of these."""
     work = _lasting_work(record)
@@ -52,7 +73,9 @@ def work_belongs_to_the_last_history(record):
         for call in (each for each in work if is_within(each.run, run)):
             is_own = call.run == run and call.path in steps
             is_of_child = any(is_within(call.run, child) for child in children)
-            if not (is_own or is_of_child or _is_the_operators(record, run, call)):
+            if is_own or is_of_child:
+                continue
+            if not (_is_the_operators(record, run, call) or _has_lost_since(record, call)):
                 yield "accounting/a completed run has bypassed work", f"{call.key} in {run}"
 
 
