@@ -66,7 +66,9 @@ def _steps(record, history):
                     "compensation", path, (ok or value[0], attempts), named="send#" not in path
                 )
             case h.ActivityEnded(path, _, ok, value, attempts):
-                yield _step("activity", path, (ok or value[0], attempts))
+                # An outage can make the outcome unknown without adding an attempt.
+                doubt = ["unknown"] if record.outages and event.outcome == "unknown" else []
+                yield _step("activity", path, (ok or value[0], attempts, *doubt))
             case h.TimerFired(path):
                 yield _step("timer", path, named=False)
             case (

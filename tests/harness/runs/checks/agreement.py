@@ -114,8 +114,9 @@ async def _shown(player, views):
             yield "agreement/a search misses a run", view.id
         closed = tuple(f"{each.path}[" for each in history.of(h.BranchesClosed))
         over = _ended_steps(history)
+        detached = {each.path for each in history.of(h.AskDetached)}  # They outlive their groups.
         for wait in view.standing if view.status == "running" else ():
-            if wait.path.startswith(closed) or wait.path in over:
+            if (wait.path.startswith(closed) and wait.path not in detached) or wait.path in over:
                 yield (
                     f"agreement/show waits for a {wait.kind} that is over",
                     f"{view.id} {wait.path}",

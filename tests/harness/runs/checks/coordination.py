@@ -177,12 +177,18 @@ def updates_with_start_are_received(record):
 
 # ------------------------------------------------------------------ asks
 def _ended_asks(histories):
-    """Yield each ask of these generations that was sent and has ended, with that end."""
+    """Yield each ask of these generations that was sent and has ended, with that end.
+
+    A retry may keep an ask that was since sent under a new id, and reuse the end of that one.
+    """
+    successors = {}
     for history in histories:
         sent = {}
         for event in history.events:
             if isinstance(event, h.RunAsked):
-                sent[event.path] = event
+                if (earlier := sent.get(event.path)) and earlier.id != event.id:
+                    successors[earlier.id] = event
+                sent[event.path] = event if earlier else successors.get(event.id, event)
             elif isinstance(event, h.AskEnded) and event.path in sent:
                 yield sent.pop(event.path), event
 
