@@ -162,7 +162,7 @@ async def control(player, action, run):
         accounting.check_children(
             player, request, children, await accounting.children_of(player, run)
         )
-    advice.check_offer(player, request)
+    await advice.check_offer(player, request)
     accounting.check_effect(player, request, await player.show(run))
 
 
@@ -189,7 +189,7 @@ async def retry(player, action, run):
         options["generation"] = before.generation
     call = player.node.retry(run, **options)
     request = await player.ask("retry", run, call, action=action, before=before)
-    advice.check_offer(player, request)
+    await advice.check_offer(player, request)
     if "version" in options:
         accounting.check_version_of_retry(player, request, await player.show(run))
     if "generation" in options and request.outcome == "ok":

@@ -80,7 +80,7 @@ def _steps(record, history):
             case h.ChildEnded(path, ok, value):
                 yield _step("child", path, ok or value[0])
             case h.BranchesClosed(path, order):
-                is_race = path.rsplit("/")[-1].startswith(("race", "either", "tally"))
+                is_race = path.rsplit("/")[-1].startswith(("race", "either", "tally", "enough"))
                 yield _step("group", path, tuple(order[:1] if is_race else sorted(order)))
             case h.StepSkipped(path):
                 yield _step("skip", path, named="send#" not in path)
@@ -234,9 +234,20 @@ class Comparison:
             return "a compensation in the background"
         if Step("cancel") in before and any(map(self._may_be_cut, (one, other))):
             return "a step that a cancellation may cut off"
+        if self._is_cancelled_in_next_lease(before, one, other):
+            return "a deferred cancellation, which Python raises only at the next effect"
         if one.branches and any(step.branches != one.branches for step in before):
             return "a step that the end of its group may cut off"
         return None
+
+    def _is_cancelled_in_next_lease(self, before, *steps):
+        """Return whether one language has entered the next ``try`` with a deferred cancellation."""
+        if len({type(record.services) for record in self._records}) == 1:
+            return False
+        names = [step.name for step in before]
+        is_deferred = Step("cancel") in before and names[-1].endswith("-close")
+        closes = [step.name for step in steps if step.name.endswith("-close")]
+        return is_deferred and any(name.replace("-close", "-open") not in names for name in closes)
 
     def _may_be_cut(self, step):
         is_cleanup = step.kind == "compensation" or step.name.endswith("-close")

@@ -96,13 +96,20 @@ class EditingPlayer(Player):
             await super()._start_node()
 
     def rolls_back(self, error):
-        """Return whether a start was refused for the one reason that these edits allow, or for a hidden one.
+        """Return whether a start was refused for a reason that these edits allow, or for a hidden one.
 
-        If no owner has the earlier code, nothing shows that a run was about to fail on that too.
+        If no owner has the earlier code, nothing shows that a run was about to fail on that too. Version 2 has no
+        ``since``, so a run that has moved from it has recorded no compensations.
         """
         reasons = [line for line in str(error).splitlines() if "would not continue" in line]
         is_hidden = self.story.get("encrypted")
-        return bool(reasons) and all(is_hidden or "would fail at once" in each for each in reasons)
+        allowed = ["would fail at once"]
+        moves = self.record.accepted(None, "migrate", "retry", "fork")
+        if any(each.action.get("version") == 1 for each in moves):
+            allowed.append("has recorded no compensation")
+        return bool(reasons) and all(
+            is_hidden or any(text in each for text in allowed) for each in reasons
+        )
 
 
 class EditingClusterPlayer(EditingPlayer, ClusterPlayer):

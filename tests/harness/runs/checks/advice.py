@@ -8,7 +8,15 @@ from raftoral import ResultExpired, RunConflict, RunEnded, UnknownRun
 from tests.harness.runs.outputs import suggested_commands
 
 
-def check_offer(player, request):
+def _is_outdated(request, after):
+    """Return whether a run has expired on time, or its parent has retried it, since `show` offered a command."""
+    before = request.before
+    if isinstance(request.value, ResultExpired):
+        return bool(before.retry_until) and before.retry_until <= request.ended
+    return before.ended and after is not None and after.generation > before.generation
+
+
+async def check_offer(player, request):
     """A command that `raftoral show` offered just before is not refused."""
     if request.outcome != "refused" or request.before is None:
         return
@@ -21,5 +29,7 @@ def check_offer(player, request):
     if request.do == "retry" and version not in (None, request.before.version):
         command += f" --version {version}"
     offered = any(f"{command}`" in line for line in suggested_commands(request.before))
-    if offered and not isinstance(request.value, RunEnded):
+    if not offered or isinstance(request.value, RunEnded):
+        return
+    if not _is_outdated(request, await player.show(request.run)):
         player.report(f"advice/{request.do} is offered and refused", request.value)
