@@ -33,12 +33,14 @@ class Origin:
 class Evidence(NamedTuple):
     """What the interpreter knows about a run's end, and the order of events does not show. All are paths.
 
-    ``causes`` and ``timeouts`` are as in `RunEnded`. ``alternatives`` holds the groups whose `BranchesClosed` says so.
+    ``causes`` and ``timeouts`` are as in `RunEnded`. ``alternatives`` holds the groups whose `BranchesClosed` says so,
+    and ``winners`` the branches that such events name.
     """
 
     causes: Sequence[str] = ()
     timeouts: Sequence[str] = ()
     alternatives: Sequence[str] = ()
+    winners: Sequence[str] = ()
 
 
 def mark(error: BaseException, origin: Origin) -> None:

@@ -31,6 +31,12 @@ def lanes_of(events: Sequence[Event]) -> list[Lane]:
     return [_lane(getattr(each, "path", ""), groups) for each in events]
 
 
+def branches_by_group(events: Sequence[Event], paths: Iterable[str]) -> dict[str, str]:
+    """Map the group of each branch in ``paths`` to that branch, both as lanes name them."""
+    groups = {each.path for each in events if isinstance(each, BranchesOpened)}
+    return {lane[-2]: lane[-1] for path in paths if (lane := _lane(f"{path}/", groups))}
+
+
 def _lane(path: str, groups: Collection[str]) -> Lane:
     """Parse a path into its lane. A branch is written ``group/branch``, or ``group[key]`` in a fan-out."""
     lane: list[str] = []

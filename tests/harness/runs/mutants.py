@@ -23,7 +23,7 @@ from raftoral.machines import deduplication, keyspace, outbox, settling
 from raftoral.machines.children import children, earlier_children
 from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
-from raftoral.machines.retry import finished_sagas, outcomes
+from raftoral.machines.retry import causes, finished_sagas, outcomes
 from raftoral.machines.runs import deletion, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
@@ -433,6 +433,8 @@ MUTANTS = (
          outcomes, "record", lambda _: lambda *arguments: arguments[-1], "book0"),
     _bug("accounting/a retry repeats a finished saga", "retry: repeat the sagas of all branches",
          finished_sagas, "keep", lambda _: lambda *given: given[-1], "parallel950")._replace(first=WITH_BATCHES),
+    _bug("accounting/a completed run has bypassed work", "retry: reopen a race that was won",
+         causes._EndedHistory, "_in_won_groups", _returning(set()), "race117")._replace(first=3_155_578_600),
     _bug("accounting/an outcome denies a step's work", "take an interrupted attempt for one that never started",
          endings, "outcome_of_interruption", _returning(AttemptOutcome.NOT_STARTED), "work takes race"),
     _bug("accounting/a completed run has bypassed work", "retry: guess the causes, as without a cut",
