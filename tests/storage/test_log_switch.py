@@ -7,6 +7,7 @@ import pytest
 
 from raftoral.errors import CorruptionError
 from raftoral.storage.rocks import RocksDisk
+from tests.storage.test_rocks import killed
 
 
 def write(disk, number, *, sync=False):
@@ -44,15 +45,14 @@ class Switch:
         for number in range(4):
             write(disk, number, sync=number == 0)
             self.ends.append(old.stat().st_size)
-        shutil.copytree(data, self.unflushed)
+        killed(data, self.unflushed)
         disk._db.flush()
         write(disk, 4, sync=sync_last)
         new = max(data.glob("db/*.log"))
         self.old = old.relative_to(data)
         shutil.copy(new, self.unflushed / "db")
         shutil.copy(data / "synced", self.unflushed)
-        # RocksDB deletes the old log in the background.
-        shutil.copytree(data, self.flushed, ignore=shutil.ignore_patterns(old.name))
+        killed(data, self.flushed)
         shutil.copy(self.unflushed / self.old, self.flushed / "db")
         disk.close()
 
