@@ -210,6 +210,7 @@ class _Client(Node):
 
         async def changed(engine):
             engine.application_changed()
+            await engine.services.admission.record()
 
         key, members = (workflow.name, workflow.version), self._cluster.members
         outdated = [member for member in members if key not in member.registry.workflows]
