@@ -110,8 +110,6 @@ BUGS = (
      Mutant("coordination: stop waiting for an accepted update", asks, "decide", _stop_waiting)),
     ("accounting/a fork acts on the child of its source", '"at":"r0","position"',
      Mutant("coordination: let a fork ask any run", asks, "_refusal", _nothing)),
-    ("accounting/a result skips a generation", '"result" signal_with_start',
-     Mutant("coordination: tell no waiter of an end before a restart", waiters, "report_restart", _nothing)),
     ("accounting/a retry does refused work", '"refuses":true,"cleanup":true retry',
      Mutant("coordination: retry despite a refusal", refused_updates, "explain", _nothing)),
     ("liveness/a run stays ", '["result"',

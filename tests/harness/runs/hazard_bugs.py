@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftoral.machines.asks import waiters
 from raftoral.machines.retry import doubts, explicit_keys
 from raftoral.owner.snapshot import Snapshot
 from raftoral.replay import arguments, recorded_calls
@@ -40,6 +41,8 @@ BUGS = (
      Mutant("hazard: withhold no step in doubt", doubts, "must_withhold", _never)),
     ("accounting/a compensated key is sent again", "shares_key", "node",
      Mutant("hazard: renew an explicit key only for its step", explicit_keys, "to_send", _renew_by_path)),
+    ("accounting/a result skips a generation", "ask980", "node",
+     Mutant("hazard: tell no waiter of an end before a restart", waiters, "report_restart", _never)),
 )
 """The law that catches each bug, the words that a story needs for it, its place, and the bug."""
 # fmt: on

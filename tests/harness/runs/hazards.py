@@ -54,9 +54,37 @@ def _add_shared_key(story, random):
         _start_with(story, random, steps)
 
 
+def _add_restarted_target(story, random):
+    """In some stories with a signal with start, let one restart a run whose result another run waits for."""
+    if _has_action(story, "signal_with_start") and random.random() < 0.1:
+        target = f"r{len(story['runs'])}"
+        parts = ["signal", "signal980", {}], ["nap", "nap980", {"s": 4}]
+        ask = ["ask", "ask980", {"verbs": ["result"], "target": target}]
+        story["runs"] += [
+            {"generations": [["generation", "g", {}, *each]]} for each in (parts, [ask])
+        ]
+        story["actions"][:0] = [
+            {"do": do, "gap": 1, "at": target} for do in ("signal", "signal_with_start")
+        ]
+
+
+def _add_close_race(story, random):
+    """In some stories with a retry, fail after a race in which both branches have caught a failure."""
+    if _has_action(story, "retry") and random.random() < 0.1:
+        first, second, last = (["work", f"work99{n}", {"script": ["no"]}] for n in range(3))
+        second[2]["takes"] = random.choice((0, 0.5))
+        loser = ["try", "try990", {}, first, ["nap", "nap990", {"s": 3}]]
+        winner = ["tolerate", "tolerate990", {"limit": 1}, second, ["work", "work993", {}]]
+        kind = random.choice(("race", "enough"))
+        race = [kind, f"{kind}990", {}, *random.sample((loser, winner), 2)]
+        _start_with(story, random, ["steps", "steps990", {}, race, last])
+
+
 def add_hazards(story, random):
     """Change a story in place."""
     _add_mutations(story, random)
     _add_iterators(story, random)
     _add_doubt(story, random)
     _add_shared_key(story, random)
+    _add_close_race(story, random)
+    _add_restarted_target(story, random)

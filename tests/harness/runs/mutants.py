@@ -434,7 +434,7 @@ MUTANTS = (
     _bug("accounting/a retry repeats a finished saga", "retry: repeat the sagas of all branches",
          finished_sagas, "keep", lambda _: lambda *given: given[-1], "parallel950")._replace(first=WITH_BATCHES),
     _bug("accounting/a completed run has bypassed work", "retry: reopen a race that was won",
-         causes._EndedHistory, "_in_won_groups", _returning(set()), "race117")._replace(first=3_155_578_600),
+         causes._EndedHistory, "_in_won_groups", _returning(set()), "race990")._replace(first=WITH_HAZARDS),
     _bug("accounting/an outcome denies a step's work", "take an interrupted attempt for one that never started",
          endings, "outcome_of_interruption", _returning(AttemptOutcome.NOT_STARTED), "work takes race"),
     _bug("accounting/a completed run has bypassed work", "retry: guess the causes, as without a cut",
