@@ -3,6 +3,7 @@
 import pytest
 
 from raftoral import Flow, ReceiveSignal, workflow
+from raftoral.machines.records import runs
 from raftoral.registry.definition import python_definition
 from raftoral.security.keys import create_ring
 from tests.runtime.definitions.editing import FIXED, HARMLESS, SECOND, Hotel
@@ -66,6 +67,8 @@ async def test_runs_wait_for_amended_code_and_no_canary_counts_them(tmp_path, is
         await node.start(function, "b", id="b")
         await node.signal("c", "ask", 1, start=function, input=["c"])
         assert await hotel.parked() == {"a", "b", "c"}
+        stored = runs.find(hotel.engines[0].services.routing.state_of("a"), "a")
+        assert stored.reason.endswith("restart it with the new code")
         view = await node.compare_versions("stay")
         assert (view.rolled_back, view.canary.parked) == (False, 0)
         await hotel.restart(edited)
