@@ -125,6 +125,21 @@ def has_other_code(record, run, old):
     )
 
 
+def _timed_out_again(old, new):
+    """Yield the groups in which a compensated update was sent again, and a timer fired before its response."""
+    ended = {each.path for each in old if isinstance(each, h.ActivityEnded)}
+    waiting = set()
+    for event in new:
+        match event:
+            case h.RunAsked(path, verb="update") if f"undo/{path}" in ended:
+                waiting.add(path)
+            case h.AskEnded(path):
+                waiting.discard(path)
+            case h.TimerFired(path):
+                groups = {group for each in waiting for group, _ in branches_of(each)}
+                yield from (group for group, _ in branches_of(path) if group in groups)
+
+
 def retries_take_the_same_path(record):
     """After a retry, the same waits time out at the same times, get the same results, and win the same races."""
     for run, old, new in _retries(record):
@@ -136,6 +151,8 @@ def retries_take_the_same_path(record):
         after = _decisions(_untroubled(new), _unseen_groups(record.story, new))
         for event in filter(_is_failure, old):
             before.pop(f"the token of {event.path}", None)  # A failed callback is requested again.
+        for group in _timed_out_again(old, new):
+            before.pop(group, None)
         inputs = {each.path: each.input for each in old if isinstance(each, h.ChildRequested)}
         for event in new:
             if isinstance(event, h.ChildRequested) and inputs.get(event.path) != event.input:
