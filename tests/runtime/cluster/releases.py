@@ -21,6 +21,7 @@ EARLIER = {
     2: "fb21dc366f0eaf1f093e64e74963256c457186ec",
     3: "f486139a2cb7e365a2eb417b04be82f8bdded3ae",
     4: "89f13d98fc2a131046ebfbe6e8399541dcc39498",
+    5: "e5d50e91b293e5112523d8fbff66dcd893a2f427",
 }
 """The released commit of each earlier format."""
 ROOT = Path(__file__).parents[3]
