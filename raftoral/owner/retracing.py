@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
     from raftoral.kv import Reader
     from raftoral.machines.retry.outcomes import Outcome
-    from raftoral.owner.core import RunOwner
+    from raftoral.owner.state import OwnerState
     from raftoral.replay.interpreter import Replay
     from raftoral.replay.waits import Wait
 
@@ -81,7 +81,7 @@ class Retracing:
         """The callbacks whose holders are getting a new request."""
 
     def update(
-        self, core: RunOwner, reader: Reader, replay: Replay, changed: Iterable[str]
+        self, core: OwnerState, reader: Reader, replay: Replay, changed: Iterable[str]
     ) -> list[str]:
         """Take note of the waits that have ``changed``, and return the held ones that may now proceed."""
         for path in changed:
@@ -102,7 +102,7 @@ class Retracing:
             if path in self._requested or not self._must_wait(core, replay.waits[path])
         ]
 
-    def _refresh(self, core: RunOwner, reader: Reader, replay: Replay, path: str) -> bool:
+    def _refresh(self, core: OwnerState, reader: Reader, replay: Replay, path: str) -> bool:
         """Look up the turn of a wait, and return whether it has one."""
         self._asks.pop(path, None)
         wait = replay.waits.get(path)
@@ -123,7 +123,7 @@ class Retracing:
         self._turns[path] = _Turn(tuple(order), is_attempted, contests, outcome.carries)
         return True
 
-    def _must_wait(self, core: RunOwner, wait: Wait) -> bool:
+    def _must_wait(self, core: OwnerState, wait: Wait) -> bool:
         if not (self._turns or self._asks):
             return False
         turn = self._turns.get(wait.path) or self._asks.get(wait.path)
@@ -153,7 +153,7 @@ class Retracing:
             for rival, order in self._asking.get(group, {}).items()
         ) and not (turn is None and isinstance(wait, TimerWait) and any(replay.time_limits([wait])))
 
-    def decide(self, core: RunOwner, reader: Reader, wait: Wait) -> decisions.Decision | None:
+    def decide(self, core: OwnerState, reader: Reader, wait: Wait) -> decisions.Decision | None:
         """Return the next action for a wait, or None if the usual rule decides it."""
         path = wait.path
         if self._must_wait(core, wait):
@@ -216,7 +216,7 @@ def _is_withheld(wait: Wait, outcome: Outcome | None) -> bool:
     return is_wanted and outcome is not None and outcome.is_withheld
 
 
-def _last_turn(core: RunOwner, reader: Reader, path: str, turn: Sequence[int]) -> Sequence[int]:
+def _last_turn(core: OwnerState, reader: Reader, path: str, turn: Sequence[int]) -> Sequence[int]:
     """Return the turn in which the compensation of a step ended, or else the step's own ``turn``."""
     for each in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
         compensation = outcomes.find(reader, core.run, each, outcomes.ACTIVITY)
@@ -225,7 +225,7 @@ def _last_turn(core: RunOwner, reader: Reader, path: str, turn: Sequence[int]) -
     return turn
 
 
-def _outcome_of(core: RunOwner, reader: Reader, wait: Wait) -> Outcome | None:
+def _outcome_of(core: OwnerState, reader: Reader, wait: Wait) -> Outcome | None:
     """Return the record at a wait's path, if it is about the same wait and can happen again."""
     outcome = outcomes.find(reader, core.run, wait.path)
     if outcome is None:
@@ -255,7 +255,7 @@ def _outcome_of(core: RunOwner, reader: Reader, wait: Wait) -> Outcome | None:
 
 
 def _is_same_timer(
-    core: RunOwner, reader: Reader, wait: TimerWait | SignalWait, timer: Outcome
+    core: OwnerState, reader: Reader, wait: TimerWait | SignalWait, timer: Outcome
 ) -> bool:
     """Return whether a wait has the recorded timer. Other code keeps it whatever its length, as in a migration."""
     now = core.now()

@@ -1,0 +1,94 @@
+"""Passes a run to another node if this process cannot run one of its steps."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.machines.records import runs
+from raftoral.owner.attempts import Attempts
+from raftoral.owner.protocol import (
+    Ready,
+)
+from raftoral.replay.waits import (
+    ComputeWait,
+)
+
+if TYPE_CHECKING:
+    from raftoral.ids import NodeId
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.waits import Wait
+
+
+class Handovers(Attempts):
+    """The layer of `RunOwner` that gives a run up."""
+
+    __slots__ = ()
+
+    def _hand_over(self, why: str) -> Ready:
+        """Stop acting for the run, and return the action that passes it to another node."""
+        self.stuck = self.stuck or ("" if self.missing else why)
+        self.leaving = True
+        return Ready(hand_over=why)
+
+    def _drop_ended_unrunnable(self, replay: Replay) -> None:
+        """Forget the unrunnable steps that have ended. If none remains, continue the steps that waited for them."""
+        self._unrunnable = {
+            path: why for path, why in self._unrunnable.items() if path in replay.waits
+        }
+        if not self._unrunnable:
+            self._mark(self._left_waiting)
+            self._left_waiting.clear()
+
+    def _hand_over_unrunnable(self, ready: Ready) -> Ready:
+        """Hand the run over, once it is idle, because it has a step that this process cannot run."""
+        if self.held or not self.idle():
+            return ready
+        for path, is_held in self._permits.items():
+            wait = self.replay.waits.get(path) if self.replay else None
+            # A step that waits for a turn may have no taker for long, and can wait at the next owner too.
+            if is_held or not (isinstance(wait, ComputeWait) and self._needs_turn(wait)):
+                return ready
+        self.leaving = True
+        return ready._replace(hand_over=next(iter(self._unrunnable.values())))
+
+    def _is_left_to_next_owner(self, wait: Wait) -> bool:
+        """Return whether this process cannot run a step, or must first let another node run one that it cannot.
+
+        Checked before the step is claimed or queued. A step that can run here is left only if the handover can follow
+        at once, and never if it has a deadline, which might pass meanwhile.
+        """
+        assert isinstance(wait, ComputeWait)
+        if wait.path not in self._unrunnable and (why := self._refusal(wait)):
+            self._unrunnable[wait.path] = why
+        if not self._unrunnable:
+            return False
+        if wait.path in self._unrunnable:
+            return True
+        if (
+            not self._has_attempted
+            or self._attempts
+            or self._permits
+            or self._claimed
+            or wait.effect.options.deadline is not None
+            or not self._other_members()
+        ):
+            return False
+        self._left_waiting[wait.path] = None
+        return True
+
+    def _other_members(self) -> list[NodeId]:
+        return [node for node in runs.members_up(self._env.reader) if node != self._me]
+
+    def next_in_turn(self) -> NodeId | None:
+        """Return a random other member if this node hands over a run that it could continue, else None.
+
+        Naming the next owner keeps this node off the list of refusals, so the run returns instead of parking.
+        """
+        if not self._left_waiting:
+            return None
+        members = self._other_members() or [self._me]
+        return members[self.random_below(len(members))]
+
+    def is_unrunnable(self, path: str) -> bool:
+        """Return whether a step is due, but waits for a handover because this process cannot run it."""
+        return path in self._unrunnable
