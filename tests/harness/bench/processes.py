@@ -178,12 +178,16 @@ class Cluster:
             seated = {
                 node["id"] for view in views[:1] for node in view["nodes"] if node.get("seats")
             }
+            voters = min(5, size)
+            for view in views[:1]:
+                if view.get("format", 0) >= 5 and any(node["zone"] for node in view["nodes"]):
+                    voters = len(view["groups"][0]["meant"])  # Zones can make group 0 smaller.
             if all(
-                len(group["members"]) == min(3 if group["id"] else 5, size)
+                len(group["members"]) == (min(3, size) if group["id"] else voters)
                 and (
                     {*group["learners"]} <= seated
                     if group["id"]
-                    else len(group["learners"]) == max(0, size - 5)
+                    else len(group["learners"]) == size - voters
                 )
                 and group["leader"]
                 for group in groups
