@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from functools import partial
 
+from tests.harness.runs.checks import all_laws
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.fuzzing import Totals, again, fuzz
 from tests.harness.runs.generator import WITH_HAZARDS, generate
@@ -135,7 +136,7 @@ def main(arguments):
         here = fuzz(first, count, None if count else time.time() + seconds, given.jobs, say, place)
         _report(place, here, given.shrink)
         totals.add(here)
-    say(*_table(totals), sep="\n")
+    say(*_table(totals), *totals.tally.table(all_laws()), sep="\n")
     say(summary(totals.stories, totals.broken))
     return int(bool(totals.broken))
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from tests.harness.runs.generator import generate
 from tests.harness.runs.places import PLACES
 from tests.harness.runs.surface import Usage
+from tests.harness.runs.tally import Tally
 
 
 @dataclass
@@ -29,6 +30,7 @@ class Totals:
     """The number of requests, by action and outcome."""
     comparisons: Counter[str] = field(default_factory=Counter)
     """How the comparisons of runs with those of one node have ended."""
+    tally: Tally = field(default_factory=Tally)
 
     def add(self, other):
         """Add the sums of other stories."""
@@ -36,6 +38,7 @@ class Totals:
         self.used += other.used
         self.outcomes += other.outcomes
         self.comparisons += other.comparisons
+        self.tally += other.tally
         for law, seeds in other.broken.items():
             self.broken[law] += seeds
 
@@ -75,6 +78,7 @@ def play_seeds(seeds, deadline=None, say=None, place="node"):
             totals.used.update(usage.take(record))
             totals.outcomes.update((each.do, each.outcome) for each in record.requests)
             totals.comparisons += record.comparisons
+            totals.tally += record.tally
             for law in record.laws:
                 if say and law not in totals.broken:
                     say(f"seed {seed}: {law}")

@@ -23,7 +23,7 @@ from raftoral.machines import deduplication, keyspace, outbox, settling
 from raftoral.machines.children import children, earlier_children
 from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
-from raftoral.machines.retry import causes, finished_sagas, outcomes
+from raftoral.machines.retry import causes, deferred, finished_sagas, outcomes
 from raftoral.machines.runs import deletion, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
@@ -73,6 +73,14 @@ class Planted(NamedTuple):
     first: int = 0
     """The lowest seed whose story can have those features."""
     place: str = "node"
+
+
+def _keep_causes(right):
+    def cut(self, options):
+        found = right(self, options)
+        return found._replace(kept=sorted({*found.kept, *found.causes}))
+
+    return cut
 
 
 def _bug(law, name, owner, attribute, make, needs=""):
@@ -431,6 +439,10 @@ MUTANTS = (
               runs.Retry, _start_over, "work retry"),
     _bug("accounting/a retry decides a wait differently", "retry: forget how the dropped waits ended",
          outcomes, "record", lambda _: lambda *arguments: arguments[-1], "book0"),
+    _bug("liveness/a retry does not revive its child", "retry: leave failed children as they are",
+         deferred, "is_overruled", _returning(True), '"call", retry'),
+    _bug("liveness/a retry does not attempt its cause", "retry: reuse the failures of the causes",
+         causes._EndedHistory, "cut", _keep_causes, "retry"),
     _bug("accounting/a retry repeats a finished saga", "retry: repeat the sagas of all branches",
          finished_sagas, "keep", lambda _: lambda *given: given[-1], "parallel950")._replace(first=WITH_BATCHES),
     _bug("accounting/a completed run has bypassed work", "retry: reopen a race that was won",

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from raftoral.replay.history import ContinuedAsNew, RunAsked, RunEnded
 from tests.harness.runs.story import ON_DEMAND
+from tests.harness.runs.tally import Tally
 
 if TYPE_CHECKING:
     from raftoral.replay.history import Event
@@ -125,6 +126,7 @@ class Record:
     """The generations that were exported, with the ids of their runs. A later run may have taken such an id."""
     comparisons: Counter[str] = field(default_factory=Counter)
     """How the comparisons of its runs with another place have ended; see `tests.harness.runs.comparison`."""
+    tally: Tally = field(default_factory=Tally)
 
     @property
     def laws(self):
@@ -147,6 +149,23 @@ class Record:
     def inherited(self, run, *actions):
         """Like `accepted`, for a run and its ancestors."""
         return [each for each in self.accepted(None, *actions) if is_within(run, each.run)]
+
+    def has_preceded(self, at, requests):
+        """Return whether one of these requests may have taken effect by a time."""
+        return any(each.started <= at + self.slack_ms for each in requests)
+
+    def had_outage(self, at):
+        """Return whether an outage may have started by a time."""
+        return any(started <= at + self.slack_ms for started, _ in self.outages)
+
+    def is_copied(self, run, event):
+        """Return whether a fork may have copied an event from its source."""
+        sources = [each.run for each in self.accepted(None, "fork") if each.name == run]
+        return any(
+            not history.events or event in history.events
+            for source in sources
+            for history in self.histories.get(source, [EXPIRED])
+        )
 
     def has_since(self, run):
         """Return whether all code that has executed a run is known to have ``since``."""

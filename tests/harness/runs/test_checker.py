@@ -15,14 +15,19 @@ from raftoral import errors
 from raftoral.replay.history import Event
 from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
-from tests.harness.runs.generator import COORDINATED
+from tests.harness.runs.generator import COORDINATED, WITH_HAZARDS
 from tests.harness.runs.mutants import MUTANTS
 from tests.harness.runs.places import PLACES
 from tests.harness.runs.surface import surface
+from tests.harness.runs.tally import JUDGED
 from tests.harness.sim.mutants import planted
 
-SEEDS = [*range(300), *(COORDINATED + n for n in (*range(30), 33, 39, 109))]
-MORE_SEEDS = [seed for n in range(400) for seed in (300 + n, COORDINATED + 30 + n)]
+SEEDS = [
+    *range(220),
+    *(COORDINATED + n for n in (*range(30), 33, 39, 109)),
+    *range(WITH_HAZARDS, WITH_HAZARDS + 125),
+]
+MORE_SEEDS = [seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n)]
 """Played only while a rare option is still unused, since any change of the generator changes all stories."""
 
 REGRESSIONS = [
@@ -82,6 +87,29 @@ def test_fixed_seeds_keep_the_laws(totals):
     """No story breaks a law, except by a fault that is listed as open."""
     known = {each["law"] for each in REGRESSIONS if each.get("open")}
     assert {law: seeds for law, seeds in totals.broken.items() if law not in known} == {}
+
+
+@on_fixed_seeds
+def test_every_law_judges_something(totals):
+    """No exemption has emptied a law. Only the place `edits` has workflows with ``since``."""
+    tally = totals.tally + play_seeds(range(WITH_HAZARDS, WITH_HAZARDS + 15), place="edits").tally
+    assert [law for law in checks.all_laws() if not tally[law, JUDGED, ""]] == []
+
+
+def test_a_failed_compensation_excuses_only_its_own_booking():
+    """The other booking of the run is still judged."""
+    steps = [
+        ["book", "book0", {}],
+        ["book", "book1", {"undo": {"script": ["no"] * 99, "tries": 1}}],
+        ["fail", "fail2", {}],
+    ]
+    record = PLACES["node"]({"runs": [{"generations": [["generation", "g", {}, *steps]]}]})
+    _, line = record.tally.table(["resources.bookings_are_kept_or_released"])
+    assert line.split(maxsplit=4)[1:] == ["1", "1", "0", "compensation given up 1"]
+    record.services.released.clear()
+    assert [*checks.resources.bookings_are_kept_or_released(record)] == [
+        (checks.resources.LEFT_BOOKED, "r0/0/book0, failed")
+    ]
 
 
 def _is_below(part, name):

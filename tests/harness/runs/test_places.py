@@ -18,7 +18,7 @@ from tests.harness.runs import rwf_printer
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.comparison import DIFFER
 from tests.harness.runs.flows import KINDS
-from tests.harness.runs.generator import COORDINATED, generate
+from tests.harness.runs.generator import COORDINATED, WITH_HAZARDS, generate
 from tests.harness.runs.mutants import DEFAULTS_AS_INPUT
 from tests.harness.runs.places import PLACES, as_rwf, in_world, on_cluster, on_real_node
 from tests.harness.runs.player import play
@@ -58,7 +58,7 @@ def check(record):
 def test_fixed_seeds_keep_the_laws_and_agree(place):
     """Most comparisons reach the end of their runs, so the law of agreement has something to judge."""
     ends = Counter()
-    for seed in (*SEEDS[place], COORDINATED, COORDINATED + 1):
+    for seed in (*SEEDS[place], COORDINATED, COORDINATED + 1, WITH_HAZARDS, WITH_HAZARDS + 1):
         check(record := PLACES[place](generate(seed)))
         ends += record.comparisons
     assert ends["same"] > ends.total() / 2, ends
@@ -69,7 +69,7 @@ def test_fixed_seeds_keep_the_laws_and_agree(place):
 def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
     """Some runs call their services from several releases, so the laws have something to judge."""
     mixed = 0
-    for seed in seeds:
+    for seed in (*seeds, *(WITH_HAZARDS + each for each in seeds[::2])):
         check(record := PLACES[place](generate(seed)))
         calls = [each for each in record.services.calls if each.service == "work"]
         releases = {(each.run, each.options.get("wording")) for each in calls}

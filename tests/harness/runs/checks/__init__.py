@@ -1,14 +1,18 @@
 """The laws, one module for each family. They name no bug: each compares the witnesses of a `Record`.
 
 A module's `LAWS` are generators that get the final record and yield pairs of law and detail. Its ``check_``
-functions get the player while the story is played, and report to it.
+functions get the player while the story is played, and report to it. Both count their subjects in ``record.tally``.
 """
 
 from __future__ import annotations
 
+import pkgutil
+from importlib import import_module
+
 from tests.harness.runs.checks import (
     accounting,
     agreement,
+    causes,
     coordination,
     errors,
     keys,
@@ -23,8 +27,15 @@ from tests.harness.runs.checks import (
     traces,
     work,
 )
+from tests.harness.runs.tally import law_name
 
 FAMILIES = ("liveness", "accounting", "resources", "limits", "agreement", "advice", "errors")
+
+
+def all_laws():
+    """Return the names under which the laws are counted."""
+    modules = [import_module(f"{__name__}.{each.name}") for each in pkgutil.iter_modules(__path__)]
+    return [law for each in modules for name in vars(each) if (law := law_name(vars(each), name))]
 
 
 def check_view(player, view):
@@ -45,6 +56,7 @@ def check_record(player):
         coordination,
         restarts,
         retries,
+        causes,
         keys,
         work,
         obedience,

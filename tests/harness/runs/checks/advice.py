@@ -18,18 +18,21 @@ def _is_outdated(request, after):
 
 async def check_offer(player, request):
     """A command that `raftoral show` offered just before is not refused."""
-    if request.outcome != "refused" or request.before is None:
-        return
-    if request.id and isinstance(request.value, RunConflict):
-        return  # The id belongs to another request.
-    is_gone = isinstance(request.value, ResultExpired | UnknownRun)
-    if is_gone and player.record.accepted(request.run, "delete"):
+    if request.outcome == "unknown" or request.before is None:
         return
     command, version = f"`raftoral {request.do} {quote(request.run)}", request.action.get("version")
     if request.do == "retry" and version not in (None, request.before.version):
         command += f" --version {version}"
     offered = any(f"{command}`" in line for line in suggested_commands(request.before))
-    if not offered or isinstance(request.value, RunEnded):
+    if not offered:
         return
-    if not _is_outdated(request, await player.show(request.run)):
+    is_refused = request.outcome == "refused"
+    is_gone = isinstance(request.value, ResultExpired | UnknownRun)
+    is_judged = player.record.tally.judges(
+        id_of_another_request=request.id and isinstance(request.value, RunConflict),
+        deleted=is_gone and player.record.accepted(request.run, "delete"),
+        run_ended=isinstance(request.value, RunEnded),
+        outdated=is_refused and _is_outdated(request, await player.show(request.run)),
+    )
+    if is_judged and is_refused:
         player.report(f"advice/{request.do} is offered and refused", request.value)

@@ -35,7 +35,8 @@ async def _check_lasting(player, *comparisons):
     while True:
         views = await player.views()
         found = {law: detail for each in comparisons async for law, detail in each(player, views)}
-        if found and [*map(_state, views)] != [*map(_state, await player.views())]:
+        has_changed = found and [*map(_state, views)] != [*map(_state, await player.views())]
+        if not player.record.tally.judges(runs_changed=has_changed):
             return
         if earlier is not None or not found:
             break
@@ -220,7 +221,9 @@ async def check_queries(player, run):
     node, history = player.node, await player.history(run)
     cells = await player.ask("query", run, node.query(run, "cells", consistent=True, returns=dict))
     tag = await player.ask("query", run, node.query(run, "tag", consistent=True))
-    if not history.events or history != await player.history(run):
+    if not player.record.tally.judges(
+        run_changed=not history.events or history != await player.history(run)
+    ):
         return
     recorded = {each.path: each.value for each in history.of(h.CellSet)}
     if cells.outcome == "ok" and cells.value != recorded:
@@ -237,7 +240,7 @@ async def check_queries(player, run):
 async def check_version(player, request, before):
     """A new run takes the version that was asked for, or one that has a share of new runs."""
     history = await player.history(request.run, 0)
-    if request.outcome == "ok" and history.events:
+    if request.outcome == "ok" and player.record.tally.judges(expired=not history.events):
         shares = [
             each.version for each in [*before, *await player.node.definitions()] if each.share
         ]
@@ -258,7 +261,7 @@ async def check_canary(player):
     )
     for _ in range(ROLLBACK_S // 5):
         request = await player.ask("compare_versions", "", node.compare_versions(FLOW, 2))
-        if request.outcome != "ok":
+        if not player.record.tally.judges(no_comparison=request.outcome != "ok"):
             return
         if request.value.verdict != "beyond" or request.value.rolled_back or not has_older:
             break
@@ -274,10 +277,14 @@ async def check_canary(player):
 def streams_agree(record):
     """`follow` yields each generation whole, and `watch` ends with the end of the run."""
     histories = record.histories.get("r0", ())
-    if not histories or not all(history.events for history in histories):
+    if record.tally.skips(
+        run_expired=not histories or not all(history.events for history in histories)
+    ):
         return
     done = {each.do for each in record.accepted("r0", "follow", "watch") if each.outcome == "ok"}
-    for generation in range(max(record.followed) + 1) if "follow" in done else ():
+    for generation in record.tally.judged(
+        range(max(record.followed) + 1) if "follow" in done else ()
+    ):
         # A migration rewrites the first event.
         followed = record.followed.get(generation, [])[1:]
         if followed != histories[generation].events[1:]:
@@ -295,14 +302,15 @@ def results_agree(record):
         view = record.views.get(request.run)
         earlier = record.histories[view.id] if view and record.restarts(view.id) else []
         results = [each.events[-1].value for each in earlier if each.completed]
-        if view and request.outcome == "ok" and request.value not in [view.result, *results]:
+        is_judged = request.outcome == "ok" and record.tally.judges(expired=not view)
+        if is_judged and request.value not in [view.result, *results]:
             yield "agreement/run returns another result than show", request.run
 
 
 def schedule_counts_its_runs(record):
     """A schedule has fired as often as it has started runs, and counts each refused start as left out."""
     manual = record.accepted(None, "trigger_schedule", "backfill_schedule")
-    if record.schedule and not manual:
+    if record.schedule and record.tally.judges(fired_by_caller=manual):
         # A signal with start replaces the record of a refused start.
         seen = [*record.views.values(), *(each.before for each in record.accepted(None, "signal"))]
         refused = {
@@ -335,7 +343,7 @@ def check_lockstep(player):
             )
             # A node notices an unrecorded event only at the next yielded one, so the debugger may diverge earlier.
             both_diverge = type(node) is type(debugger) is int and debugger <= node
-            if node != debugger and not both_diverge:
+            if player.record.tally.judges(both_diverge=both_diverge) and node != debugger:
                 player.report(
                     "agreement/the debugger's replay differs from the node's",
                     f"{run} {node} {debugger}",
@@ -354,17 +362,22 @@ async def check_replay(player):
     replayable = [
         view
         for view in record.views.values()
-        if view.status != "terminated" and view.ended_at > amended_at
+        if not record.tally.skips(
+            run_terminated=view.status == "terminated", run_amended=view.ended_at <= amended_at
+        )
     ]
     for number, view in enumerate(replayable[:2]):
         count = len(calls)
         try:
             copy = await player.node.fork(view.id, view.events - 1, new_id=f"copy{number}")
         except (UnknownRun, ResultExpired):
+            record.tally.judges()
             _check_exported(player, view)
             continue
         except RaftoralError:
+            record.tally.judges(fork_refused=True)
             continue
+        record.tally.judges()
         again = await player.node.wait(copy.id, 30, or_parked=True)
         if end(view) != end(again) or len(calls) != count:
             detail = f"{view.id} {end(view)} {end(again)} {again.reason} {calls[count:]}"

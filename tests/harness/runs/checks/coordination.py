@@ -72,9 +72,11 @@ def ids_are_received_once(record):
         for message_id, times in Counter(each[1] for each in own).items():
             if times > 1:
                 yield "accounting/a message id is received twice", f"{run} {message_id}"
-        is_judged = whole.keys() == record.views.keys() and not run.startswith("f")
-        for each in own if is_judged else ():
-            if each[1].startswith(ASK_ID) and (run, each[1], each.value) not in sent:
+        for each in own:
+            is_judged = record.tally.judges(
+                sender_may_be_gone=whole.keys() != record.views.keys(), in_fork=run.startswith("f")
+            )
+            if is_judged and each[1].startswith(ASK_ID) and (run, each[1], each.value) not in sent:
                 yield "accounting/a run receives what no step has sent", f"{run} {each}"
 
 
@@ -88,10 +90,15 @@ def _submissions(record):
     for key, requests in by_id.items():
         # A child that a retry replaces is a new run, which knows no earlier update.
         since = requests[0].started - record.slack_ms
-        if not any(at >= since for at in record.replacements(key[0])):
+        if not record.tally.skips(
+            run_replaced=any(at >= since for at in record.replacements(key[0]))
+        ):
             message = _Message(record, *key)
-            if not any(
-                _is_omitted(record, message, each.payload, _response_to(each)) for each in requests
+            if not record.tally.skips(
+                refusal_omitted=any(
+                    _is_omitted(record, message, each.payload, _response_to(each))
+                    for each in requests
+                )
             ):
                 yield requests, message
 
@@ -113,7 +120,7 @@ def _denies_receipt(request):
 def responses_never_change(record):
     """Whenever a caller asks, it gets the first response that the code gave."""
     for requests, message in _submissions(record):
-        for request in requests:
+        for request in record.tally.judged(requests):
             if _response_to(request) not in (None, message.response):
                 detail = f"{request.run} {request.value!r}, not {message.response}"
                 yield "accounting/a response changes", detail
@@ -122,11 +129,15 @@ def responses_never_change(record):
 def refused_work_is_not_done(record):
     """After clean-up has refused an update, only a retry with new keys takes the code to the end of its work."""
     for run in dict(whole_runs(record)):
-        is_allowed = any("new_keys" in each.action for each in record.inherited(run, "retry"))
+        consents = [each for each in record.inherited(run, "retry") if "new_keys" in each.action]
         refused = set()
-        for history in () if is_allowed or record.replacements(run) else record.histories[run]:
+        for history in record.histories[run]:
             for each in history.of(h.UpdateResponded):
-                if each.update_id in refused and not each.cleanup:
+                is_judged = record.tally.judges(
+                    after_new_keys=record.has_preceded(history.times[-1], consents),
+                    replaced=record.replacements(run),
+                )
+                if is_judged and each.update_id in refused and not each.cleanup:
                     yield "accounting/a retry does refused work", f"{run} {each.update_id}"
                 if each.cleanup and not each.ok:
                     refused.add(each.update_id)
@@ -138,7 +149,8 @@ def callers_get_true_outcomes(record):
         for request in (each for each in requests if each.outcome != "unknown"):
             since, until = request.started - record.slack_ms, request.ended + record.slack_ms
             may_be_gone = "retention" in record.story or record.inherited(request.run, "delete")
-            if may_be_gone and _denies_receipt(request) and not isinstance(request.value, RunEnded):
+            is_absent = _denies_receipt(request) and not isinstance(request.value, RunEnded)
+            if not record.tally.judges(run_gone=may_be_gone and is_absent):
                 continue
             if isinstance(request.value, Unanswered):
                 is_true = message.abandoned_at <= until and since <= message.responded_at
@@ -154,9 +166,12 @@ def callers_get_true_outcomes(record):
 
 def abandoned_updates_end(record):
     """A caller does not keep waiting for a branch or a generation that is gone."""
-    for (request, *_), message in _submissions(record) if record.is_exact else ():
+    for (request, *_), message in _submissions(record):
         is_late = (request.ended or NEVER) > message.abandoned_at + PROMPT_MS
-        if is_late and not record.outages:
+        is_judged = record.tally.judges(
+            not_exact=not record.is_exact, after_outage=record.had_outage(request.ended or NEVER)
+        )
+        if is_judged and is_late:
             yield (
                 "liveness/a caller waits for an abandoned update",
                 f"{request.run} {request.payload}",
@@ -168,8 +183,9 @@ def updates_with_start_are_received(record):
     for (request, *_), message in _submissions(record):
         histories, run = record.histories[request.run], request.run
         is_undisturbed = all(each.completed or each.continued for each in histories)
-        is_left = request.has_start and isinstance(request.value, RunEnded)
-        if is_left and is_undisturbed and not message.is_received:
+        is_judged = request.has_start and record.tally.judges(run_failed=not is_undisturbed)
+        is_left = is_judged and isinstance(request.value, RunEnded)
+        if is_left and not message.is_received:
             starts = [histories[0].times[0], *record.restarts(run)]
             if max(starts) < request.started - record.slack_ms:
                 yield "accounting/an update with start starts nothing", f"{run} {request.payload}"
@@ -247,16 +263,16 @@ def asks_get_true_outcomes(record):
     whole = dict(whole_runs(record))
     for run, histories in record.histories.items():
         for ask, end in _ended_asks(histories):
-            if ask.target in whole and not _is_true(record, ask, end):
+            is_judged = record.tally.judges(target_incomplete=ask.target not in whole)
+            if is_judged and not _is_true(record, ask, end):
                 yield "accounting/an ask has a false outcome", f"{run} {ask.verb} {ask.id} {end}"
 
 
 def results_skip_no_generation(record):
     """A step gets the first result of its target, if it is older than every message with start."""
-    whole = dict(whole_runs(record)) if record.is_exact and not record.outages else {}
-    for history in (
-        each for run in whole if not run.startswith("f") for each in record.histories[run][:1]
-    ):
+    whole = dict(whole_runs(record))
+    for run in whole:
+        history = record.histories[run][0]
         for ask, end in _ended_asks([history]):
             # Steps send messages with start only to `ON_DEMAND`.
             if ask.verb == "result" and end.ok and ask.target in whole.keys() - {ON_DEMAND}:
@@ -266,7 +282,12 @@ def results_skip_no_generation(record):
                     (each for each in record.histories[ask.target] if each.completed), None
                 )
                 is_due = first and arrived_at < min(starts, default=0)
-                if is_due and end.value != first.events[-1].value:
+                is_judged = record.tally.judges(
+                    not_exact=not record.is_exact,
+                    after_outage=record.had_outage(history.times[history.events.index(end)]),
+                    in_fork=run.startswith("f"),
+                )
+                if is_judged and is_due and end.value != first.events[-1].value:
                     yield "accounting/a result skips a generation", f"{ask.target} {end}"
 
 
@@ -278,12 +299,16 @@ def asks_take_effect_once(record):
     whole = dict(whole_runs(record))
     for run in whole:
         standing, replaceable = {}, set()
-        for history in record.histories[run] if not record.replacements(run) else ():
+        for history in record.histories[run]:
             start = history.events[0].generation
             ended = [*_ended_asks([history])]
             replaceable -= {ask.id for ask, end in ended if end.ok}
             for ask in (each for each in history.of(h.RunAsked) if each.id not in replaceable):
-                is_judged = ask.target in whole and not record.replacements(ask.target)
+                is_judged = record.tally.judges(
+                    target_incomplete=ask.target not in whole,
+                    replaced=record.replacements(run)
+                    or (ask.target in whole and record.replacements(ask.target)),
+                )
                 if is_judged and not ask.path.startswith("undo/") and _has_effect(record, ask):
                     step = start, ask.path, ask.target
                     if standing.setdefault(step, ask.id) != ask.id:
@@ -316,8 +341,10 @@ def granted_asks_are_compensated(record):
             continue
         unanswered = {each.path for each in history.of(h.AskEnded) if each.outcome == "partial"}
         for ask in history.of(h.RunAsked):
-            is_owed = UNDOABLE in str(ask.value) and ask.target in whole
-            is_left = ask.path not in _compensated(history) | unanswered
+            is_owed = UNDOABLE in str(ask.value) and record.tally.judges(
+                target_incomplete=ask.target not in whole, unanswered=ask.path in unanswered
+            )
+            is_left = ask.path not in _compensated(history)
             if is_owed and is_left and _has_effect(record, ask):
                 yield "resources/an ask is not compensated", f"{run} {ask.path}"
 
@@ -330,7 +357,7 @@ def forks_leave_other_children_alone(record):
         for ask in (each for history in histories for each in history.of(h.RunAsked)):
             if ask.verb != "result" and ask.target in whole and whole[ask.target].parent in whole:
                 senders[ask.target, ask.id].add(run)
-    for (child, _), runs in senders.items():
+    for (child, _), runs in record.tally.judged(senders.items()):
         if not any(is_within(child, run) for run in runs):
             yield "accounting/a fork acts on the child of its source", f"{runs} {child}"
 

@@ -14,6 +14,7 @@ def _family(views, run):
 
 def check_refusal(player, request, before, after):
     """A child or a family with a live run is refused, and any other family is not."""
+    player.record.tally.judges()
     family = _family(before, request.run)
     live = {(view.id, view.generation) for view in family if not view.ended}
     live &= {(view.id, view.generation) for view in after} if request.do == "check_delete" else live
@@ -26,6 +27,7 @@ def check_refusal(player, request, before, after):
 
 def check_effect(player, request, before, after):
     """An acknowledged deletion leaves none of the family and counts it. No other run disappears."""
+    player.record.tally.judges()
     run, record = request.run, player.record
     is_deletion = request.do == "delete" and not request.repeat
     gone = {view.id for view in before} - {view.id for view in after}
@@ -42,6 +44,7 @@ def check_effect(player, request, before, after):
 
 def check_reserved(player, request):
     """The start of a deleted run is not repeated."""
+    player.record.tally.judges()
     if request.outcome == "ok":
         player.report("accounting/a deleted run starts again", request.run)
 
@@ -49,10 +52,12 @@ def check_reserved(player, request):
 def check_erased(player, run):
     """After a compaction, no message to a deleted family is on a disk, unless a fork has copied it."""
     record, stored = player.record, player.stage.stored()
-    if record.accepted(None, "fork") or (record.outages and not record.in_order):
-        return  # A node that was down is not compacted.
+    was_down = record.outages and not record.in_order  # Such a node is not compacted.
     for request in record.requests:
-        if request.payload and is_within(request.run, run):
+        is_deleted = request.payload and is_within(request.run, run)
+        if is_deleted and record.tally.judges(
+            forked=record.accepted(None, "fork"), node_was_down=was_down
+        ):
             packed = msgpack.packb(request.payload)
             # One stage has the bytes, and another their `repr`.
             if packed in stored or any(

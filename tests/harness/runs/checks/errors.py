@@ -43,7 +43,8 @@ def logged(report):
 
 def check_disk(player):
     """An encrypting node stores no payload in plain text."""
-    if player.story.get("encrypted") and SECRET.encode() in (stored := player.stage.stored()):
+    is_judged = player.story.get("encrypted") and player.record.tally.judges()
+    if is_judged and SECRET.encode() in (stored := player.stage.stored()):
         at = stored.index(SECRET.encode())
         player.report("errors/a payload is stored in plain text", stored[max(at - 99, 0) : at + 99])
 
@@ -63,11 +64,15 @@ def calm_is_available(record):
     A callback waits for its turn after a retry, and a migration for a moment without an attempt in flight.
     """
     for request in record.requests:
-        if request.started > record.calm_at and isinstance(request.value, Unavailable):
-            if "was retried and has not reached callback" in str(request.value):
-                continue
-            if request.do == "migrate" and _was_always_busy(record, request):
-                continue
+        is_unavailable = isinstance(request.value, Unavailable)
+        is_judged = request.started > record.calm_at and record.tally.judges(
+            callback_not_reached=is_unavailable
+            and "was retried and has not reached callback" in str(request.value),
+            always_busy=is_unavailable
+            and request.do == "migrate"
+            and _was_always_busy(record, request),
+        )
+        if is_judged and is_unavailable:
             yield f"errors/{request.do} is unavailable in the calm", request.value
 
 

@@ -43,8 +43,9 @@ def steps_in_doubt_keep_their_keys(record):
                 if isinstance(end, h.ActivityEnded)
             )
             is_allowed = any(since <= each.ended and each.started <= until for each in consents)
-            is_allowed |= any(since <= at <= until for at in _fresh_starts(record, run))
-            if is_in_doubt and one.has_worked and not (one.returned or is_allowed):
+            is_fresh = any(since <= at <= until for at in _fresh_starts(record, run))
+            is_judged = record.tally.judges(new_keys=is_allowed, fresh_start=is_fresh)
+            if is_judged and is_in_doubt and one.has_worked and not one.returned:
                 yield "accounting/a step in doubt gets another key", f"{one.key}, then {other.key}"
 
 
@@ -54,7 +55,9 @@ def compensated_keys_are_not_sent_again(record):
     for call in record.services.calls:
         if call.booking is not None:
             released.add((call.run, booking_key(call.booking)))
-        elif "own_key" in call.options and (call.run, call.key) in released:
+        elif (
+            "own_key" in call.options and record.tally.judges() and (call.run, call.key) in released
+        ):
             yield "accounting/a compensated key is sent again", f"{call.run} {call.path} {call.key}"
 
 

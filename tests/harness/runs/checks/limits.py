@@ -56,7 +56,11 @@ def attempts_keep_their_policy(record):
         tries = options.get("tries", 1) + ("part" in options)
         if len(calls) > tries * (1 + revivals) + len(record.outages):
             yield "limits/a step has too many attempts", f"{first.key} {len(calls)}"
-        if revivals or record.outages or record.inherited(first.run, "cancel", "terminate"):
+        stops = record.inherited(first.run, "retry", "start_again", "cancel", "terminate")
+        if not record.tally.judges(
+            after_stop_or_retry=record.has_preceded(calls[-1].started, stops),
+            after_outage=record.had_outage(calls[-1].started),
+        ):
             continue
         for call in calls[:-1]:
             timed_out = (
@@ -70,16 +74,21 @@ def attempts_keep_their_policy(record):
 
 def counted_attempts_have_started(record):
     """A step that misses its deadline counts only the attempts that its service has seen."""
-    if record.outages:
-        return
     for run, histories in record.histories.items():
         calls = Counter(call.path for call in record.services.calls if call.run == run)
-        is_stopped = record.inherited(run, "cancel", "terminate", "pause", "migrate")
-        for history in () if is_stopped or run.startswith("f") else histories:
-            for event in history.of(h.ActivityEnded):
-                is_late = not event.ok and event.value[0] == "DeadlineExceeded"
-                if is_late and "undo/" not in event.path and event.attempts > calls[event.path]:
-                    yield "limits/an attempt is counted that never started", f"{run} {event}"
+        stops = record.inherited(run, "cancel", "terminate", "pause", "migrate")
+        for at, event in (each for history in histories for each in history.timed()):
+            has_failed = isinstance(event, h.ActivityEnded) and not event.ok
+            if not has_failed or event.value[0] != "DeadlineExceeded":
+                continue
+            is_judged = record.tally.judges(
+                after_outage=record.had_outage(at),
+                after_stop=record.has_preceded(at, stops),
+                in_fork=run.startswith("f"),
+                compensation="undo/" in event.path,
+            )
+            if is_judged and event.attempts > calls[event.path]:
+                yield "limits/an attempt is counted that never started", f"{run} {event}"
 
 
 def failures_keep_their_share(record):
@@ -88,7 +97,7 @@ def failures_keep_their_share(record):
     steps = {tree[1] for tree in trees(record.story) if tree[0] == "work"}
     steps -= {tree[1] for tree in trees(record.story) if {"once", "part"} & {*tree[2]}}
     for run, histories in record.histories.items():
-        for history in histories:
+        for history in record.tally.judged(histories):
             failures = [
                 each
                 for each in history.of(h.AttemptFailed)
@@ -104,13 +113,15 @@ def long_histories_are_reported(record):
     for run, histories in record.histories.items():
         # A retry and a fork keep results from another history.
         fresh = [histories[0], *(new for old, new in pairwise(histories) if old.continued)]
-        for history in () if run.startswith("f") else fresh:
+        for history in fresh:
             length_at_log = {}
             for position, event in enumerate(history.events):
                 scope = getattr(event, "path", "").rpartition("/")[0]
                 if isinstance(event, h.Logged):
                     length_at_log[scope] = position + 1
                 elif isinstance(event, h.ValueRecorded) and event.kind == "history_is_long":
+                    if not record.tally.judges(copied=record.is_copied(run, event)):
+                        continue
                     if event.value and position <= long_after:
                         yield "limits/a short history is reported as long", f"{run} {event.path}"
                     if not event.value and length_at_log[scope] > long_after:
@@ -130,7 +141,8 @@ def retry_delays_hold(record):
             is_retry = other.attempt > one.attempt and any(
                 one.started <= at <= other.started for at in times
             )
-            if is_retry and other.started + record.slack_ms < ended + RETRY_AFTER_S * 1000:
+            is_judged = is_retry and record.tally.judges()
+            if is_judged and other.started + record.slack_ms < ended + RETRY_AFTER_S * 1000:
                 yield "limits/a retry delay is not kept", f"{one.key} {other.started - ended}"
 
 
@@ -138,7 +150,7 @@ def parts_run_once(record):
     """A remembered part runs again only after an outage or a retry."""
     calls = {(call.run, key): call for call, key in record.services.parts}
     counts = Counter((call.run, key) for call, key in record.services.parts)
-    for (run, key), times in counts.items():
+    for (run, key), times in record.tally.judged(counts.items()):
         if times > 1 + len(record.outages) + _revivals(record, run):
             yield f"limits/a {calls[run, key].options['part']} part is repeated", key
 
@@ -165,7 +177,9 @@ def queues_limit_steps(record):
         for call in record.services.calls
         if "queue" in call.options
     ]
-    yield from _queue(record, "steps", record.story.get("step_queue", {}), spans)
+    yield from _queue(
+        record, "steps", record.story.get("step_queue", {}), record.tally.judged(spans)
+    )
 
 
 def _was_queued(request):
@@ -234,10 +248,12 @@ def queues_limit_runs(record):
     for number, options in enumerate(record.story["runs"]):
         run = f"r{number}"
         jumped = any(map(_was_queued, record.accepted(run, "resume")))
-        if "queue" not in options or jumped:
+        if "queue" not in options:
             continue
         for calls in _calls_by_permit(record, run):
-            if not _needs_no_permit(record, calls[0]):
+            if record.tally.judges(
+                resumed=jumped, cancelled_in_queue=_needs_no_permit(record, calls[0])
+            ):
                 spans.append((calls[0].started, calls[-1].started, options["queue"]))
     # A run's first call may come long after its admission, so the services cannot see the rate.
     limits = {key: n for key, n in record.story.get("run_queue", {}).items() if key != "rate"}
@@ -251,10 +267,11 @@ def queues_limit_children(record):
     for child, request in requests.items():
         if not request.queue or child not in record.histories:
             continue
-        if record.accepted(child, "resume") or record.inherited(child, "retry", "start_again"):
-            continue
+        lifts = record.accepted(child, "resume") + record.inherited(child, "retry", "start_again")
         calls = [call for call in record.services.calls if call.run == child]
-        if calls:
+        if calls and record.tally.judges(
+            resumed_or_retried=record.has_preceded(record.views[child].ended_at or NEVER, lifts)
+        ):
             # A plain function may outlast its run.
             end = min(calls[-1].ended or NEVER, record.views[child].ended_at or NEVER)
             spans.append((calls[0].started, end, request.key))
@@ -304,8 +321,7 @@ def _waits(record, queue):
 def fair_queues_take_turns(record):
     """No key is admitted twice while another key of the same priority waits for its turn."""
     flips = [each for each in record.accepted(None, "set_queue") if each.action.get("flip")]
-    if flips or record.outages or record.accepted(None, "resume", "retry", "start_again"):
-        return
+    changes = flips + record.accepted(None, "resume", "retry", "start_again")
     margin = DELIVERY_MS + record.slack_ms
     for queue, setting in ("runs", "run_queue"), ("children", "child_queue"):
         limits = record.story.get(setting, {})
@@ -315,6 +331,11 @@ def fair_queues_take_turns(record):
         waits = sorted(_waits(record, queue), key=lambda wait: wait.until)
         for one, other in combinations([each for each in waits if each.admitted], 2):
             low, high = one.until - margin, other.until + margin
+            if not record.tally.judges(
+                after_change=record.has_preceded(high, changes),
+                after_outage=record.had_outage(high),
+            ):
+                continue
             served = {each.key for each in waits if low <= each.until <= high}
             for each in waits if one.key == other.key and one.until < other.until else ():
                 is_passed = each.key not in served and each.since < low and each.until > high
@@ -325,25 +346,25 @@ def fair_queues_take_turns(record):
 def schedules_keep_their_overlap_rule(record):
     """Runs of a schedule overlap only if it allows that, or if an operator has started one."""
     overlap = record.story.get("schedule", {}).get("overlap", "skip")
-    if overlap == "allow" or record.accepted(
-        None, "trigger_schedule", "backfill_schedule", "retry"
-    ):
+    if overlap == "allow":
         return
+    manual = record.accepted(None, "trigger_schedule", "backfill_schedule", "retry")
     views = [view for view in record.views.values() if is_scheduled(view.id)]
     views = [view for view in views if not record.restarts(view.id)]
     # A run may start, be cancelled and be followed by the next within one millisecond.
     views.sort(key=lambda view: (view.started_at, view.ended_at or NEVER))
     for one, other in pairwise(views):
-        if other.started_at + record.slack_ms < (one.ended_at or NEVER):
+        until = max(one.ended_at or NEVER, other.started_at)
+        is_judged = record.tally.judges(after_manual_start=record.has_preceded(until, manual))
+        if is_judged and other.started_at + record.slack_ms < (one.ended_at or NEVER):
             yield "limits/runs of a schedule overlap", f"{overlap} {one.id} {other.id}"
 
 
 def timers_are_on_time(record):
     """A timer never fires early, and fires late only in a run that was stopped."""
-    stops = record.outages or record.accepted(None, "pause", "set_queue", "migrate")
+    stops = record.accepted(None, "pause", "set_queue", "migrate")
     parks = any(tree[0] == "bug" for tree in trees(record.story))
     for run, histories in record.histories.items():
-        excused = stops or parks or run.startswith("f") or record.inherited(run, "retry")
         for history in histories:
             due = {}
             for at, event in history.timed():
@@ -353,7 +374,14 @@ def timers_are_on_time(record):
                     late = at - due[event.path]
                     if late < -record.slack_ms:
                         yield "limits/a timer is early", f"{run} {event.path} {late}"
-                    if late > LATE_MS and not excused:
+                    is_judged = record.tally.judges(
+                        after_outage=record.had_outage(at),
+                        after_stop=record.has_preceded(at, stops),
+                        after_retry=record.has_preceded(at, record.inherited(run, "retry")),
+                        may_park=parks,
+                        in_fork=run.startswith("f"),
+                    )
+                    if is_judged and late > LATE_MS:
                         yield "limits/a timer is late", f"{run} {event.path} {late}"
 
 
@@ -363,12 +391,17 @@ def attempts_keep_their_time(record):
         first, options = calls[0], calls[0].options
         limit = min(options.get(each, NEVER) for each in ("timeout", "heartbeat")) * 1000
         deadline = first.started + options.get("deadline", NEVER) * 1000
-        renewed = first.service != "work" or record.outages or _revivals(record, first.run)
+        revivals = record.inherited(first.run, "retry", "start_again")
         for call in calls:
             ended = call.started if options.get("plain") else call.ended or record.ended_at
             if ended - call.started > limit + OVERRUN_MS:
                 yield f"limits/{call.service} outlasts its timeout", call.key
-            if ended > deadline + OVERRUN_MS and not renewed:
+            is_judged = "deadline" in options and record.tally.judges(
+                may_resolve_outcome=first.service != "work",
+                after_outage=record.had_outage(ended),
+                after_retry=record.has_preceded(ended, revivals),
+            )
+            if is_judged and ended > deadline + OVERRUN_MS:
                 yield "limits/work outlasts its deadline", f"{call.key} {ended - first.started}"
 
 

@@ -29,7 +29,7 @@ def parked_for(record, view):
 
 def check_parking(player, view):
     """A run parks only for a cause in the story. Parking as a safety net hides no hang."""
-    if view.blocked and not parked_for(player.record, view):
+    if view.blocked and player.record.tally.judges() and not parked_for(player.record, view):
         player.report(
             "liveness/a run parks without a cause in the story", f"{view.id} {view.reason}"
         )
@@ -37,7 +37,7 @@ def check_parking(player, view):
 
 def runs_end(record):
     """Every run ends. One that waits for another live run is not reported, because that one is."""
-    live = [view for view in record.views.values() if not view.ended]
+    live = [view for view in record.tally.judged(record.views.values()) if not view.ended]
 
     def waits_for_another(view):
         has_child = any(other.parent == view.id for other in live)
@@ -56,7 +56,7 @@ def runs_end(record):
 def calls_return(record):
     """Once all runs have ended, no call still waits."""
     if all(view.ended for view in record.views.values()):
-        for request in record.requests:
+        for request in record.tally.judged(record.requests):
             if request.ended is None:
                 yield f"liveness/{request.do} gets no response", f"{request.run} {request.payload}"
 
@@ -64,7 +64,11 @@ def calls_return(record):
 def schedule_fires(record):
     """An active schedule fires, unless one of its runs is stuck."""
     idle = all(view.ended for view in record.views.values())
-    if "schedule" in record.story and record.schedule is None and idle:
+    if (
+        "schedule" in record.story
+        and record.tally.judges(run_stuck=not idle)
+        and record.schedule is None
+    ):
         yield "liveness/the schedule starts nothing", record.story["schedule"]
 
 

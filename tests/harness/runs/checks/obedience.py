@@ -74,6 +74,7 @@ def stopped_runs_start_nothing(record):
         do, run = request.do, request.run
         if request.outcome != "ok" or do not in ("pause", "cancel", "terminate") or request.repeat:
             continue
+        record.tally.judges()
         lifting = ("retry", "start_again", *(("resume", "cancel") if do == "pause" else ()))
         lifted = [
             other.started
@@ -100,14 +101,17 @@ def cancellations_are_kept(record):
             for each in record.accepted(run, "cancel")
             if each.outcome == "ok" and not each.repeat and each.before and not each.before.ended
         ]
-        if not cancels or view.status != "completed":
+        if not cancels:
             continue
         last = cancels[-1]
         revived = record.inherited(run, "retry", "start_again")
         starts = [history.times[0] for history in record.histories[run] if history.times]
         until = min(_restarts_after(record, last), default=NEVER)
         continued = any(last.ended + record.slack_ms < at < until for at in starts)
-        if continued and not any(each.started >= last.started for each in revived):
+        is_judged = record.tally.judges(
+            retried=any(each.started >= last.started for each in revived)
+        )
+        if is_judged and continued and view.status == "completed":
             yield "accounting/a cancelled run continues as new", run
 
 

@@ -26,6 +26,7 @@ def outcomes_hide_no_work(record):
             for at, event in history.timed():
                 if not isinstance(event, ActivityEnded):
                     continue
+                record.tally.judges()
                 until = at - record.slack_ms
                 keys = {
                     call.key

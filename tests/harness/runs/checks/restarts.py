@@ -16,7 +16,7 @@ def check_signal(player, request, after):
         views = [view for view in (before, after) if view]
         if views and all(view.status == "completed" for view in views):
             player.report("accounting/a completed run refuses a signal with start", request.value)
-    if request.outcome != "ok" or request.id:
+    if request.outcome != "ok" or not player.record.tally.judges(has_id=request.id):
         return
     if after is None and "retention" not in player.story:
         player.report("accounting/a signal with start starts nothing", request.run)
@@ -42,7 +42,9 @@ def _judged(record):
     """Yield the runs that have got a message with start, and whose histories are all there."""
     for run, histories in record.histories.items():
         is_whole = all(history.events for history in histories) and not record.was_purged(run)
-        if is_whole and record.with_start(run) and not record.accepted(run, "start_again"):
+        if record.with_start(run) and not record.tally.skips(
+            run_expired=not is_whole, run_id_reused=record.accepted(run, "start_again")
+        ):
             yield run, histories
 
 
@@ -56,7 +58,7 @@ def signals_with_start_are_received(record):
         has_received = any(each.of(MESSAGES) for each in lineage[first:])
         started_at = max([record.views[run].started_at, *record.restarts(run)])
         received = [event.value for event in record.events(run, h.SignalReceived)]
-        for request in _signals(record, run):
+        for request in record.tally.judged(_signals(record, run)):
             is_newer = request.started > started_at + record.slack_ms
             is_unread = request.outcome == "ok" and request.payload not in received
             if is_unread and (has_received or is_newer):
@@ -75,6 +77,7 @@ def restarts_have_a_cause(record):
                 taken |= {each.message_id for each in sent if each.payload in payloads}
             if history.continued or following.events[0].generation != generation:
                 continue  # It has continued as new, or was retried.
+            record.tally.judges()
             at = following.times[0] + record.slack_ms
             if not history.completed:
                 yield "accounting/a signal restarts a run that did not complete", run
@@ -84,7 +87,7 @@ def restarts_have_a_cause(record):
 
 def restarts_are_bounded(record):
     """Each restart uses up the arrival of a message with start, or a receipt."""
-    for run, histories in _judged(record):
+    for run, histories in record.tally.judged(_judged(record)):
         sent = record.with_start(run)
         arrivals, receipts = len(sent), sum(len(each.of(MESSAGES)) for each in histories)
         if len(record.restarts(run)) > arrivals + receipts:

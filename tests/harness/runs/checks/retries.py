@@ -15,12 +15,12 @@ IN_BRANCH = re.compile(r"(?P<branch>(?P<group>(parallel|each|tolerate)\d+[\[/])[
 """The path of a booking in a branch of an outermost group."""
 
 
-def _retries(record):
+def retried(record):
     """Yield each run with a generation that was retried, and the generation that followed."""
     for run, histories in record.histories.items():
         for old, new in pairwise(histories):
             if old.events and new.events and old.events[0].generation == new.events[0].generation:
-                yield run, old.events, new.events
+                yield run, old, new
 
 
 def _is_failure(event):
@@ -140,25 +140,44 @@ def _timed_out_again(old, new):
                 yield from (group for group, _ in branches_of(path) if group in groups)
 
 
+def _replaced_children(old, new):
+    """Return the paths of the children that got another input, or that a fork starts instead of its source's.
+
+    The groups around the latter count too, since the new child needs its time.
+    """
+    requests = {each.path: each for each in old if isinstance(each, h.ChildRequested)}
+    paths = set()
+    for event in new:
+        if isinstance(event, h.ChildRequested) and (earlier := requests.get(event.path)):
+            if earlier.id != event.id:
+                paths |= {event.path, *dict(branches_of(event.path))}
+            elif earlier.input != event.input:
+                paths.add(event.path)
+    return paths
+
+
 def retries_take_the_same_path(record):
     """After a retry, the same waits time out at the same times, get the same results, and win the same races."""
-    for run, old, new in _retries(record):
-        if run.startswith("f"):
-            continue  # A retried fork starts children of its own.
-        if has_other_code(record, run, old):
-            continue
+    for run, (old, *_), (new, *_) in retried(record):
+        is_other_code = has_other_code(record, run, old)
         before = _decisions(_settled(old), _unseen_groups(record.story, old))
         after = _decisions(_untroubled(new), _unseen_groups(record.story, new))
-        for event in filter(_is_failure, old):
-            before.pop(f"the token of {event.path}", None)  # A failed callback is requested again.
-        for group in _timed_out_again(old, new):
-            before.pop(group, None)
-        inputs = {each.path: each.input for each in old if isinstance(each, h.ChildRequested)}
-        for event in new:
-            if isinstance(event, h.ChildRequested) and inputs.get(event.path) != event.input:
-                before.pop(event.path, None)  # A child with another input is replaced.
+        tokens = {f"the token of {each.path}" for each in filter(_is_failure, old)}
+        resent, replaced = {*_timed_out_again(old, new)}, _replaced_children(old, new)
         for path in sorted(before.keys() & after.keys()):
-            if before[path] != after[path]:
+            is_judged = record.tally.judges(
+                other_code=is_other_code,
+                failed_callback=path in tokens,
+                update_sent_again=path in resent,
+                replaced_child=path in replaced,
+                copied_token=path.startswith("the token")
+                and any(
+                    record.is_copied(run, each)
+                    for each in old
+                    if getattr(each, "token", "") == before[path]
+                ),
+            )
+            if is_judged and before[path] != after[path]:
                 detail = f"{run} {path}: {before[path]}, then {after[path]}"
                 yield "accounting/a retry decides a wait differently", detail
 
@@ -194,12 +213,13 @@ def _finished_bookings(events):
 
 def retries_keep_finished_sagas(record):
     """A retry for the failure of one branch does not book again what another has finished with."""
-    for run, old, new in _retries(record):
-        if not getattr(old[-1], "causes", None) or has_other_code(record, run, old):
+    for run, (old, *_), (new, *_) in retried(record):
+        if not getattr(old[-1], "causes", None):
             continue
         ends = {each.path: each for each in new if isinstance(each, h.ActivityEnded)}
         for end in _finished_bookings(old):
-            if ends.get(end.path, end).value != end.value:
+            is_judged = record.tally.judges(other_code=has_other_code(record, run, old))
+            if is_judged and ends.get(end.path, end).value != end.value:
                 yield "accounting/a retry repeats a finished saga", f"{run} {end.path}"
 
 

@@ -22,7 +22,7 @@ def items_say_where_they_come_from(record):
     for run, items in record.streams.items():
         sources = {}
         may_restart = any(each.completed or not each.events for each in record.histories[run][:-1])
-        for item in items:
+        for item in record.tally.judged(items):
             word = Word.parse(item.value)
             call, step = record.services.calls[word.call], item.source.partition("/")[2]
             actual = run, step, item.attempt, item.first
@@ -34,7 +34,7 @@ def items_say_where_they_come_from(record):
 
 def items_arrive_once(record):
     """No story reaches a limit, so the ids count the items and none is missed."""
-    for run, items in record.streams.items():
+    for run, items in record.tally.judged(record.streams.items()):
         numbers = [split_item_id(item.id)[1] - item.missed for item in items]
         if numbers != [*range(1, len({item.value for item in items}) + 1)]:
             yield "accounting/a stream repeats or misses an item", f"{run} {items}"
@@ -43,7 +43,7 @@ def items_arrive_once(record):
 def attempts_do_not_mix(record):
     """An attempt that is over emits nothing, so no item follows the first one of a later attempt."""
     for run, items in record.streams.items():
-        for source, words in _by_source(items).items():
+        for source, words in record.tally.judged(_by_source(items).items()):
             if len({word.call for word in words}) > 1:
                 yield "accounting/an attempt emits after its successor", f"{run} {source} {words}"
 
@@ -61,10 +61,13 @@ def results_follow_their_items(record):
         wanted = {
             (each.path, ""): ["start", "end"] for each in history.of(h.ActivityEnded) if each.ok
         }
-        if not run.startswith("f"):  # A fork may hold a part of a step that it finishes itself.
-            wanted |= {(each.path, each.part): ["part"] for each in history.of(h.Remembered)}
+        wanted |= {(each.path, each.part): ["part"] for each in history.of(h.Remembered)}
         for (path, part), moments in wanted.items():
-            if path in emitting and texts.get((path, part)) != moments:
+            # A fork may hold a part of a step that it finishes itself.
+            is_judged = path in emitting and record.tally.judges(
+                part_in_fork=part and run.startswith("f")
+            )
+            if is_judged and texts.get((path, part)) != moments:
                 yield "accounting/a result lacks its items", f"{run} {path} {part} {items}"
 
 
@@ -72,6 +75,7 @@ def readers_agree(record):
     """A reader that reconnects after each item gets the stored items, up to the run's first end."""
     if not (stored := record.streams.get("r0")):
         return
+    record.tally.judges()
     mark = split_item_id(stored[0].id)[0]
     read = [item for item in record.streamed if item.id.startswith(mark)]
     is_done = any(each.outcome == "ok" for each in record.accepted("r0", "stream"))

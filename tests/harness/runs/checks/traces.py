@@ -24,7 +24,10 @@ def spans_form_a_tree(record):
     for view, _, spans in exports:
         for span in spans:
             detail = f"{view.id} {dict(span.attributes)}"
-            is_judged = not view.parent or view.parent in runs or "raftoral.step" in span.attributes
+            has_parent = (
+                not view.parent or view.parent in runs or "raftoral.step" in span.attributes
+            )
+            is_judged = record.tally.judges(parent_incomplete=not has_parent)
             if uses[span.context.span_id] > 1:
                 yield "agreement/two spans have one id", detail
             if span.parent and span.parent.span_id not in ids and is_judged:

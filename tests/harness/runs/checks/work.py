@@ -66,16 +66,22 @@ def work_belongs_to_the_last_history(record):
     work = _lasting_work(record)
     for run, view in whole_runs(record):
         is_new_run = record.restarts(run) or record.replacements(run)
-        if view.status != "completed" or is_new_run or _was_led_elsewhere(record, run):
+        if view.status != "completed":
             continue
+        is_elsewhere = _was_led_elsewhere(record, run)
         steps = {each.path for each in record.events(run, h.ActivityEnded)}
         children = [each.id for each in record.events(run, h.ChildRequested)]
         for call in (each for each in work if is_within(each.run, run)):
             is_own = call.run == run and call.path in steps
             is_of_child = any(is_within(call.run, child) for child in children)
             if is_own or is_of_child:
-                continue
-            if not (_is_the_operators(record, run, call) or _has_lost_since(record, call)):
+                record.tally.judges()
+            elif record.tally.judges(
+                new_run=is_new_run,
+                led_elsewhere=is_elsewhere,
+                retried_directly=_is_the_operators(record, run, call),
+                loser=_has_lost_since(record, call),
+            ):
                 yield "accounting/a completed run has bypassed work", f"{call.key} in {run}"
 
 
