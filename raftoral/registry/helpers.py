@@ -59,6 +59,9 @@ def _helpers(definition: Definition) -> list[tuple[str, bytes, str]]:
     for piece, digest in Reach.of(definition).pieces[1:]:
         owner = piece.rpartition(".")[0]
         name = owner if piece not in sources and owner in sources else piece
-        text = sources.get(name) or f"# {name}: digest {digest.hex()}; its source is not stored"
+        text = (
+            sources.get(name)
+            or f"# {name}: digest {digest.hex()}; source not stored, or needs the scope `operate`"
+        )
         helpers.append((name.rpartition(".")[2], digest, text))
     return helpers

@@ -5,9 +5,12 @@ from dataclasses import replace
 
 import pytest
 
+from raftoral import BlockingNode, Client, Registry
+from raftoral.api.access import Caller
 from raftoral.codec import unpack_record
 from raftoral.registry.definition import Definition, python_definition
 from raftoral.registry.helpers import BATCH_BYTES_MAX, diff_lines, trim_helpers
+from tests.harness.bench.processes import free_port
 
 SOURCE = """\
 from dataclasses import dataclass
@@ -63,3 +66,16 @@ def test_helpers_never_make_a_deploy_too_large(tmp_path):
     """As many as fit are kept."""
     large = replace(stored(tmp_path / "app.py", SOURCE), helpers=bytes(BATCH_BYTES_MAX // 3))
     assert [bool(each.helpers) for each in trim_helpers([large] * 4)] == [False, False, True, True]
+
+
+def test_only_a_token_that_may_deploy_gets_the_helpers(tmp_path):
+    """A constant may be a secret. The console redacts the definition itself, and the API its response."""
+    definition, address = stored(tmp_path / "app.py", SOURCE), f"127.0.0.1:{free_port()}"
+    registry = Registry(workflows=[runpy.run_path(str(tmp_path / "app.py"))["m"]])
+    with BlockingNode(registry, listen="127.0.0.1:0", http=address, groups=1) as node:
+        for scopes in (["read"], ["read", "values", "act"], ["read", "values", "operate"]):
+            with Client(f"http://{address}", token=node.create_token(scopes)) as client:
+                served = client.definition("m")
+            assert served == definition
+            for each in (served, Caller("token", (*scopes, "values")).redacted(definition)):
+                assert (b"FEE = 5" in each.encode()) == ("operate" in scopes)
