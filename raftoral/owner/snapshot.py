@@ -105,9 +105,16 @@ class Snapshot:
     """The state that a handler can reach, before it is called. The cost grows with the size of that state."""
 
     def __init__(
-        self, handler: Callable[..., Any], workflow: object, items_max: int | None = None
+        self,
+        handler: Callable[..., Any],
+        workflow: object,
+        items_max: int | None = None,
+        object_cost: int = 1,
     ) -> None:
-        """``workflow`` is the run's generator. Raises `TooLarge` beyond ``items_max`` objects and items."""
+        """``workflow`` is the run's generator. Raises `TooLarge` beyond ``items_max`` items.
+
+        Each object counts as ``object_cost`` items, besides those that it holds.
+        """
         self.is_complete = True
         """Whether all of the state can be read. Otherwise `revert` covers only a part of it."""
         self._room = inf if items_max is None else items_max
@@ -120,7 +127,7 @@ class Snapshot:
             variable, item = self._queue.popleft()
             if id(item) not in self._seen:
                 self._seen[id(item)] = item
-                self._spend(1 + (len(item) if isinstance(item, _CONTAINERS) else 0))
+                self._spend(object_cost + (len(item) if isinstance(item, _CONTAINERS) else 0))
                 self._visit(variable, item)
 
     def _spend(self, items: int) -> None:

@@ -75,11 +75,61 @@ def test_each_change_survives_a_crash(size):
 
 
 def test_a_large_state_is_not_visited(monkeypatch):
-    """So an update costs no more than its handler."""
+    """After the first change, an update costs no more than its handler."""
+    world, _ = served(CHECKED_ITEMS_MAX, ["red"])
     visits, visit = [], Snapshot._visit
     monkeypatch.setattr(Snapshot, "_visit", lambda *args: visits.append(visit(*args)))
-    served(CHECKED_ITEMS_MAX, ["none"])
+    world.update(R, "take", "none")
+    world.run()
     assert 0 < len(visits) < 10
+
+
+@pytest.mark.parametrize(
+    ("make_state", "read_only"),
+    [
+        (lambda: [*range(200_000)], False),
+        (lambda: [{"seat": n} for n in range(6_000)], False),
+        (lambda: (n for n in range(3)), True),
+    ],
+    ids=["items", "objects", "unreadable"],
+)
+def test_no_replay_calls_a_handler_that_changes_nothing(make_state, read_only):
+    """So it may read a flag that changes, as in release 0.5."""
+    flags = {"sales": True}
+
+    @workflow("booking", version=1)
+    def booking():
+        state = make_state()
+        yield from Update(
+            "book", int, lambda _: flags["sales"] and bool(state), read_only=read_only
+        )
+        return (yield from Update("pay", int))
+
+    world = World(Registry(workflows=[booking], lint=False))
+    world.start(booking, run_id=R)
+    for name in ("book", "pay"):
+        world.update(R, name, 7)
+        world.run()
+        flags.clear()
+        world.crash()
+    assert world.result(R) == 7
+
+
+def test_a_read_only_handler_may_not_change_a_variable():
+    """No replay would repeat the change."""
+
+    @workflow("booking", version=1)
+    def booking():
+        seats = []
+        yield from Update("book", int, seats.append, read_only=True).later()
+
+    world = World(Registry(workflows=[booking], lint=False))
+    world.start(booking, run_id=R)
+    world.update(R, "book", 7)
+    world.run()
+    *_, refusal = map(decode, runs.history(world.reader, R))
+    assert refusal.answer[0] == "ImpureHandler"
+    assert "`read_only=True`" in refusal.answer[1]
 
 
 @sizes
