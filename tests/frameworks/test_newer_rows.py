@@ -2,7 +2,9 @@
 
 import pytest
 
+from raftoral import BlockingNode, ReceiveSignal, Registry, UsageError, workflow
 from raftoral.registry.apps import load_file
+from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import outbox, relay
 from tests.frameworks import test_restores
 from tests.frameworks.test_restores import account, ended
@@ -85,3 +87,22 @@ def test_a_mistaken_row_holds_up_its_run_only_for_a_while(shop, monkeypatch, pag
         refused = [id for id, state in enumerate(shop.states(), 1) if state == "refused"]
     assert refused == [1, 2, 4, 7]
     assert shop.entries() == ["-1", "1"]
+
+
+def test_invalid_rows_can_be_refused_at_once(shop):
+    """The next signal then does not wait, as in release 0.5."""
+
+    @workflow("confirm", version=1)
+    def confirm():
+        return (yield from ReceiveSignal("code", int))
+
+    with pytest.raises(UsageError, match='"wait" or "refuse"'):
+        Transactions(shop.engine, invalid_rows="drop")
+    sql = Transactions(shop.engine, outbox=True, invalid_rows="refuse")
+    with shop.engine.begin() as connection:
+        sql.start(connection, confirm, id="a")
+        sql.signal(connection, "a", "code", "12x")
+        sql.signal(connection, "a", "code", 123)
+    with BlockingNode(Registry(workflows=[confirm], databases=[sql]), listen="127.0.0.1:0") as node:
+        assert shop.states() == ["delivered", "refused", "delivered"]
+        assert ended(node, "a").result == 123
