@@ -1,4 +1,4 @@
-"""Tells a requested stop of a node from one that follows the end of the application's event loop.
+"""Tells a requested stop of a node from one that an activity has caused by ending the application's event loop.
 
 asyncio lets `SystemExit` and `KeyboardInterrupt` of any task or callback end the loop. Its runner then cancels the
 other tasks and runs the loop once more, while that exception is still being handled. To the task that stops the
@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import dis
+import gc
 import signal
 import sys
+from contextvars import Context
 from functools import partial
 from traceback import walk_tb
 from typing import Any, Final
+
+from raftoral.replay.context import attempt_context
 
 _STOP_SIGNALS: Final = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 
@@ -27,11 +31,25 @@ async def handled_outside_loop() -> BaseException | None:
 
 
 async def crash_of_loop(handled_at_start: BaseException | None) -> BaseException | None:
-    """Return the exception that has ended the running loop, or None if there is none or a signal has caused it."""
+    """Return the exception with which a task or a callback of an activity has ended the running loop, if any."""
     error = await handled_outside_loop()
     if error is None or error is handled_at_start or isinstance(error, asyncio.CancelledError):
         return None
-    return None if _is_from_signal(error) else error
+    # The handler of a signal runs inside whatever code it interrupts.
+    return error if _is_from_activity(error) and not _is_from_signal(error) else None
+
+
+def _is_from_activity(error: BaseException) -> bool:
+    """Return whether the task or the callback that has raised ``error`` has the context of an attempt."""
+    callers = (frame.f_locals.get("self") for frame, _ in walk_tb(error.__traceback__))
+    sources: list[object] = [each for each in callers if isinstance(each, asyncio.Handle)]
+    if not sources:  # uvloop has no such frame, but a task keeps its exception.
+        tasks = [each for each in gc.get_objects() if issubclass(type(each), asyncio.Task)]
+        sources = [task for task in tasks if any(each is error for each in gc.get_referents(task))]
+    # Their method `get_context` needs Python 3.12.
+    return any(
+        isinstance(each, Context) and attempt_context in each for each in gc.get_referents(*sources)
+    )
 
 
 def _is_from_signal(error: BaseException) -> bool:

@@ -1,14 +1,16 @@
-"""Only a requested stop is planned."""
+"""A stop is planned unless an activity has caused it."""
 
 import asyncio
 import signal
 import sys
 from contextlib import suppress
+from contextvars import Context
 
 import pytest
 
 from raftoral import BlockingNode, Compute, Flow, Node, Registry, activity, workflow
 from raftoral.owner.decisions import OWNERS_MAX
+from raftoral.replay.context import attempt_context
 from raftoral.runtime.cluster.loop_exit import crash_of_loop
 
 
@@ -16,33 +18,67 @@ def _interrupt():
     raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize(
-    ("end", "is_crash"),
-    [
-        (sys.exit, True),
-        (_interrupt, True),
-        (lambda: asyncio.get_running_loop().stop(), True),
-        (lambda: signal.raise_signal(signal.SIGHUP), False),
-        (lambda: signal.default_int_handler(signal.SIGINT, None), False),
-        (lambda: [task.cancel() for task in asyncio.all_tasks()], False),
-    ],
-)
-def test_the_end_of_a_loop_is_a_crash_unless_it_was_requested(end, is_crash):
-    """A signal's handler may exit, or cancel all tasks."""
-    crashes = []
+async def _exit():
+    sys.exit()
+
+
+def _exit_on_signal():
+    # The application sets its handlers outside of any attempt.
+    Context().run(asyncio.get_running_loop().add_signal_handler, signal.SIGHUP, sys.exit)
+    signal.raise_signal(signal.SIGHUP)
+
+
+def _is_crash(end, in_activity, loop_factory=None):
+    """End a loop by calling ``end`` in a callback, and return whether a node would count that as a crash."""
+    crashes, kept, context = [], [], Context()
+    if in_activity:
+        context.run(attempt_context.set, None)
 
     async def main():
-        asyncio.get_running_loop().call_soon(end)
+        asyncio.get_running_loop().call_soon(lambda: kept.append(end()), context=context)
         try:
             await asyncio.Event().wait()
         finally:
             crashes.append(await crash_of_loop(None) is not None)
 
     previous = signal.signal(signal.SIGHUP, lambda *_: sys.exit())
-    with suppress(SystemExit, KeyboardInterrupt, RuntimeError, asyncio.CancelledError):
-        asyncio.run(main())
+    with (
+        suppress(SystemExit, KeyboardInterrupt, RuntimeError, asyncio.CancelledError),
+        asyncio.Runner(loop_factory=loop_factory) as runner,
+    ):
+        runner.run(main())
     signal.signal(signal.SIGHUP, previous)
-    assert crashes == [is_crash]
+    for task in filter(asyncio.isfuture, kept):
+        task.exception()
+    (is_crash,) = crashes
+    return is_crash
+
+
+@pytest.mark.parametrize("in_activity", [False, True])
+@pytest.mark.parametrize(
+    ("end", "counts"),
+    [
+        (sys.exit, True),
+        (_interrupt, True),
+        (lambda: asyncio.create_task(_exit()), True),
+        (_exit_on_signal, False),
+        (lambda: asyncio.get_running_loop().stop(), False),
+        (lambda: signal.raise_signal(signal.SIGHUP), False),
+        (lambda: signal.default_int_handler(signal.SIGINT, None), False),
+        (lambda: [task.cancel() for task in asyncio.all_tasks()], False),
+    ],
+)
+def test_the_end_of_a_loop_is_a_crash_only_if_an_activity_raised_it(end, counts, in_activity):
+    """The application may stop in any way, and a signal may interrupt an activity."""
+    assert _is_crash(end, in_activity) == (counts and in_activity)
+
+
+@pytest.mark.parametrize("in_activity", [False, True])
+def test_uvloop_also_shows_whose_task_has_exited(in_activity):
+    """Its callbacks leave no frame in the traceback."""
+    factory = pytest.importorskip("uvloop").new_event_loop
+    assert _is_crash(lambda: asyncio.create_task(_exit()), in_activity, factory) == in_activity
+    assert not _is_crash(_exit_on_signal, in_activity, factory)
 
 
 @activity("leave")
