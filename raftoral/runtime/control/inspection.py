@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftoral.machines.records import runs
+    from raftoral.registry.definition import Definition
     from raftoral.replay.interpreter import Replay
     from raftoral.runtime.control.starts import Starts
 
@@ -24,13 +25,14 @@ async def inspect_run(
     run: runs.Run,
     stored: Sequence[bytes],
     read: Callable[[Replay], T],
+    code: Definition | None = None,
 ) -> T:
-    """Replay events on a run's own code, and ``read`` the replay.
+    """Replay events on a run's own code, or on the given ``code``, and ``read`` the replay.
 
     Raises `UnknownDefinition` if this node lacks that code, and `RunConflict` if the trial cannot tell.
     """
     await starts.definitions.find(run.name, run.version)  # This node's catalog may lag.
-    code = starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
+    code = code or starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
     if code is None or trials.why_missing(code):
         raise UnknownDefinition(f"this node lacks the code of run {run.id}")
     sealer = starts.routing.encryption.sealer() if run.encrypted else None
