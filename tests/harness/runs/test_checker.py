@@ -28,7 +28,13 @@ SEEDS = [
     *range(WITH_HAZARDS, WITH_HAZARDS + 125),
 ]
 MORE_SEEDS = [seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n)]
-"""Played only while a rare option is still unused, since any change of the generator changes all stories."""
+"""Played only while a rare option or law is still unused, since any change of the generator changes all stories."""
+
+ERASURE = {
+    "runs": [{"generations": [["generation", "g", {}, ["signal", "signal0", {}]]]}],
+    "actions": [{"do": "signal", "name": "a"}, {"do": "delete", "gap": 1, "compact": True}],
+}
+"""Few random stories erase a run that got a message."""
 
 REGRESSIONS = [
     *map(json.loads, Path(__file__).with_name("regressions.jsonl").read_text().splitlines())
@@ -92,8 +98,13 @@ def test_fixed_seeds_keep_the_laws(totals):
 @on_fixed_seeds
 def test_every_law_judges_something(totals):
     """No exemption has emptied a law. Only the place `edits` has workflows with ``since``."""
-    tally = totals.tally + play_seeds(range(WITH_HAZARDS, WITH_HAZARDS + 15), place="edits").tally
-    assert [law for law in checks.all_laws() if not tally[law, JUDGED, ""]] == []
+    tally = totals.tally + PLACES["node"](ERASURE).tally
+    tally += play_seeds(range(WITH_HAZARDS, WITH_HAZARDS + 5), place="edits").tally
+    for seed in MORE_SEEDS:
+        if not (empty := [law for law in checks.all_laws() if not tally[law, JUDGED, ""]]):
+            break
+        tally += play_seeds([seed]).tally
+    assert empty == []
 
 
 def test_a_failed_compensation_excuses_only_its_own_booking():

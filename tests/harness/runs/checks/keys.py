@@ -10,14 +10,14 @@ from tests.harness.runs.checks.accounting import whole_runs
 from tests.harness.runs.reading import booking_key
 
 
-def _key_changes(record, run):
-    """Yield successive calls of a step without a compensation that have different keys."""
+def _repeated_calls(record, run):
+    """Yield successive calls of a step without a compensation."""
     steps = defaultdict(list)
     for call in record.services.calls:
         if call.run == run and call.service != "book" and "undo/" not in call.path:
             steps[call.path].append(call)
     for calls in steps.values():
-        yield from ((one, other) for one, other in pairwise(calls) if one.key != other.key)
+        yield from pairwise(calls)
 
 
 def _fresh_starts(record, run):
@@ -34,7 +34,10 @@ def steps_in_doubt_keep_their_keys(record):
     """With ``since``, a step that has failed with an unknown outcome gets another key only if a retry asks for it."""
     for run in filter(record.has_since, dict(whole_runs(record))):
         consents = [each for each in record.inherited(run, "retry") if "new_keys" in each.action]
-        for one, other in _key_changes(record, run):
+        for one, other in _repeated_calls(record, run):
+            if one.key == other.key:
+                record.tally.judges()
+                continue
             since, until = one.started - record.slack_ms, other.started + record.slack_ms
             is_in_doubt = any(
                 (end.path, end.outcome) == (one.path, "unknown") and since <= at <= until
