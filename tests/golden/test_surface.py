@@ -132,3 +132,21 @@ def test_shipped_workflows_keep_their_meaning_hashes(release, tmp_path) -> None:
 def test_the_comparison_of_signatures(before, now, is_refused) -> None:
     """It accepts additions, and nothing else."""
     assert bool([*surface._refusals("f", before.split(", "), now.split(", "))]) == is_refused
+
+
+def test_the_upgrade_page_lists_every_public_import() -> None:
+    """That is each path that a release has recorded or will record, and each that the manual imports."""
+    table = (ROOT / "docs/operate/upgrade.md").read_text().partition("## Public modules")[2]
+    listed = {
+        module: names
+        for modules, names in re.findall(r"(?m)^\| (`.*`) \| (.*) \|$", table)
+        for module in re.findall(r"`(.*?)`", modules)
+    }
+    paths = {*surface.NAMES, *surface.RETURNED}
+    paths.update(*(read(release, "python.json") for release in RELEASES))
+    for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
+        for module, names in re.findall(r"from (raftoral\S*) import ([\w, ]+)", page.read_text()):
+            paths |= {f"{module}:{name.split()[0]}" for name in names.split(", ")}
+    for module, name in (path.split(":") for path in sorted(paths)):
+        names = listed.get(module, "")
+        assert names.startswith("all ") or f"`{name}`" in names, f"{module}.{name} is not listed"
