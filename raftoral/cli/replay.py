@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from raftoral.cli.candidates import Candidate
     from raftoral.cli.compatibility import Shape
+    from raftoral.registry.app import Registry
     from raftoral.replay.divergence import Divergence
     from raftoral.runtime.views import HistoryView
     from raftoral.testing.histories import Code
@@ -70,7 +71,7 @@ def replay(
         _print_json(results)
     else:
         for path, view, divergence in results:
-            _print_text(path, view, divergence)
+            _print_text(path, view, divergence, registry)
         if seed_report:
             print(seed_report.rstrip())
     raise typer.Exit(1 if seed_report or any(divergence for _, _, divergence in results) else 0)
@@ -94,7 +95,9 @@ def _replay_with_other_seeds(files: list[Path], app: str | None) -> str:
     return replay_in_subprocesses(files, CodeLocation(app=app or ""))
 
 
-def _print_text(path: Path, view: HistoryView, divergence: Divergence | None) -> None:
+def _print_text(
+    path: Path, view: HistoryView, divergence: Divergence | None, registry: Registry | None
+) -> None:
     from raftoral.replay.divergence import render
 
     label = f"{path}: {view.name} version {view.version}, {len(view.events)} events"
@@ -104,10 +107,21 @@ def _print_text(path: Path, view: HistoryView, divergence: Divergence | None) ->
     print(f"{label}: incompatible")
     for line in render(divergence):
         print(f"  {line}".rstrip())
-    print(
-        "a changed workflow needs a new version; existing runs stay on their version",
-        file=sys.stderr,
-    )
+    print(_remedy(view, divergence, registry), file=sys.stderr)
+
+
+def _remedy(view: HistoryView, divergence: Divergence, registry: Registry | None) -> str:
+    """Return how to release a change. With ``since``, existing runs execute the edited function."""
+    from raftoral.replay.compatibility import Fit, Verdict
+    from raftoral.runtime.definitions.checking.remedies import remedy_for
+
+    workflows = registry.workflows if registry is not None and view.kind == "python" else {}
+    code = workflows.get((view.name, view.version))
+    if code is None or code.since is None:
+        return "a changed workflow needs a new version; existing runs stay on their version"
+    newest = max(version for name, version in workflows if name == view.name)
+    verdict = Verdict(Fit.DIFFERS, divergence=divergence)
+    return remedy_for(verdict, max(newest, view.version + 1), is_declared=newest > view.version)
 
 
 def _print_json(results: list[tuple[Path, HistoryView, Divergence | None]]) -> None:

@@ -53,7 +53,7 @@ def _replace_tag(data: bytes, names: dict[bytes, bytes]) -> bytes:
     end = 2 + (data[1] & 0x1F) if len(data) > 1 else 0
     name = names.get(data[1:end])
     if name is None:
-        raise CorruptionError(f"these bytes hold no event of commit a8fbda7: {data[:16]!r}")
+        raise CorruptionError(f"these bytes hold no event of release 0.1.0: {data[:16]!r}")
     return data[:1] + name + data[end:]
 
 
