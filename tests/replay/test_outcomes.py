@@ -25,6 +25,7 @@ from raftoral.replay.outcomes import (
     UNREACHED,
     outcome_of,
 )
+from raftoral.replay.rules import RELEASE_0_5
 from raftoral.testing.world import World
 
 PATIENT, IMPATIENT = 30, 0.2
@@ -281,6 +282,25 @@ def test_the_status_of_an_sdk_error_counts(file, attributes, outcome, monkeypatc
     monkeypatch.setitem(sys.modules, module, SimpleNamespace(__file__=f"/{file}/problems.py"))
     kind = type("StripeError", (Exception,), {"__module__": module, **attributes})
     assert outcome_of(_chain(ValueError(), kind(), "cause")) == outcome
+
+
+def test_a_run_of_0_5_takes_a_conflict_for_a_refusal(monkeypatch):
+    """Its saga stops asking at the first 409 after a lost response."""
+    monkeypatch.setattr("raftoral.testing.world.CURRENT", RELEASE_0_5)
+    left = [504, 409, 402]
+
+    @activity("charge")
+    def charge() -> None:
+        raise urllib.error.HTTPError("/charges", left.pop(0), "", None, None)
+
+    @workflow("pay", version=1)
+    def pay():
+        yield from Saga(Compute("charge", charge).compensate("refund"))
+
+    world = World(Registry(workflows=[pay], activities=[charge]))
+    world.start("pay")
+    world.run()
+    assert left == [402]
 
 
 @pytest.mark.parametrize(("since", "error"), [(1, "CompensationFailed"), (None, "HTTPError")])

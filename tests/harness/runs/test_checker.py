@@ -35,6 +35,10 @@ ERASURE = {
     "actions": [{"do": "signal", "name": "a"}, {"do": "delete", "gap": 1, "compact": True}],
 }
 """Few random stories erase a run that got a message."""
+LOST_RESPONSE = {
+    "runs": [{"generations": [["generation", "g", {}, ["work", "work0", {"script": ["lost"]}]]]}],
+    "actions": [{"do": "retry", "gap": 1}],
+}
 
 REGRESSIONS = [
     *map(json.loads, Path(__file__).with_name("regressions.jsonl").read_text().splitlines())
@@ -99,7 +103,7 @@ def test_fixed_seeds_keep_the_laws(totals):
 def test_every_law_judges_something(totals):
     """No exemption has emptied a law. Only the place `edits` has workflows with ``since``."""
     tally = totals.tally + PLACES["node"](ERASURE).tally
-    tally += play_seeds(range(WITH_HAZARDS, WITH_HAZARDS + 5), place="edits").tally
+    tally += PLACES["edits"](LOST_RESPONSE).tally
     for seed in MORE_SEEDS:
         if not (empty := [law for law in checks.all_laws() if not tally[law, JUDGED, ""]]):
             break
