@@ -53,6 +53,16 @@ def path_of(importer: str, written: str) -> str:
     return posixpath.normpath(posixpath.join(posixpath.dirname(importer), written))
 
 
+def loader_for(path: str, files: Mapping[str, Source]) -> Callable[[str], Source | None]:
+    """Return the loader with which one of a program's imported ``files`` compiles as a main file."""
+
+    def load(relative: str) -> Source | None:
+        file = files.get(path_of(path, relative))
+        return None if file is None else Source(relative, file.text)
+
+    return load
+
+
 def bundle_imports(source: Source, load: Callable[[str], Source | None]) -> Source:
     """Bundle a source with all its transitive imports that ``load`` can find.
 

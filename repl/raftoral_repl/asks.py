@@ -1,4 +1,4 @@
-"""Steps on other runs in a fork, which reaches no other run: their outcomes are recorded, mocked or typed."""
+"""Steps on runs outside a fork: their outcomes are recorded, mocked or typed."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
     outcomes: dict[str, dict[tuple[str, str], list[Any]]] = {}
     for run in runs:
         ends = {each.path: each for each in run.trace.events if isinstance(each, AskEnded)}
-        spans = run.spans()
+        spans, delivered = run.spans(), run.delivered_steps()
         for path, (_, wait) in run.trace.steps.items():
-            if not isinstance(wait, AskWait):
+            if not isinstance(wait, AskWait) or path in delivered:
                 continue
             ask, end, target = wait.effect, ends.get(path), wait.effect.target
             if target.startswith(own_children):

@@ -103,7 +103,19 @@ class Code(ABC):
     def sibling(self, name: str, version: int) -> Code | None:
         """Return another workflow of the same file or application, or None. Version 0 means the newest."""
 
+    def importable(self) -> list[str]:
+        """Return the workflows of imported files that `mock NAME real` can run."""
+        return []
+
+    def imported(self, name: str, version: int) -> Code | None:
+        """Return a version of one of those workflows, or None."""
+        return None
+
     # -------------------------------------------------------------- inputs, signals and results
+    @abstractmethod
+    def encode_message(self, noun: str, name: str, payload: Value) -> Value:
+        """Validate a signal or an update from another run as a node does, and return its stored payload."""
+
     @abstractmethod
     def inputs(self) -> dict[str, str]:
         """Return the names and types of the workflow's parameters."""

@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any
 from raftoral.convert import PLAIN_VALUES
 from raftoral.errors import Cancelled, RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang import boundary, types
+from raftoral.lang.added_fields import omit_defaults
 from raftoral.lang.evaluate.notes import Notes
 from raftoral.lang.evaluate.program import Program
 from raftoral.lang.evaluate.run import begin
-from raftoral.lang.imports import join_files
-from raftoral.lang.inspecting import InFunction, Typed
+from raftoral.lang.imports import join_files, loader_for
+from raftoral.lang.inspecting import InFunction, Inspector, Typed
 from raftoral.lang.notation import RwfNotation
 from raftoral.lang.source import Source
 from raftoral.registry.definition import Definition
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 
     from raftoral.lang.check.functions import Compiled
     from raftoral.lang.definitions import Field
-    from raftoral.lang.inspecting import Inspector
     from raftoral.replay.history import Event, RunStarted
     from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import Wait
@@ -75,6 +75,7 @@ class RwfCode(Code):
         self.functions = inspector.functions() if functions else []
         self._family: list[Code] = [self] if family is None else family
         self._untraced_program: Program | None = None
+        self._imports: dict[str, RwfCode] = {}
         self._lines = {
             self.file_of(each): each.text.removesuffix("\n").split("\n")
             for each in (*inspector.imported.values(), source)
@@ -111,7 +112,28 @@ class RwfCode(Code):
         self._family.append(RwfCode(self.inspector.of(unit), self._family))
         return self._family[-1]
 
+    def importable(self) -> list[str]:
+        return [name for name, _ in self.inspector.imported_children()]
+
+    def imported(self, name: str, version: int) -> Code | None:
+        if (path := self.inspector.imported_children().get((name, version))) is None:
+            return None
+        if path not in self._imports:
+            files = self.inspector.imported
+            source = Source(self.file_of(files[path]), files[path].text)
+            self._imports[path] = RwfCode(Inspector(source, loader_for(path, files)))
+        return self._imports[path].sibling(name, version)
+
     # -------------------------------------------------------------- inputs, signals and results
+    def encode_message(self, noun: str, name: str, payload: Value) -> Value:
+        unit = self.inspector.unit
+        later = [
+            u for u in self.inspector.units if u.name == unit.name and u.version > unit.version
+        ]
+        versions = [unit, *sorted(later, key=lambda each: each.version)]
+        fitted = omit_defaults(versions, noun, name, PLAIN_VALUES.encode(payload))
+        return boundary.decode_mail(unit, noun, name, fitted)
+
     def inputs(self) -> dict[str, str]:
         """Return the names and types of the workflow's parameters."""
         return {name: types.show(f.type) for name, f in self.inspector.workflow.inputs.items()}

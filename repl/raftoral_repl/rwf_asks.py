@@ -29,6 +29,7 @@ class _Asked(NamedTuple):
     wait: AskWait
     end: AskEnded | None
     millis: int
+    is_delivered: bool
 
 
 class AskLines:
@@ -38,13 +39,13 @@ class AskLines:
         self._inspector = inspector
         self._by_subject: dict[str, list[_Asked]] = {}
         for run in runs:
-            code, spans = run.trace.code, run.spans()
+            code, spans, delivered = run.trace.code, run.spans(), run.delivered_steps()
             events = (each for each in run.trace.events if isinstance(each, AskEnded))
             ends = {each.path: each for each in events if not each.is_stopped}
             for path, (_, wait) in run.trace.steps.items():
                 if isinstance(wait, AskWait) and isinstance(code, RwfCode):
                     millis = spans[path][1] - spans[path][0] if path in ends else never_ms
-                    step = _Asked(run, code, wait, ends.get(path), millis)
+                    step = _Asked(run, code, wait, ends.get(path), millis, path in delivered)
                     self._by_subject.setdefault(wait.effect.subject, []).append(step)
 
     def mocks(self, clause_of: Callable[[History, AskWait, Any], str]) -> Iterator[str]:
@@ -55,7 +56,9 @@ class AskLines:
                 return 'fails "it never ended"'
             return clause_of(step.run, step.wait, end.value if end.ok else as_error(end.value))
 
-        for steps in self._by_subject.values():
+        for asked in self._by_subject.values():
+            if not (steps := [step for step in asked if not step.is_delivered]):
+                continue
             name = self._name(steps[0])
             *earlier, (last, _) = [(text, len([*run])) for text, run in groupby(map(clause, steps))]
             yield from (f"mock {name} {text} times {count}" for text, count in earlier)
@@ -73,7 +76,7 @@ class AskLines:
             for step in steps:
                 recorded = arguments_of(step.wait.effect)
                 if count := sum(same(each, recorded) for each in sent):
-                    counts[name + _selector(step, recorded)] = count
+                    counts[name + _selector(step, recorded, self._inspector)] = count
             counts[name] = len(sent)
             yield from (f"expect calls({call}) == {count}" for call, count in counts.items())
 
@@ -85,9 +88,9 @@ class AskLines:
         )
 
 
-def _selector(step: _Asked, arguments: dict[str, Any]) -> str:
+def _selector(step: _Asked, arguments: dict[str, Any], file: Inspector) -> str:
     """Format the arguments of a step in parentheses; empty if there are none."""
-    inspector = step.code.inspector
+    inspector = step.code.inspector.with_names_of(file)
     message = inspector.workflow.sent.get(step.wait.effect.subject)
     if message is None:
         values = {"id": Typed(arguments[""])}

@@ -37,10 +37,12 @@ def test_each_hint_for_a_send_works():
             ],
             "expect calls(counter.add(n: -4)) == 1",
         ),
+        (["new parent()"], "expect result == [7, 12, 7]"),
         (["new caller()", "advance"], "expect failure Timeout"),
         (["new caller()", "answer fails UnknownRun"], "mock remote.echo fails UnknownRun()"),
         (
             [
+                "auto-deliver off",
                 "new parent()",
                 "answer result = 1",
                 "answer fails Full(size: 2)",

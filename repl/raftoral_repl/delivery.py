@@ -1,0 +1,165 @@
+"""Delivers an *ask*, a step on another run, whose target is a run of the same fork.
+
+The outcomes are those of `raftoral.owner.asks` and `raftoral.machines.ask_delivery`. All state follows from the
+histories, so a fork can start between a message and its response.
+"""
+
+from __future__ import annotations
+
+from bisect import insort_left
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.ids import Millis, digest_of
+from raftoral.owner.asks import BLOCKING_MS_MAX
+from raftoral.owner.decisions import STOPPED, Later
+from raftoral.replay import history as h
+from raftoral.replay.history import AttemptOutcome
+from raftoral_repl.asks import end_of
+from raftoral_repl.history import Message
+
+if TYPE_CHECKING:
+    from raftoral.replay.waits import AskWait
+    from raftoral.values import Value
+    from raftoral_repl.fork_run import ForkRun
+
+
+class Deliver(NamedTuple):
+    """The decision to add an event of an ask that the fork delivers."""
+
+    event: h.RunAsked | h.AskDetached | h.AskEnded
+
+
+def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
+    """Return the next action for an ask. ``target`` is the first generation of its target."""
+    request = sender.mail.requests.get(wait.path)
+    if request is None:
+        return Deliver(_first_event(sender, wait, target.newest))
+    if (reply := _reply(wait, request, target)) is not None:
+        return Deliver(reply._replace(partial=wait.is_detached and not reply.ok))
+    if not wait.cancelling:
+        return Later()
+    if wait.effect.options.undo is None:
+        return Deliver(_stopped(wait, may_have_effect=request.verb != "result"))
+    if receiver_of(request, target) is None:
+        return Deliver(_stopped(wait, may_have_effect=False))
+    if wait.is_detached:
+        return Later()
+    until = Millis(sender.cancelled_at.setdefault(wait.path, sender.now()) + BLOCKING_MS_MAX)
+    return Deliver(h.AskDetached(wait.path)) if sender.now() >= until else Later(until)
+
+
+def _first_event(sender: ForkRun, wait: AskWait, target: ForkRun) -> h.RunAsked | h.AskEnded:
+    """Return the request of an ask, or its end if it cannot be sent."""
+    request, verb = h.decode(wait.request), wait.effect.verb
+    assert isinstance(request, h.RunAsked)
+    if wait.cancelling:
+        return _stopped(wait, may_have_effect=False)
+    if target is sender and verb in ("update", "result"):
+        text = f"run {sender.id} cannot wait for its own {verb}; name another run"
+        return end_of(wait, WorkflowFailed("SelfWait", text))
+    try:
+        if request.name:
+            _message(request, target)
+    except UsageError as error:
+        return end_of(wait, error)
+    is_repeated = verb == "cancel" and target.mail.is_cancelled
+    if target.end is not None and verb != "result" and not is_repeated:
+        text = f"run {target.id} has ended" + f"; it accepts no more {verb}s" * bool(request.name)
+        return end_of(wait, WorkflowFailed("RunEnded", text))
+    step = f"{sender.id}\n{sender.generation}\n{wait.path}"
+    return request._replace(id=f"ask-{digest_of(step)}")
+
+
+def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | None:
+    """Return the end of an ask that was sent, or None while its target has not replied."""
+    end = target.newest.end
+    if request.verb == "result":
+        return end and _from_target(wait, end.status == "completed", end.value)
+    if request.verb != "update":
+        return end_of(wait, None)
+    if (receiver := receiver_of(request, target)) is None:
+        if end is None:
+            return None
+        text = f"run {target.id} is {end.status}; it ended without receiving the update"
+        return end_of(wait, WorkflowFailed("RunEnded", text))
+    match receiver.mail.received[request.id]:
+        case h.UpdateAnswered(ok=ok, answer=value) | h.UpdateResponded(ok=ok, value=value):
+            return _from_target(wait, ok, value)
+        case h.UpdateAccepted() if not receiver.has_ended:
+            return None
+        case _:
+            text = f"run {target.id} accepted update {request.name}, but did not respond"
+            return end_of(wait, WorkflowFailed("Unanswered", text))
+
+
+def _from_target(wait: AskWait, ok: bool, value: Value) -> h.AskEnded:
+    outcome = "" if ok else AttemptOutcome.NO_EFFECT.value
+    return h.AskEnded(wait.path, wait.call, ok, value, 0, wait.cleanup, outcome=outcome)
+
+
+def _stopped(wait: AskWait, *, may_have_effect: bool) -> h.AskEnded:
+    outcome = AttemptOutcome.UNKNOWN if may_have_effect else AttemptOutcome.NOT_STARTED
+    return h.AskEnded(wait.path, wait.call, False, STOPPED, 0, wait.cleanup, True, outcome.value)
+
+
+def receiver_of(request: h.RunAsked, target: ForkRun) -> ForkRun | None:
+    """Return the generation of ``target`` that has received a message, or None."""
+    return next((each for each in target.generations() if request.id in each.mail.received), None)
+
+
+def _message(request: h.RunAsked, target: ForkRun) -> Message:
+    payload = target.code.encode_message(request.verb, request.name, request.value)
+    if request.verb == "signal":
+        return Message("signal", request.name, payload, id=request.id)
+    return Message("update", request.name, payload, id=request.id)
+
+
+def post(sender: ForkRun, request: h.RunAsked, target: ForkRun, sequence: int) -> None:
+    """Put a message into its target's mailbox, or cancel the target."""
+    run = target.newest
+    if request.name:
+        message = _message(request, run)._replace(sequence=sequence)
+        insort_left(run.messages, message, key=lambda each: each.sequence)
+    elif request.verb == "cancel" and not (run.has_ended or run.mail.is_cancelled):
+        run.add_derived(h.CancelRequested(str(request.value) or f"run {sender.id} cancelled it"))
+
+
+def withdraw(request: h.RunAsked, target: ForkRun | None) -> None:
+    """Remove an unread update whose sender has stopped waiting."""
+    if target is not None and request.verb == "update":
+        run = target.newest
+        run.messages = [each for each in run.messages if each.id != request.id]
+
+
+def restore_mailboxes(top: ForkRun) -> None:
+    """Post the messages that were sent before the start of a fork, and are unread there."""
+    sent = [(*each, run) for run in top.tree() for each in run.delivered_requests()]
+    for sequence, request, sender in sent:
+        target = sender.find(request.target)
+        is_open = request.path in sender.mail.requests and not sender.has_ended
+        is_kept = request.verb == "signal" or (request.verb == "update" and is_open)
+        if is_kept and target is not None and receiver_of(request, target) is None:
+            post(sender, request, target, sequence)
+
+
+class MailIndex:
+    """What one generation has sent and received."""
+
+    def __init__(self) -> None:
+        self.requests: dict[str, h.RunAsked] = {}
+        """The asks that have not ended, by path."""
+        self.received: dict[str, h.Event] = {}
+        """The latest event about each message, by its id."""
+        self.is_cancelled = False
+
+    def add(self, event: h.Event) -> None:
+        """Record the generation's next event."""
+        if isinstance(event, h.RunAsked):
+            self.requests[event.path] = event
+        elif isinstance(event, h.AskEnded):
+            self.requests.pop(event.path, None)
+        elif isinstance(event, h.MailReceived | h.UpdateResponded | h.UpdateAbandoned):
+            self.received[event[1]] = event
+        elif isinstance(event, h.CancelRequested):
+            self.is_cancelled = True
