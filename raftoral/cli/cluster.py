@@ -10,6 +10,7 @@ from __future__ import annotations
 import platform
 import sys
 import time
+from collections import Counter
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -71,6 +72,8 @@ def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 
     if as_json:
         render.json(view.warnings)
+    elif engines := Counter(each.storage for each in view.nodes if each.storage):
+        print("storage:", ", ".join(f"{name} (nodes: {n})" for name, n in sorted(engines.items())))
     for warning in () if as_json else view.warnings:
         render.line(f"{warning.severity}: {warning.text}")
         if warning.hint:

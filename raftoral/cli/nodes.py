@@ -244,6 +244,7 @@ def print_nodes(views: Iterable[NodeView]) -> None:
             "clock offset",
             "release",
             "disk free",
+            "storage",
         ),
         [
             (
@@ -259,6 +260,7 @@ def print_nodes(views: Iterable[NodeView]) -> None:
                 f"{v.clock_offset_ms} ms",
                 v.release,
                 format_size(v.disk_free) if v.disk_size else "",
+                v.storage,
             )
             for v in views
         ],

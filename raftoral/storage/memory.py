@@ -68,6 +68,7 @@ class MemoryDisk(MemoryView):
     """A simulated disk. Keep a reference to it to open a new store after `crash`."""
 
     path: str | None = None
+    engine = "memory"
 
     def __init__(self) -> None:
         super().__init__(MemoryKeyValue())

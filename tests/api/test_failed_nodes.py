@@ -1,7 +1,7 @@
 """An embedded node that fails says why, releases its folder, and continues if it can."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import httpx
 import pytest
@@ -10,7 +10,7 @@ from raftoral import AsyncClient, Node, Registry, errors
 from raftoral.api import workers
 from raftoral.runtime import node as member_module
 from raftoral.storage.folder import Claim
-from raftoral.storage.rocks import RocksDisk
+from raftoral.storage.opening import open_disk
 from tests.api.members import echo, member
 from tests.cli.processes import free_address
 from tests.waiting import until_async
@@ -23,16 +23,17 @@ def _quick(monkeypatch):
 
 
 @pytest.fixture
-def broken(monkeypatch):
+def broken(monkeypatch, tmp_path_factory):
     """A set that makes every write fail while it is not empty."""
-    broken, write = set(), RocksDisk.write
+    with closing(open_disk(str(tmp_path_factory.mktemp("engine")))) as disk:
+        broken, write = set(), type(disk).write
 
     def failing(self, *arguments, **options):
         if broken:
             raise errors.StorageFailed("too many open files")
         return write(self, *arguments, **options)
 
-    monkeypatch.setattr(RocksDisk, "write", failing)
+    monkeypatch.setattr(type(disk), "write", failing)
     return broken
 
 

@@ -106,6 +106,7 @@ def stores(folder, value):
 
 
 @pytest.mark.parametrize("level", [Level.FULL, Level.LAST], ids=lambda each: each.name)
+@pytest.mark.usefixtures("each_engine")
 def test_a_node_whose_disk_is_full_of_ended_runs_serves_again(tmp_path, monkeypatch, run, level):
     """The disk is as large as a quota on the folder's real files. The command is the one that the error names."""
     quota, random, used, is_filling = 48 * MIB, Random(1), 0, True

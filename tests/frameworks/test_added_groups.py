@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from raftoral import Registry, Worker
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.sqlalchemy import Transactions
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 from tests.cli.processes import free_address
 from tests.frameworks.growing import Bank, check_growths_around_restores, credit, payment
 from tests.frameworks.urls import new_url
@@ -82,7 +82,7 @@ def test_a_recovery_without_an_added_group_gets_only_its_rows_again(bank, tmp_pa
     rows = bank.query("select run_id from raftoral_outbox where cluster_id like '%/3'")
     lost = {run_id for (run_id,) in rows}
     assert lost
-    with closing(RocksNodeStore(tmp_path / "data")) as store:
+    with closing(FolderStore(tmp_path / "data")) as store:
         store.drop(3)
     with Recovery([tmp_path / "data"]) as recovery:
         recovery.rebuild()

@@ -34,7 +34,7 @@ from raftoral.runtime import engine
 from raftoral.runtime.cluster import joining
 from raftoral.runtime.config import GROUPS, NodeConfig
 from raftoral.storage.base import Identity
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
 from tests.harness.bench.processes import free_port
@@ -144,7 +144,7 @@ def test_a_node_that_crashed_while_joining_joins_again_under_the_same_id(
 
 def _crash_while_joining(folder: str, cluster: str) -> None:
     """Leave what a node has on disk between the answer to its join and its first snapshot."""
-    store = RocksNodeStore(folder)
+    store = FolderStore(folder)
     store.set_identity(Identity(cluster, NodeId(2), "node-2"))
     assert store.group(MANAGEMENT).last_index() == 0
     store.close()
@@ -204,7 +204,7 @@ def test_a_founder_stopped_before_its_first_words_founds_its_cluster_at_the_next
 ) -> None:
     """With an identity and nothing committed, the founder forms the cluster, with its groups."""
     folder = str(tmp_path / "a")
-    store = RocksNodeStore(folder)
+    store = FolderStore(folder)
     joining.bootstrap_cluster(store, NodeConfig(data=folder, groups=2))
     store.close()
 

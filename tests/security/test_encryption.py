@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import pytest
-from rocksdict import AccessType, Options, Rdict
 
 from raftoral import AsyncClient, Node, RunConflict, RunParked, UsageError, WorkflowFailed
 from raftoral.cli import main
@@ -144,9 +143,11 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
 
 
 def _stored(folder: Path) -> bytes:
-    """Return all files, and all that the databases hold: those compress their files."""
+    """Return all files, and all that RocksDB holds, which compresses its files."""
     found = [each.read_bytes() for each in folder.rglob("*") if each.is_file()]
     for current in folder.rglob("CURRENT"):
+        from rocksdict import AccessType, Options, Rdict
+
         options = Options(raw_mode=True)
         database: Any = Rdict(str(current.parent), options, access_type=AccessType.read_only())
         pairs = [key + value for key, value in database.items()]

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftoral.errors import StorageFailed
-from raftoral.storage.rocks import RocksDisk
+from raftoral.storage.opening import open_disk
 
 
 def fill(disk):
@@ -24,9 +24,10 @@ def fill(disk):
 
 
 @pytest.mark.long
+@pytest.mark.rocksdb
 def test_it_frees_deleted_keys_and_ranges_in_every_file(tmp_path):
     """Small files make it take many ranges."""
-    with closing(RocksDisk(str(tmp_path))) as disk:
+    with closing(open_disk(str(tmp_path))) as disk:
         assert disk.compact() == 0
         disk._db.set_options({"target_file_size_base": "1000000"})
         pairs = fill(disk)
@@ -42,6 +43,7 @@ def test_it_frees_deleted_keys_and_ranges_in_every_file(tmp_path):
         assert dict(disk.scan(b"", b"z")) == kept
 
 
+@pytest.mark.rocksdb
 def test_a_compaction_that_rewrites_nothing_is_reported(tmp_path):
     """The engine does not report one that lacked disk space."""
 
@@ -52,7 +54,7 @@ def test_a_compaction_that_rewrites_nothing_is_reported(tmp_path):
         def compact_range(self, *_range):
             pass
 
-    with closing(RocksDisk(str(tmp_path))) as disk, pytest.MonkeyPatch.context() as patch:
+    with closing(open_disk(str(tmp_path))) as disk, pytest.MonkeyPatch.context() as patch:
         batch = disk.batch()
         batch.put(b"key", b"value")
         disk.write(batch, sync=True)
@@ -62,9 +64,10 @@ def test_a_compaction_that_rewrites_nothing_is_reported(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("each_engine")
 def test_closing_during_a_compaction_loses_nothing(tmp_path):
     """The compaction either finishes first or fails, and the folder opens again."""
-    disk = RocksDisk(str(tmp_path))
+    disk = open_disk(str(tmp_path))
     pairs = fill(disk)
     with ThreadPoolExecutor(1) as pool:
         compaction = pool.submit(disk.compact)
@@ -75,5 +78,5 @@ def test_closing_during_a_compaction_loses_nothing(tmp_path):
             compaction.result()
     with pytest.raises(StorageFailed, match="closed"):
         disk.compact()
-    with closing(RocksDisk(str(tmp_path))) as disk:
+    with closing(open_disk(str(tmp_path))) as disk:
         assert dict(disk.scan(b"", b"z")) == pairs

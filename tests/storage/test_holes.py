@@ -7,11 +7,12 @@ from random import Random
 import pytest
 
 from raftoral.errors import CorruptionError, StorageFailed
-from raftoral.storage import wal
-from raftoral.storage.rocks import RocksDisk
+from raftoral.storage import opening, wal
+from tests.storage.disks import killed
 from tests.storage.test_log_switch import Switch, stored, write
-from tests.storage.test_rocks import in_memory, killed  # noqa: F401
 from tests.waiting import until
+
+pytestmark = pytest.mark.rocksdb
 
 
 @pytest.fixture
@@ -22,7 +23,7 @@ def folder(request):
 
 def open_disk(path):
     """Open a disk whose logs stay small."""
-    disk = RocksDisk(str(path))
+    disk = opening.open_disk(str(path))
     disk._preallocator.record_write = lambda _size: None
     return disk
 

@@ -6,8 +6,10 @@ import shutil
 import pytest
 
 from raftoral.errors import CorruptionError
-from raftoral.storage.rocks import RocksDisk
-from tests.storage.test_rocks import killed
+from raftoral.storage.opening import open_disk
+from tests.storage.disks import killed
+
+pytestmark = pytest.mark.rocksdb
 
 
 def write(disk, number, *, sync=False):
@@ -20,7 +22,7 @@ def write(disk, number, *, sync=False):
 
 def stored(path):
     """Return the numbers of the batches that a folder opens with."""
-    disk = RocksDisk(str(path))
+    disk = open_disk(str(path))
     try:
         return [int(key) for key, _ in disk.scan(b"0", b":")]
     finally:
@@ -39,7 +41,7 @@ class Switch:
             folder / "unflushed",
             folder / "flushed",
         )
-        disk, self.ends = RocksDisk(str(data)), []
+        disk, self.ends = open_disk(str(data)), []
         disk._preallocator.record_write = lambda _size: None
         (old,) = data.glob("db/*.log")
         for number in range(4):
@@ -67,7 +69,7 @@ def test_a_new_log_counts_only_if_the_old_one_is_whole(tmp_path, kept, tail):
     os.truncate(switch.unflushed / switch.old, switch.ends[kept - 1] + tail)
     expected = [*range(5 if kept == 4 else kept)]
     assert stored(switch.unflushed) == expected
-    disk = RocksDisk(str(switch.unflushed))
+    disk = open_disk(str(switch.unflushed))
     write(disk, 9, sync=True)
     disk.close()
     assert stored(switch.unflushed) == [*expected, 9]

@@ -13,7 +13,7 @@ from raftoral.ids import GroupId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines.keyspace import u64
 from raftoral.storage import range_cache
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 
 
 class _Tombstones:
@@ -93,7 +93,7 @@ def test_scans_yield_the_same_with_fronts(seed, monkeypatch):
 
 def test_a_group_does_not_ask_the_disk_for_a_range_that_it_has_emptied(tmp_path, monkeypatch):
     """Its fronts follow what it writes."""
-    store = RocksNodeStore(tmp_path / "data")
+    store = FolderStore(tmp_path / "data")
     group, scans, scan = store.group(GroupId(1)), [], store._disk.scan
     monkeypatch.setattr(store._disk, "scan", lambda *a, **k: scans.append(a) or scan(*a, **k))
     for number in range(100):
@@ -106,11 +106,12 @@ def test_a_group_does_not_ask_the_disk_for_a_range_that_it_has_emptied(tmp_path,
     assert len(scans) == range_cache.SCANS_BEFORE_CACHING + 1
 
 
+@pytest.mark.rocksdb
 def test_rocksdb_keeps_its_options_after_a_restart(tmp_path):
     """As it reports them in its own log."""
     seen = []
     for _ in range(2):
-        RocksNodeStore(tmp_path / "data").close()
+        FolderStore(tmp_path / "data").close()
         log = next(tmp_path.rglob("LOG")).read_text()
         seen.append(re.findall(r"\b(filter_policy|capacity|write_buffer_size) ?: (\S+)", log))
     assert seen[0] == seen[1]

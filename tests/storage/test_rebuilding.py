@@ -9,7 +9,7 @@ from raftoral.errors import UsageError
 from raftoral.ids import NodeId
 from raftoral.storage import rebuilding
 from raftoral.storage.base import Identity
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 
 
 class Crash(Exception):
@@ -18,13 +18,13 @@ class Crash(Exception):
 
 def write_store(folder, cluster):
     """Create a store that belongs to a cluster."""
-    with closing(RocksNodeStore(folder)) as store:
+    with closing(FolderStore(folder)) as store:
         store.set_identity(Identity(cluster, NodeId(1), "n1"))
 
 
 def cluster_of(folder):
     """Open a store, and return its cluster."""
-    with closing(RocksNodeStore(folder)) as store:
+    with closing(FolderStore(folder)) as store:
         return store.identity().cluster
 
 
@@ -72,7 +72,7 @@ def test_a_draft_changes_no_store_and_is_never_taken_for_an_empty_folder(tmp_pat
     assert cluster_of(tmp_path / "recovered") == "old"
     write_store(rebuilding.new_draft(tmp_path), "new")
     with pytest.raises(UsageError, match="interrupted; repeat that `raftoral restore`"):
-        RocksNodeStore(tmp_path)
+        FolderStore(tmp_path)
 
 
 def test_a_new_store_does_not_inherit_the_join_request_of_a_deleted_one(tmp_path):

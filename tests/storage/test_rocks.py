@@ -10,11 +10,8 @@ import subprocess
 import sys
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from random import Random
-from shutil import Error as CopyError
-from shutil import copy2, copytree, rmtree, which
-from tempfile import TemporaryDirectory
+from shutil import copy2, copytree, which
 from typing import TYPE_CHECKING
 
 import pytest
@@ -26,23 +23,25 @@ from raftoral.runtime.cluster.joining import _write_file
 from raftoral.storage import wal
 from raftoral.storage.base import Identity
 from raftoral.storage.folder import Folder
-from raftoral.storage.rocks import RocksDisk, RocksNodeStore
+from raftoral.storage.opening import FolderStore, open_disk
+from tests.storage.disks import killed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
+    from pathlib import Path
 
 G = GroupId(1)
 PRELUDE = """
 import os, resource, signal, sys
 from raftoral.errors import StorageFailed
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 from raftoral.raft.messages import Entry, EntryKind, HardState
-store = RocksNodeStore(sys.argv[1])
+store = FolderStore(sys.argv[1])
 group = store.group(1)
 """
 
 
-def advance(store: RocksNodeStore, to: int, *, sync: bool) -> None:
+def advance(store: FolderStore, to: int, *, sync: bool) -> None:
     """Append entry ``to`` and apply it, in one flush."""
     group = store.group(G)
     group.append([Entry(Term(1), Index(to), EntryKind.NORMAL, b"entry %d" % to)])
@@ -55,7 +54,7 @@ def advance(store: RocksNodeStore, to: int, *, sync: bool) -> None:
 
 def state(path: Path) -> int:
     """Open the store, check that it is consistent in itself, and return its last index."""
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     try:
         group = store.group(G)
         last = group.last_index()
@@ -71,29 +70,7 @@ def state(path: Path) -> int:
 
 def newest_wal(path: Path) -> Path:
     """Return the write-ahead log that is written now; older ones may vanish at any moment."""
-    return max((path / "db").glob("*.log"), key=lambda file: file.name)
-
-
-def killed(path: Path, copy: Path) -> Path:
-    """Return a copy of the folder as a killed process leaves it: all files as of one moment.
-
-    The database goes on in the background while its folder is copied. Soon after it opened, for one,
-    it deletes the manifest that it began with. So a copy counts if nothing changed around it.
-    """
-    for _ in range(1_000):
-        rmtree(copy, ignore_errors=True)
-        with suppress(CopyError, FileNotFoundError):
-            before = files(path)
-            copytree(path, copy)
-            if files(path) == before:
-                return copy
-    raise AssertionError(f"{path} never stops changing")
-
-
-def files(path: Path) -> set[tuple[str, int, int, int]]:
-    """Return every file below ``path`` with what tells one state of it from another."""
-    found = ((file, file.stat()) for file in path.rglob("*"))
-    return {(str(file), stat.st_ino, stat.st_size, stat.st_mtime_ns) for file, stat in found}
+    return max([*path.glob("db/*.log"), *path.glob("db/*-wal")], key=lambda file: file.name)
 
 
 def test_the_image_of_a_kill_is_of_one_moment(
@@ -115,7 +92,7 @@ def test_the_image_of_a_kill_is_of_one_moment(
             happens.pop(0)()
         return copy2(one, other)
 
-    monkeypatch.setitem(globals(), "copytree", partial(copytree, copy_function=meanwhile))
+    monkeypatch.setattr("tests.storage.disks.copytree", partial(copytree, copy_function=meanwhile))
     image = killed(source, tmp_path / "image")
     assert not happens
     assert {file.name: file.read_bytes() for file in image.iterdir()} == {
@@ -126,24 +103,15 @@ def test_the_image_of_a_kill_is_of_one_moment(
 
 
 # ------------------------------------------------------------------ damage
-@pytest.fixture
-def in_memory(tmp_path: Path) -> Iterator[Path]:
-    """A folder in memory where the system has one: damage is the same there, and syncs are free."""
-    if not os.access("/dev/shm", os.W_OK):
-        yield tmp_path
-        return
-    with TemporaryDirectory(dir="/dev/shm") as path:
-        yield Path(path)
-
-
 @pytest.mark.long
+@pytest.mark.rocksdb
 def test_no_flipped_bit_in_the_log_passes_unnoticed(in_memory: Path) -> None:
     """A bit flipped in any other byte of the write-ahead log costs at most what was never synced.
 
     Five flushes, the third being the last synced one: a flip in the fourth or fifth may cut
     those off; any other is a `CorruptionError`, be it in a length, a checksum or a payload.
     """
-    store = RocksNodeStore(in_memory / "data")
+    store = FolderStore(in_memory / "data")
     sizes = []
     for index in range(1, 6):
         advance(store, index, sync=index == 3)
@@ -169,9 +137,10 @@ def test_no_flipped_bit_in_the_log_passes_unnoticed(in_memory: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("tail", ["cut", "zeros", "garbage", "recycled", "more"])
+@pytest.mark.usefixtures("each_engine")
 def test_a_torn_tail_is_accepted(tmp_path: Path, tail: str) -> None:
     """Whatever a crash leaves of the writes after the last sync, the store opens without them."""
-    store = RocksNodeStore(tmp_path / "data")
+    store = FolderStore(tmp_path / "data")
     advance(store, 1, sync=True)
     advance(store, 2, sync=True)
     kept = newest_wal(tmp_path / "data").stat().st_size
@@ -184,12 +153,13 @@ def test_a_torn_tail_is_accepted(tmp_path: Path, tail: str) -> None:
         "cut": data[: kept + 20],
         "zeros": data[: kept + 20] + bytes(len(data) - kept - 20),
         "garbage": data[:kept] + b"\xa5" * (len(data) - kept),
-        "recycled": data[:kept] + bytes(range(1, 1 + len(data) - kept)),  # byte 6 is a type
+        "recycled": data[:kept]
+        + bytes(n % 256 for n in range(1, 1 + len(data) - kept)),  # byte 6 is a type
         "more": data + b"\xa5" * 700,
     }[tail]
     wal.write_bytes(torn)
     assert state(image) == (3 if tail == "more" else 2)
-    store = RocksNodeStore(image)
+    store = FolderStore(image)
     advance(store, store.group(G).last_index() + 1, sync=True)
     store.close()
     assert state(image) == (4 if tail == "more" else 3)
@@ -197,9 +167,10 @@ def test_a_torn_tail_is_accepted(tmp_path: Path, tail: str) -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("lost", ["cut", "empty", "gone"])
+@pytest.mark.usefixtures("each_engine")
 def test_a_lost_synced_tail_is_refused_every_time(tmp_path: Path, lost: str) -> None:
     """A log that lost a synced record is refused, at the second attempt as at the first."""
-    store = RocksNodeStore(tmp_path / "data")
+    store = FolderStore(tmp_path / "data")
     for index in range(1, 4):
         advance(store, index, sync=True)
     image = killed(tmp_path / "data", tmp_path / "image")
@@ -214,14 +185,15 @@ def test_a_lost_synced_tail_is_refused_every_time(tmp_path: Path, lost: str) -> 
             wal.unlink()
     for _ in range(2):
         with pytest.raises(CorruptionError, match="were synced"):
-            RocksNodeStore(image)
+            FolderStore(image)
 
 
 @pytest.mark.long
+@pytest.mark.rocksdb
 def test_a_sound_log_is_not_cut(tmp_path: Path) -> None:
     """Whatever the sizes of records are, a log ends where RocksDB stopped writing, room or not."""
     chance = Random(4)
-    store = RocksNodeStore(tmp_path / "data")
+    store = FolderStore(tmp_path / "data")
     group = store.group(G)
     end = 0
     for index in range(1, 400):
@@ -239,9 +211,10 @@ def test_a_sound_log_is_not_cut(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.rocksdb
 def test_a_log_gets_room_and_keeps_what_it_holds(tmp_path: Path) -> None:
     """The log that is written is made longer once, each later one too, and nothing is lost by it."""
-    store = RocksNodeStore(tmp_path / "data")
+    store = FolderStore(tmp_path / "data")
     logs = set()
     for index in range(1, 121):
         group = store.group(G)
@@ -254,18 +227,19 @@ def test_a_log_gets_room_and_keeps_what_it_holds(tmp_path: Path) -> None:
     image = killed(tmp_path / "data", tmp_path / "image")
     store.close()
     for path in (image, tmp_path / "data"):
-        again = RocksNodeStore(path)
+        again = FolderStore(path)
         assert again.group(G).last_index() == 120
         again.close()
 
 
+@pytest.mark.rocksdb
 def test_nothing_behind_a_hole_comes_back(tmp_path: Path) -> None:
     """If a crash keeps a later block of unsynced writes and not an earlier one, both are gone.
 
     RocksDB itself takes the hole for room and would go on behind it.
     """
     path = tmp_path / "data"
-    disk = RocksDisk(str(path))
+    disk = open_disk(str(path))
     block = 32 * 1024
 
     def write(number: int, size: int) -> None:
@@ -286,7 +260,7 @@ def test_nothing_behind_a_hole_comes_back(tmp_path: Path) -> None:
     data = bytearray(log.read_bytes())
     data[block : 2 * block] = bytes(block)
     log.write_bytes(data)
-    disk = RocksDisk(str(image))
+    disk = open_disk(str(image))
     assert [disk.get(b"%d" % number) is not None for number in range(4)] == [
         True,
         True,
@@ -297,10 +271,11 @@ def test_nothing_behind_a_hole_comes_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.rocksdb
 def test_a_damaged_table_is_refused(tmp_path: Path) -> None:
     """A flipped bit in a table file is found by opening or by reading, never passed on."""
     path = tmp_path / "data"
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     for index in range(1, 50):
         advance(store, index, sync=False)
     store.close()
@@ -318,10 +293,11 @@ def test_a_damaged_table_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST", "*.sst"])
+@pytest.mark.rocksdb
 def test_a_missing_file_is_refused(tmp_path: Path, name: str) -> None:
     """A database that lost a file is never taken for a new one."""
     path = tmp_path / "data"
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     advance(store, 1, sync=True)
     store.close()
     for file in (path / "db").glob(name if "*" in name else f"{name}*"):
@@ -330,10 +306,11 @@ def test_a_missing_file_is_refused(tmp_path: Path, name: str) -> None:
         state(path)
 
 
+@pytest.mark.usefixtures("each_engine")
 def test_a_missing_or_damaged_mark_is_refused(tmp_path: Path) -> None:
     """Without the mark nobody can tell what was synced, so the store says it is damaged."""
     path = tmp_path / "data"
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     advance(store, 1, sync=True)
     store.close()
     mark = path / "synced"
@@ -342,17 +319,18 @@ def test_a_missing_or_damaged_mark_is_refused(tmp_path: Path) -> None:
     assert state(path) == 1  # one place is enough
     mark.write_bytes(b"\xff" * len(good))
     with pytest.raises(CorruptionError, match="`synced` is corrupt"):
-        RocksNodeStore(path)
+        FolderStore(path)
     mark.unlink()
     with pytest.raises(CorruptionError, match="`synced` is missing"):
-        RocksNodeStore(path)
+        FolderStore(path)
 
 
+@pytest.mark.usefixtures("each_engine")
 def test_a_mark_that_was_half_made_is_made_again(tmp_path: Path) -> None:
     """A crash in the very first opening leaves nothing behind that looks like damage."""
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "synced.new").write_bytes(bytes(5))
-    RocksNodeStore(tmp_path / "data").close()
+    FolderStore(tmp_path / "data").close()
     assert {file.name for file in (tmp_path / "data").iterdir()} == {"db", "lock", "synced"}
     assert state(tmp_path / "data") == 0
 
@@ -377,9 +355,10 @@ def test_the_mark_itself_is_synced_once_a_second(
 
 # ------------------------------------------------------------------ memory
 @pytest.mark.long
+@pytest.mark.rocksdb
 def test_what_is_on_the_disk_takes_no_memory(tmp_path: Path) -> None:
     """A node keeps millions of runs that have ended."""
-    disk = RocksDisk(str(tmp_path / "data"))
+    disk = open_disk(str(tmp_path / "data"))
     chance = Random(1)
     for _ in range(200):
         batch = disk.batch()
@@ -393,12 +372,13 @@ def test_what_is_on_the_disk_takes_no_memory(tmp_path: Path) -> None:
 
 # ------------------------------------------------------------------ the folder
 @pytest.mark.long
+@pytest.mark.usefixtures("each_engine")
 def test_a_folder_in_use_is_refused_with_its_pid(tmp_path: Path) -> None:
     """A second process, and a second store of the same process, learn who uses the folder."""
     path = tmp_path / "data"
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     with pytest.raises(UsageError, match=rf"{path} is in use by process {os.getpid()}"):
-        RocksNodeStore(path)
+        FolderStore(path)
     other = run(PRELUDE, path)
     assert f"in use by process {os.getpid()}" in other.stderr
     store.close()
@@ -442,19 +422,20 @@ def test_a_new_folder_is_for_its_owner_alone(tmp_path: Path) -> None:
     """Other users of the machine do not read the inputs and results of runs, whatever the umask."""
     before = os.umask(0o022)
     try:
-        RocksNodeStore(tmp_path / "data").close()
+        FolderStore(tmp_path / "data").close()
     finally:
         os.umask(before)
     assert stat.S_IMODE((tmp_path / "data").stat().st_mode) == 0o700
 
 
+@pytest.mark.usefixtures("each_engine")
 def test_no_other_user_reads_an_existing_folder(tmp_path: Path) -> None:
     """All that is written into a folder that anybody may read is private, and what was not becomes so."""
     before = os.umask(0o022)
     try:
-        RocksNodeStore(tmp_path).close()
+        FolderStore(tmp_path).close()
         (tmp_path / "db").chmod(0o755)  # as older releases made it
-        store = RocksNodeStore(tmp_path)
+        store = FolderStore(tmp_path)
         store.set_identity(Identity("c", NodeId(1), "n1"))
         advance(store, 1, sync=True)
         store.close()
@@ -483,13 +464,14 @@ def test_too_many_open_files_do_not_stop_the_making_of_room(tmp_path: Path) -> N
     assert (tmp_path / "000001.log").stat().st_size == wal.PREALLOCATED_BYTES
 
 
+@pytest.mark.usefixtures("each_engine")
 def test_a_folder_that_cannot_be_used_is_a_usage_error(tmp_path: Path) -> None:
     """A missing parent and a file in the place of the folder are named."""
     file = tmp_path / "file"
     file.write_text("not a folder")
     for path in (tmp_path / "missing" / "data", file, file / "data"):
         with pytest.raises(UsageError, match=f"cannot keep data in {path}"):
-            RocksNodeStore(path)
+            FolderStore(path)
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="nothing is forbidden to root")
@@ -497,24 +479,26 @@ def test_a_folder_without_permission_is_a_usage_error(tmp_path: Path) -> None:
     """A folder that this process may not write to is named."""
     tmp_path.chmod(0o500)
     with pytest.raises(UsageError, match="Permission denied"):
-        RocksNodeStore(tmp_path / "data")
+        FolderStore(tmp_path / "data")
 
 
+@pytest.mark.usefixtures("each_engine")
 def test_a_failed_opening_lets_go_of_the_folder(tmp_path: Path) -> None:
     """After an error at the opening the folder can be opened again at once."""
     path = tmp_path / "data"
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     store.set_identity(Identity("blue", NodeId(1), "alpha", format=99))
     store.close()
     for _ in range(2):
         with pytest.raises(UsageError, match="format 99"):
-            RocksNodeStore(path)
+            FolderStore(path)
 
 
+@pytest.mark.usefixtures("each_engine")
 def test_an_open_export_does_not_keep_the_folder(tmp_path: Path) -> None:
     """Closing the store ends an export under way with an error and frees the database."""
     path = tmp_path / "data"
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     advance(store, 1, sync=True)
     group = store.group(G)
     for number in range(2000):
@@ -525,7 +509,7 @@ def test_an_open_export_does_not_keep_the_folder(tmp_path: Path) -> None:
     store.close()
     with pytest.raises(StorageFailed, match="closed while it was read"):
         list(stream)
-    RocksNodeStore(path).close()
+    FolderStore(path).close()
 
 
 # ------------------------------------------------------------------ processes
@@ -557,6 +541,7 @@ for n in range(group.last_index() + 1, 1_000_000):
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("each_engine")
 def test_what_a_killed_process_acknowledged_is_there(tmp_path: Path) -> None:
     """Killed in the middle of writing, five times over, a store loses nothing it had synced."""
     path = tmp_path / "data"
@@ -607,7 +592,7 @@ def acknowledged_are_there(done: subprocess.CompletedProcess[str], path: Path) -
     assert "accepts no more writes" in second
     acknowledged = [int(line) for line in done.stdout.split()]
     assert len(acknowledged) > 5
-    store = RocksNodeStore(path)
+    store = FolderStore(path)
     group = store.group(G)
     assert group.last_index() >= acknowledged[-1]
     store.close()
@@ -615,10 +600,11 @@ def acknowledged_are_there(done: subprocess.CompletedProcess[str], path: Path) -
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("each_engine")
 def test_a_file_that_may_not_grow_stops_the_store(tmp_path: Path) -> None:
     """At the limit of a file's size the store stops, and what it acknowledged is there."""
     path = tmp_path / "data"
-    RocksNodeStore(path).close()
+    FolderStore(path).close()
     done = subprocess.run(
         [sys.executable, "-c", FILLER, str(path), "limit"],
         capture_output=True,
@@ -631,6 +617,7 @@ def test_a_file_that_may_not_grow_stops_the_store(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("each_engine")
 def test_a_full_disk_stops_the_store(tmp_path: Path) -> None:
     """On a full disk the store stops; with room again, what it acknowledged is there."""
     disk = tmp_path / "small"
@@ -641,7 +628,7 @@ def test_a_full_disk_stops_the_store(tmp_path: Path) -> None:
     try:
         done = run(FILLER, disk / "data")
         with pytest.raises(RaftoralError):  # no room, not even to open
-            RocksNodeStore(disk / "data").close()
+            FolderStore(disk / "data").close()
         subprocess.run(["mount", "-o", "remount,size=64m", str(disk)], check=True)
         acknowledged_are_there(done, disk / "data")
     finally:
@@ -650,11 +637,12 @@ def test_a_full_disk_stops_the_store(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("each_engine")
 def test_a_failed_sync_stops_the_store(tmp_path: Path) -> None:
     """One sync that fails is the last, though the kernel would say yes to the next."""
     path = tmp_path / "data"
-    RocksNodeStore(path).close()
-    inject = ["-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO:when=40"]
+    FolderStore(path).close()
+    inject = ["-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO:when=40"]
     strace = which("strace")
     if strace is None:
         pytest.skip("needs strace to let a sync fail")

@@ -15,8 +15,8 @@ from raftoral.raft.log import CompactedError, MissingError
 from raftoral.raft.messages import ConfState, Entry, EntryKind, HardState, SnapshotMeta
 from raftoral.storage.base import Identity, NodeStore
 from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore
+from raftoral.storage.opening import FolderStore, open_disk
 from raftoral.storage.records import IDENTITY_KEY, seal
-from raftoral.storage.rocks import RocksDisk, RocksNodeStore
 from raftoral.storage.snapshots import CHUNK_BYTES_MAX, SnapshotImport
 
 if TYPE_CHECKING:
@@ -45,13 +45,13 @@ class Bench:
         if self._folder is None:
             self._open = MemoryNodeStore(self._memory)
         else:
-            self._open = RocksNodeStore(self._folder)
+            self._open = FolderStore(self._folder)
         return self._open
 
     def disk(self) -> Disk:
         """Return the bare disk, with no store on it."""
         self.close()
-        return self._memory if self._folder is None else RocksDisk(str(self._folder))
+        return self._memory if self._folder is None else open_disk(str(self._folder))
 
     def twice(self, group: GroupStore) -> Iterator[GroupStore]:
         """Yield ``group``, and then the same one after a reopening."""
@@ -65,10 +65,11 @@ class Bench:
             self._open = None
 
 
-@pytest.fixture(params=["memory", "rocks"])
-def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]:
-    """A place in memory, and one on the disk."""
-    made = Bench(tmp_path / "data" if request.param == "rocks" else None)
+@pytest.fixture(params=["memory", pytest.param("rocksdb", marks=pytest.mark.rocksdb), "sqlite"])
+def bench(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch) -> Iterator[Bench]:
+    """A place in memory, and one in each engine."""
+    monkeypatch.setenv("RAFTORAL_STORAGE", request.param)
+    made = Bench(tmp_path / "data" if request.param != "memory" else None)
     yield made
     made.close()
 

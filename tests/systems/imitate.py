@@ -9,6 +9,7 @@ import fcntl
 import os
 import resource
 import select
+import shutil
 import signal
 import socket
 import sys
@@ -72,6 +73,8 @@ def windows():
     ):
         import_module(name)
     socket.socketpair = partial(socket.socketpair, socket.AF_UNIX)
+    usage = shutil.disk_usage(".")
+    shutil.disk_usage = lambda _path: usage  # Windows has it without `os.statvfs`.
     _remove(LINUX_ONLY)
     _remove(UNIX_ONLY)
     sys.modules.update(dict.fromkeys(UNIX_MODULES))

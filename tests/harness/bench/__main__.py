@@ -21,6 +21,7 @@ PARTS = (
     "beside",
     "runtime",
     "values",
+    "engines",
     "snapshot",
     "versions",
     "debugger",

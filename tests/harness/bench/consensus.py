@@ -20,15 +20,13 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from rocksdict import Options, Rdict, WriteBatch, WriteOptions
-
 from raftoral.groups.clock import SystemClock
 from raftoral.groups.host import Host
 from raftoral.ids import GroupId, Index, Millis, NodeId, Term
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.security.certificates import create_authority, issue
 from raftoral.security.tls import Tls, TlsFiles
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore, open_disk
 from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
 
@@ -258,7 +256,7 @@ async def _node(place: Place, certificates: str, host_type: type[Host]) -> None:
     tls = Tls(files, datetime.now(UTC)) if certificates else None
     transport = TcpTransport(local, peers[node], wall=clock.wall, random_below=chance, tls=tls)
     transport.name_of = {peer: f"n{peer}" for peer in peers}.get
-    host = host_type(node, RocksNodeStore(place.folder), transport, clock, chance)
+    host = host_type(node, FolderStore(place.folder), transport, clock, chance)
     conf = ConfState(voters=tuple(peers))
     group = host.add_group(GROUP, Register(), bootstrap=SnapshotMeta(Index(1), Term(1), conf))
     await transport.start()
@@ -278,21 +276,16 @@ async def _node(place: Place, certificates: str, host_type: type[Host]) -> None:
 
 # ------------------------------------------------------------------ the floor
 class _Disk:
-    """Entries in RocksDB, one synced batch at a time."""
+    """Entries in the storage engine, one synced batch at a time."""
 
     def __init__(self, folder: str) -> None:
-        options = Options(raw_mode=True)
-        options.create_if_missing(True)
-        Path(folder).mkdir()
-        self._db = Rdict(folder, options=options)
-        self._synced = WriteOptions()
-        self._synced.sync = True
+        self._db = open_disk(folder)
 
     def write(self, first: int, entries: list[bytes]) -> None:
-        batch = WriteBatch(raw_mode=True)
+        batch = self._db.batch()
         for number, entry in enumerate(entries, start=first):
             batch.put(number.to_bytes(8, "big"), entry)
-        self._db.write(batch, self._synced)
+        self._db.write(batch, sync=True)
 
 
 _LENGTHS = struct.Struct(">IQ")

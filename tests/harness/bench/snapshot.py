@@ -19,7 +19,7 @@ from raftoral.groups.clock import SystemClock
 from raftoral.groups.host import Host
 from raftoral.ids import GroupId, Index, Millis, NodeId, Term
 from raftoral.raft.messages import ConfChange, ConfOp, ConfState, SnapshotMeta
-from raftoral.storage.rocks import RocksDisk, RocksNodeStore
+from raftoral.storage.opening import FolderStore, open_disk
 from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
 from tests.harness.bench.processes import free_port
@@ -107,7 +107,7 @@ def _p99_ms(spans: list[float]) -> float:
 
 def _writing_alone(folder: str) -> float:
     """Return the seconds that the same pairs take into the same database, without anything else."""
-    disk = RocksDisk(folder)
+    disk = open_disk(folder)
     spent = 0.0
     for number in range(FILLS):
         pairs = fill(number)
@@ -154,7 +154,7 @@ async def _node(node: NodeId, ports: list[int], folder: str, report: Connection)
     transport = TcpTransport(
         Local("bench", node, f"n{node}"), peers[node], wall=clock.wall, random_below=chance
     )
-    host = Host(node, RocksNodeStore(folder), transport, clock, chance)
+    host = Host(node, FolderStore(folder), transport, clock, chance)
     conf = ConfState(voters=tuple(peer for peer in peers if peer != JOINER))
     first = None if node == JOINER else SnapshotMeta(Index(1), Term(1), conf)
     group = host.add_group(GROUP, Values(), bootstrap=first)

@@ -32,9 +32,13 @@ STOPPED_SECONDS = 5.0
 
 # ------------------------------------------------------------------ one node
 @pytest.mark.skipif(tracer() is None, reason="needs strace to kill a node at a chosen call")
-def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(tmp_path: Path) -> None:
+def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(
+    tmp_path: Path, each_engine: str
+) -> None:
     """Whichever write, sync or rename a kill -9 hits, the node starts again with all it answered."""
     points = [("fdatasync", 1), ("fdatasync", 23), ("write", 14), ("pwrite64", 2), ("rename", 2)]
+    if each_engine == "sqlite":
+        points = [("pwrite64", k) for k in (5, 20, 150, 301)]
     came = 0
     for call, k in points:
         folder = tmp_path / f"{call}-{k}"
@@ -90,6 +94,7 @@ def mounted(disk: Path, size: str) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", str(disk)], check=True)
 
 
+@pytest.mark.usefixtures("each_engine")
 def test_a_node_takes_nothing_new_before_its_disk_is_full(tmp_path: Path) -> None:
     """It says why, ends what runs, and takes new work once there is room, all without a restart."""
     with mounted(tmp_path / "small", "96m") as disk:

@@ -55,6 +55,8 @@ class NodeProcess:
             "encryption": self.keys,
             "trust": "user",
         }
+        if name.endswith(("2", "4")):  # The others have the default engine.
+            self._settings["storage"] = "sqlite"
         self._process: Process | None = None
 
     async def start(self, **settings: object) -> None:

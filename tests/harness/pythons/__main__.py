@@ -26,11 +26,9 @@ QUICK = (
 
 
 def supported() -> list[str]:
-    """Return the versions on which the package installs its storage engine."""
+    """Return the versions that the package declares."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    (limit,) = re.findall(r"rocksdict.*< '(3\.\d+)'", "\n".join(project["dependencies"]))
-    versions = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
-    return [version for version in versions if version < limit]
+    return re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
 
 
 def interpreter(version: str) -> Path | None:

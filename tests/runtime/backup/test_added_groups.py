@@ -17,7 +17,7 @@ from raftoral.runtime.backup.recovery import Recovery
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.cluster import manager
 from raftoral.storage.backup import BackupReader
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 from tests.waiting import until
@@ -60,7 +60,7 @@ def recover(folder, *others):
 
 def lose(folder, *groups):
     """Remove groups from a data folder."""
-    with closing(RocksNodeStore(folder)) as store:
+    with closing(FolderStore(folder)) as store:
         for group in groups:
             store.drop(group)
 
@@ -176,7 +176,7 @@ def test_a_recovery_keeps_the_later_run_of_an_id_and_reports_it(folders, capsys)
 def test_a_recovery_keeps_a_growth_that_the_longer_history_of_group_0_lacks(folders):
     """Nodes have run on older copies."""
     before, after, placed = folders
-    with closing(RocksNodeStore(before)) as store:
+    with closing(FolderStore(before)) as store:
         log = store.group(0)
         log.append([Entry(9, log.last_index() + n, EntryKind.NORMAL, b"") for n in range(1, 99)])
         log.set_applied(log.last_index())

@@ -11,7 +11,7 @@ from raftoral.ids import GroupId, NodeId
 from raftoral.raft.messages import ConfState, Entry, EntryKind
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.storage.base import Identity
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 
 G = GroupId(1)
 WAITS = 'workflow waits version 1 () -> string { return "kept" }'
@@ -39,7 +39,7 @@ def voter(original, folder, node, terms=(), knows=None):
     It remembers that the node ``knows`` has stored them too.
     """
     shutil.copytree(original, folder)
-    with closing(RocksNodeStore(folder)) as store:
+    with closing(FolderStore(folder)) as store:
         store._write_identity(Identity(store.identity().cluster, NodeId(node), f"n{node}"))
         for group in store.groups():
             store.group(group).set_conf(ConfState(voters=(1, 2, 3)))

@@ -17,7 +17,7 @@ from raftoral.raft.log import LogsDisagree, OlderCopy
 from raftoral.raft.messages import ConfState
 from raftoral.runtime.cluster.disk_rollback import check_store, record_disagreement
 from raftoral.storage.base import Identity
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 from tests.harness.bench.processes import free_port
 from tests.runtime.family import child, registry
 from tests.waiting import until_async
@@ -115,14 +115,14 @@ def test_a_node_on_an_older_copy_of_its_disk_stops_and_says_what_to_do(tmp_path:
 )
 def test_the_advice_depends_on_what_the_other_nodes_can_do(tmp_path, error, voters, advice):
     """It is the same at the next start."""
-    with closing(RocksNodeStore(tmp_path / "my data")) as store:
+    with closing(FolderStore(tmp_path / "my data")) as store:
         store.set_identity(Identity("c", NodeId(1), "n1"))
         store.group(G).set_conf(ConfState(voters=voters))
         message = str(record_disagreement(store, error("why")))
     assert re.search(advice, message)
     assert f"`raftoral recover --data '{tmp_path}/my data'`" in message
     with (
-        closing(RocksNodeStore(tmp_path / "my data")) as store,
+        closing(FolderStore(tmp_path / "my data")) as store,
         pytest.raises(CorruptionError, match=re.escape(message)),
     ):
         check_store(store)

@@ -13,10 +13,12 @@ from raftoral.machines.commands import MoveMember
 from raftoral.runtime.cluster import erasure
 from raftoral.storage import records
 from raftoral.storage.base import Identity
-from raftoral.storage.rocks import RocksNodeStore
+from raftoral.storage.opening import FolderStore
 from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 from tests.waiting import until_async
+
+pytestmark = pytest.mark.usefixtures("each_engine")
 
 SECRETS = {GroupId(group): Random(f"secret {group}").randbytes(24) for group in (1, 2, 3)}
 
@@ -34,9 +36,10 @@ def has(folder, secret):
 
 def filled(folder, place="table"):
     """Return a store with a secret in each group, in the write-ahead log, a new file or the last level."""
-    store = RocksNodeStore(folder)
+    store = FolderStore(folder)
     store.set_identity(Identity("cluster", 1, "one"))
-    store._disk._db.set_options({"target_file_size_base": "100000"})
+    if store.engine == "rocksdb":
+        store._disk._db.set_options({"target_file_size_base": "100000"})
     for group, secret in SECRETS.items():
         store.group(group)
         store.flush(sync=True)
@@ -45,8 +48,10 @@ def filled(folder, place="table"):
             batch.put(prefix + bytes([number]), Random(number).randbytes(10_000))
         batch.put(prefix + b"\x14secret", secret)
         store.write(batch, sync=True)
-    if place == "table":
+    if place == "table" and store.engine == "rocksdb":
         store._disk._db.flush()
+    elif place == "table":
+        store._disk._store_all()
     elif place == "last level":
         store.erase()
     return store
@@ -67,7 +72,7 @@ def test_dropped_groups_are_erased_even_after_a_restart(tmp_path, place, dropped
     with closing(filled(tmp_path, place)) as store:
         for group in dropped:
             store.drop(group, keep_vote=True)
-    with closing(RocksNodeStore(tmp_path)) as store:
+    with closing(FolderStore(tmp_path)) as store:
         asyncio.run(erase_due(store))
     assert {g for g, secret in SECRETS.items() if not has(tmp_path, secret)} == {*dropped}
 

@@ -1,0 +1,114 @@
+"""Convert a data folder to the other engine. `rebuilding` makes the change atomic."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing, suppress
+from itertools import zip_longest
+from pathlib import Path
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import StorageFailed
+from raftoral.storage import rebuilding, records
+from raftoral.storage.disk_space import MIB, disk_space_of, format_size
+from raftoral.storage.engine import ROCKSDB, SQLITE, stored_engine
+from raftoral.storage.opening import open_disk
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral.storage.disk import Disk
+    from raftoral.storage.folder import Claim
+
+log = logging.getLogger("raftoral.node")
+
+BATCH_BYTES: Final = MIB
+LOG_EVERY_S: Final = 5.0
+SPACE_FACTORS: Final = {ROCKSDB: 1.2, SQLITE: 1.6}
+WORKING_BYTES: Final = 16 * MIB
+"""A copy needs the size of the pairs times its engine's factor, and this much for logs."""
+
+_ALL_KEYS: Final = (b"", records.NODE + b"\xff")
+
+
+def convert(path: str, claim: Claim, engine: str, report: Callable[[str], None]) -> None:
+    """Copy all pairs to a database of ``engine``, compare the two, and replace the original.
+
+    ``claim``, the folder's lock, stays held. ``report`` is called after each batch, and aborts the conversion if it
+    raises. Raises `StorageFailed` or `CorruptionError`, which leave one whole store.
+    """
+    folder = Path(path)
+    log.warning("converting %s to the storage engine %s", path, engine)
+    try:
+        with closing(open_disk(path, claim.copy())) as old:
+            _build_draft(folder, old, engine, _Progress(engine, report))
+        rebuilding.commit(folder, keep_original=False)
+        rebuilding.finish(folder)
+    except (OSError, StorageFailed) as error:
+        raise StorageFailed(
+            f"cannot convert {path} to {engine}: {error}. No data is lost, and the node starts without "
+            "the setting `storage`"
+        ) from error
+    finally:
+        with suppress(OSError):
+            rebuilding.discard_draft(folder)
+    log.warning("%s has been converted to %s", path, engine)
+
+
+class _Progress:
+    """Reads a database in batches, and reports how far it is."""
+
+    def __init__(self, engine: str, report: Callable[[str], None]) -> None:
+        self.total = 0
+        """The size of all pairs, once they have been read."""
+        self._phase = f"it is converting its data folder to {engine}"
+        self._report = report
+        self._logged_at = monotonic()
+
+    def batches(self, disk: Disk, verb: str) -> Iterator[list[tuple[bytes, bytes]]]:
+        pairs, done, reported = [], 0, 0
+        for key, value in disk.scan(*_ALL_KEYS):
+            pairs.append((key, value))
+            done += len(key) + len(value)
+            if done - reported >= BATCH_BYTES:
+                yield pairs
+                self._show(verb, done)
+                pairs, reported = [], done
+        yield pairs
+        self._show(verb, done)
+        self.total = done
+
+    def _show(self, verb: str, done: int) -> None:
+        text = f"{verb} {format_size(done)}"
+        if self.total:
+            text += f" of {format_size(self.total)}"
+        self._report(f"{self._phase}: {text}")
+        if monotonic() - self._logged_at >= LOG_EVERY_S:
+            self._logged_at = monotonic()
+            log.info("converting the data folder: %s", text)
+
+
+def _build_draft(folder: Path, old: Disk, engine: str, progress: _Progress) -> None:
+    if stored_engine(folder) is None:  # See `Folder.database_in_utf8`.
+        raise StorageFailed("its database is outside the folder; restore a backup into a new one")
+    # The size of compressed files does not tell how much they hold.
+    for _ in progress.batches(old, "measured"):
+        pass
+    needed = int(progress.total * SPACE_FACTORS[engine]) + WORKING_BYTES
+    if (free := disk_space_of(str(folder)).free) < needed:
+        raise StorageFailed(
+            f"the copy needs {format_size(needed)} of disk space, and only {format_size(free)} are free"
+        )
+    draft = str(rebuilding.new_draft(folder))
+    with closing(open_disk(draft, engine=engine)) as new:
+        for pairs in progress.batches(old, "copied"):
+            batch = new.batch()
+            for key, value in pairs:
+                batch.put(key, value)
+            new.write(batch, sync=False)
+        new.sync()
+    with closing(open_disk(draft)) as new:
+        copied = (pair for pairs in progress.batches(new, "verified") for pair in pairs)
+        if any(one != other for one, other in zip_longest(old.scan(*_ALL_KEYS), copied)):
+            raise StorageFailed("the copy differs from the original")

@@ -1,0 +1,133 @@
+"""A connection to SQLite that raises this library's errors, and is safe beside `os.fork`."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sqlite3
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+from raftoral.errors import CorruptionError, StorageFailed
+from raftoral.storage.engine import SQLITE_FILE
+from raftoral.storage.records import corruption_error
+from raftoral.system import IS_UNIX
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.storage.folder import Folder
+
+_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
+"""The second is raised for a message that quotes a damaged schema."""
+_DAMAGE: Final = (
+    sqlite3.SQLITE_ERROR,
+    sqlite3.SQLITE_CONSTRAINT,
+    sqlite3.SQLITE_CORRUPT,
+    sqlite3.SQLITE_NOTADB,
+)
+
+_connecting: Final = threading.RLock()
+_connections: Final[WeakSet[Connection]] = WeakSet()
+_locked_for_fork: Final[list[Connection]] = []
+
+
+class NoSpace(StorageFailed):
+    """The disk is full. The transaction was rolled back, and the database is intact."""
+
+
+class Connection:
+    """The database of a data folder, opened in ``mode``: "ro" to read, or "rwc" to write and create."""
+
+    def __init__(self, folder: Folder, mode: str) -> None:
+        self.path = folder.path
+        self.file = Path(folder.database, SQLITE_FILE).absolute()
+        self.lock = threading.RLock()
+        """Held for each statement. A caller holds it across statements that belong together."""
+        self.is_open = True
+        uri = f"{self.file.as_uri()}?mode={mode}"
+        with _connecting:
+            try:
+                self._db = sqlite3.connect(
+                    uri, uri=True, timeout=0, isolation_level=None, check_same_thread=False
+                )
+            except _ERRORS as error:
+                raise self._translate(error) from error
+            _connections.add(self)
+
+    def execute(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
+        """Execute a statement and return its rows. An error rolls the transaction back."""
+        with self.lock:
+            self._check_open()
+            try:
+                return self._db.execute(statement, parameters).fetchall()
+            except _ERRORS as error:
+                self._roll_back()
+                raise self._translate(error) from error
+
+    def script(self, statements: str) -> None:
+        """Execute statements without caching them. They may start a transaction, but not continue one."""
+        with self.lock:
+            self._check_open()
+            try:
+                self._db.executescript(statements)
+            except _ERRORS as error:
+                self._roll_back()
+                raise self._translate(error) from error
+
+    def close(self) -> None:
+        """Close the connection. If it may write, SQLite moves its log into the database."""
+        with self.lock:
+            if self.is_open:
+                self.is_open = False
+                self._db.close()
+
+    def abandon(self) -> None:
+        """Never use or close the connection. In a fork, closing it would delete the log of the parent."""
+        self.is_open = False
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._db))
+
+    def _check_open(self) -> None:
+        if not self.is_open:
+            raise StorageFailed(f"the store in {self.path} is closed")
+
+    def _roll_back(self) -> None:
+        with suppress(*_ERRORS):
+            self._db.rollback()
+
+    def _translate(self, error: Exception) -> CorruptionError | StorageFailed:
+        code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
+        if code in _DAMAGE:
+            return corruption_error(self.path, f"SQLite reports: {error}")
+        if code == sqlite3.SQLITE_BUSY:
+            return StorageFailed(f"another program has opened {self.file}; close it there")
+        if code == sqlite3.SQLITE_FULL:
+            return NoSpace(f"No space left on device for {self.file}")
+        return StorageFailed(f"SQLite cannot use {self.file}: {error}")
+
+
+def _before_fork() -> None:
+    """Wait for the statements in progress, so that the child inherits no locked mutex of SQLite."""
+    _connecting.acquire()
+    for each in [*_connections]:
+        each.lock.acquire()
+        _locked_for_fork.append(each)
+
+
+def _after_fork() -> None:
+    while _locked_for_fork:
+        _locked_for_fork.pop().lock.release()
+    _connecting.release()
+
+
+def _in_fork() -> None:
+    for each in _locked_for_fork:
+        each.abandon()
+    _after_fork()
+
+
+if IS_UNIX:
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_fork)
