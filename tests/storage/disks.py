@@ -5,8 +5,11 @@ from pathlib import Path
 from shutil import Error as CopyError
 from shutil import copytree, rmtree
 
+import pytest
+
 from raftoral.storage.sqlite import blocks, disk, tables
 
+ENGINES = ["sqlite", pytest.param("rocksdb", marks=pytest.mark.rocksdb)]
 ALL = (b"", blocks.END)
 
 

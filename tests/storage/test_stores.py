@@ -18,6 +18,7 @@ from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore
 from raftoral.storage.opening import FolderStore, open_disk
 from raftoral.storage.records import IDENTITY_KEY, seal
 from raftoral.storage.snapshots import CHUNK_BYTES_MAX, SnapshotImport
+from tests.storage.disks import ENGINES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,7 +66,7 @@ class Bench:
             self._open = None
 
 
-@pytest.fixture(params=["memory", pytest.param("rocksdb", marks=pytest.mark.rocksdb), "sqlite"])
+@pytest.fixture(params=["memory", *ENGINES])
 def bench(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch) -> Iterator[Bench]:
     """A place in memory, and one in each engine."""
     monkeypatch.setenv("RAFTORAL_STORAGE", request.param)

@@ -76,7 +76,7 @@ async def terms(node):
 async def settle(node):
     """Wait until all groups have three members, and the leaders have stopped moving."""
     before = None
-    while before != (before := await terms(node)) or any(
+    while before != (before := await terms(node)) or any(  # noqa: ASYNC110
         len(each.members) < 3 for each in (await node.status()).groups
     ):
         await asyncio.sleep(SETTLED_S)

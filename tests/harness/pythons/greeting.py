@@ -43,7 +43,7 @@ def expected(name: str) -> str:
 async def main(folder: str, address: str, old: str, new: str) -> None:
     """Complete the old run and begin the new one; exit with what is wrong."""
     registry = Registry(workflows=[greeting], activities=[shout])
-    async with Node(registry, data=folder, listen=address) as node:
+    async with Node(registry, data=folder, listen=address, storage="sqlite") as node:
         if old != "-":
             await node.signal(old, "word", "hello")
             view = await node.wait(old, 30, or_parked=True)

@@ -7,13 +7,14 @@ import pytest
 
 from raftoral import BlockingNode, cli, system
 from raftoral.runtime.cluster import compaction
+from tests.storage.disks import ENGINES
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
+@pytest.fixture(scope="module", params=ENGINES)
+def node(request, tmp_path_factory):
     """Return a node with a data folder."""
     with BlockingNode(
-        data=tmp_path_factory.mktemp("data"), listen="127.0.0.1:0", groups=1
+        data=tmp_path_factory.mktemp("data"), listen="127.0.0.1:0", groups=1, storage=request.param
     ) as running:
         yield running
 
@@ -24,7 +25,8 @@ def test_a_compaction_reports_a_backup_that_is_being_read(node, monkeypatch):
     next(parts)
     with monkeypatch.context() as patch:
         patch.setattr(compaction, "READERS_WAIT_S", 0.0)
-        assert "still reading its old files" in node.compact()[0].problem
+        patch.setattr("raftoral.storage.sqlite.disk.READERS_WAIT_S", 0.0)
+        assert "is still reading" in node.compact()[0].problem
     assert [*parts]
     assert node.compact()[0].problem == ""
 

@@ -11,7 +11,9 @@ from raftoral.ids import GroupId, NodeId
 from raftoral.raft.messages import ConfState, Entry, EntryKind
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.storage.base import Identity
+from raftoral.storage.engine import stored_engine
 from raftoral.storage.opening import FolderStore
+from tests.storage.disks import ENGINES
 
 G = GroupId(1)
 WAITS = 'workflow waits version 1 () -> string { return "kept" }'
@@ -22,11 +24,11 @@ def node_in(folder, **options):
     return BlockingNode(data=folder, listen="127.0.0.1:0", groups=1, **options)
 
 
-@pytest.fixture(scope="module")
-def original(tmp_path_factory):
+@pytest.fixture(scope="module", params=ENGINES)
+def original(request, tmp_path_factory):
     """The folder of the node n1, with one run, and a backup beside it."""
     folder = tmp_path_factory.mktemp("original") / "data"
-    with node_in(folder, name="n1") as node:
+    with node_in(folder, name="n1", storage=request.param) as node:
         node.deploy(WAITS)
         node.start_run("waits", [], id="r").result()
         assert main(["backup", str(folder.with_name("backup")), "--node", str(folder)]) == 0
@@ -89,12 +91,15 @@ def test_a_recovery_stays_inside_its_folder_keeps_the_name_and_can_be_repeated(
         assert main(["recover", "--data", ".", "--force-new-cluster"]) == 0
     assert (data.stat().st_ino, [*tmp_path.iterdir()]) == (inode, [data])
     assert (data / "lost+found").is_dir()
+    assert stored_engine(data) == stored_engine(original)
     for folder, node_id in ((data, 3), (data / "before-recovery", 1)):
         with node_in(folder) as node:
             assert [(each.id, each.name) for each in node.nodes()] == [(node_id, "n1")]
             assert node.show("r").result == "kept"
 
 
+@pytest.mark.sampled
+@pytest.mark.usefixtures("each_engine")
 def test_a_restored_node_takes_the_name_of_its_first_start_only(original, tmp_path):
     """A later name is ignored, with a warning."""
     (tmp_path / "lost+found").mkdir()
