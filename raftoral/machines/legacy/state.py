@@ -97,7 +97,7 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
     )
     yield keyspace.record_key(run.id), run.encode()
     yield keyspace.MIGRATED + run.id.encode(), b""
-    if not run.live and not run.held:
+    if not run.live and not run.is_referenced:
         yield keyspace.removable_key(run.ended_age + run.retention, run.generation, run.id), b""
 
 

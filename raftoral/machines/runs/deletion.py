@@ -98,7 +98,7 @@ class Survey(NamedTuple):
             descendant=run.id if "/" in run.id else self.descendant,
             live=run.id if run.live else self.live,
             status=run.status if run.live else self.status,
-            is_quiescent=self.is_quiescent and not run.held,
+            is_quiescent=self.is_quiescent and not run.is_referenced,
         )
 
 
@@ -263,4 +263,4 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
 
 
 def _is_as_surveyed(run: Run, index: Index) -> bool:
-    return not run.live and not run.held and run.epoch <= index
+    return not run.live and not run.is_referenced and run.epoch <= index

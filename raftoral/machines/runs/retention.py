@@ -147,7 +147,7 @@ def is_valid_expiry(reader: Reader, due: Millis, generation: int, run_id: RunId)
     run = runs.find(reader, run_id)
     return (
         run is not None
-        and not (run.live or run.held)
+        and not (run.live or run.is_referenced)
         and (due, generation) == (runs.expiry(run, run.ended_age), run.generation)
     )
 
