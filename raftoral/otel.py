@@ -308,6 +308,7 @@ class _Spans:
             elif isinstance(event, h.ActivityEnded):
                 number, failure = event.attempts, None if event.ok else event.value  # type: ignore[assignment]
             else:
+                start = at if isinstance(event, h.StepResolved) else start
                 continue
             for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
                 kind = "Interrupted" if lost <= h.FAILURES_MAX else "NotRecorded"
@@ -315,7 +316,8 @@ class _Spans:
                 yield self._span(name, step, before + lost, self._id(path), start, at, unknown)
             if number != last_number:
                 yield self._span(name, step, before + number, self._id(path), start, at, failure)
-            last_number, start = number, getattr(event, "next_at", at)
+            last_number = number
+            start = at if getattr(event, "held", "") else getattr(event, "next_at", at)
 
     def _span(
         self,

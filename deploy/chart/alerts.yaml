@@ -19,6 +19,16 @@
   for: 5m
   labels: {severity: warning}
   annotations: {summary: "Runs wait for a person; see raftoral attention."}
+- alert: RaftoralRunsHeld
+  expr: sum by (job, workflow) (raftoral_held_runs{$JOB}) > 0
+  for: 2m
+  labels: {severity: warning}
+  annotations: {summary: "Steps of {{ $labels.workflow }} need a verdict; see raftoral attention."}
+- alert: RaftoralStepsRetrying
+  expr: max by (job) (raftoral_warnings{$JOB, code="steps_retrying"}) > 0
+  for: 1m
+  labels: {severity: warning}
+  annotations: {summary: "Steps have been retried for 15 minutes; see raftoral attention."}
 - alert: RaftoralCountsIncomplete
   expr: raftoral_scrape_complete{$JOB} == 0
   for: 5m

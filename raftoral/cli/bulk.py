@@ -30,13 +30,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import RunView
+    from raftoral.runtime.views import HoldView, RunView
 
 R = TypeVar("R", bound="RunView | Match")
 Action: TypeAlias = "Callable[[Client, RunView], object]"
 
 app = typer.Typer(
-    no_args_is_help=True, help="Retry, cancel, terminate, signal, migrate or delete matching runs."
+    no_args_is_help=True,
+    help="Resolve, retry, cancel, terminate, signal, migrate or delete matching runs.",
 )
 
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
@@ -65,6 +66,71 @@ def count(
             (*names, "runs"),
             [(*(str(getattr(c, name)) for name in names), f"{c.runs:,}") for c in counts],
         )
+
+
+@app.command()
+def resolve(
+    where: Where = "held == true",
+    again: Annotated[
+        bool,
+        typer.Option("--again", help="Attempt the steps again, with the same idempotency keys."),
+    ] = False,
+    fail: Annotated[
+        bool, typer.Option("--fail", help="The steps were not done; raise their errors.")
+    ] = False,
+    reason: Reason = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Give one verdict on all held steps of the matching runs.
+
+    Of the steps that are in doubt, --again leaves out those with at_most_once, and --fail leaves out all.
+    """
+    from raftoral.cli import render
+    from raftoral.errors import UsageError
+    from raftoral.runtime.views import HOLDS_LISTED_MAX
+
+    if again == fail:
+        refuse("give exactly one of --again and --fail")
+    chosen: dict[str, list[HoldView]] = {}
+
+    def select(http: Client, runs: list[RunView]) -> list[RunView]:
+        lines: dict[str, list[str]] = {}
+        for run in runs:
+            is_cut = len(run.holds) >= HOLDS_LISTED_MAX
+            for hold in http.show(run.id).holds if is_cut else run.holds:
+                line = f"steps of {hold.activity} after {hold.error}" + ", in doubt" * hold.in_doubt
+                if hold.ended or (hold.in_doubt and (fail or hold.at_most_once)):
+                    line += ": left out, since each needs its own `raftoral resolve`"
+                else:
+                    chosen.setdefault(run.id, []).append(hold)
+                    line += (
+                        ": each may be done twice unless its service uses the key" * hold.in_doubt
+                    )
+                lines.setdefault(line, []).append(run.id)
+        for line, ids in lines.items():
+            render.line(f"{len(ids):>7,}  {line}; such as in {ids[0]}")
+        return [run for run in runs if run.id in chosen]
+
+    def action(http: Client, run: RunView) -> None:
+        for hold in chosen[run.id]:
+            try:
+                http.resolve(
+                    run.id,
+                    hold.path,
+                    "again" if again else "fail",
+                    reason=reason,
+                    held_since=hold.since,
+                )
+            except UsageError:
+                # The verdict on another step may have ended this one.
+                if hold is chosen[run.id][0] or hold in http.show(run.id).holds:
+                    raise
+
+    _check_filter(where)
+    where = f"held == true and ({where})"
+    _apply_to_matching("resolve", where, LIVE_STATUSES, yes, dry_run, node, action, select=select)
 
 
 @app.command()
@@ -272,6 +338,7 @@ def _apply_to_matching(
     *,
     check: Action | None = None,
     warn: Callable[[Client, list[RunView]], None] | None = None,
+    select: Callable[[Client, list[RunView]], list[RunView]] = lambda _http, runs: runs,
     version: int | None = None,
     batches: Callable[[list[RunView]], Iterable[list[RunView]]] = lambda runs: [runs],
 ) -> None:
@@ -282,12 +349,13 @@ def _apply_to_matching(
     ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview,
     and after a ``check`` of each run that raises what the action would. ``version`` is where the action moves runs.
     ``batches`` orders the runs: each batch finishes before the next one starts. ``warn`` adds to the preview.
+    ``select`` narrows the matching runs.
     """
     from raftoral.cli import render
 
     _check_filter(where)
     with client(node) as http:
-        runs = [*iter_runs(http, statuses, where=where)]
+        runs = select(http, [*iter_runs(http, statuses, where=where)])
         names = sorted({run.name for run in runs})
         if version is not None and len(names) > 1:
             refuse(

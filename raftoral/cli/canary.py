@@ -84,9 +84,9 @@ def compare(
 ) -> None:
     """Compare a version's runs with the previous version's.
 
-    Runs are counted if they started on a version, or moved to it, after the share was set. Parked runs count as
-    failed, and other live runs as not failed. Exit code 0: within the failure limit, or no limit is set; 1: above
-    the limit; 5: too few runs to judge.
+    Runs are counted if they started on a version, or moved to it, after the share was set.
+    Held and parked runs count as failed, and other live runs as not failed. Exit code 0: within the failure limit,
+    or no limit is set; 1: above the limit; 5: too few runs to judge.
     """
     from raftoral.cli import render
     from raftoral.runtime.canary_views import pinned_callers, verdict_line

@@ -139,6 +139,7 @@ class Warned:
     run_id: RunId
     text: str
     is_about_length: bool = False
+    is_error: bool = field(default=False, kw_only=True)
     detail: str = ""
     """The part that may quote a value, which ``text`` must not."""
 

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.replay.context import PART_REFUSED, PARTS_USED
 from raftoral.replay.failures import keep_outcome_unknown, outcome_of_failure
 from raftoral.replay.history import ActivityEnded, AttemptOutcome
+from raftoral.replay.retry_delay import RETRY_AFTER
 from raftoral.replay.waits import ComputeWait
 
 if TYPE_CHECKING:
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
 
     from raftoral.replay.history import Failure
     from raftoral.replay.waits import Wait
+    from raftoral.values import Value
 
 
 def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> ActivityEnded:
@@ -66,3 +69,37 @@ def has_unrecorded_doubt(wait: Wait) -> bool:
         and wait.outcome is AttemptOutcome.UNKNOWN
         and not outcome_of_failure(wait.failure).may_have_effect
     )
+
+
+def without_marks(failure: Failure) -> tuple[Failure, int, bool, int]:
+    """Return a failure without its temporary details, then those: parts used, a part refused, the delay requested."""
+    name, message, details, *rest = failure
+    assert isinstance(details, dict)
+    own = dict(details)
+    used, is_refused = own.pop(PARTS_USED, 0), own.pop(PART_REFUSED, False)
+    delay = own.pop(RETRY_AFTER, 0)
+    return (
+        [name, message, own, *rest],
+        used if isinstance(used, int) else 0,
+        is_refused is True,
+        delay if isinstance(delay, int) else 0,
+    )
+
+
+def with_detail(failure: Failure, key: str, value: Value) -> Failure:
+    """Return a failure with one more detail."""
+    name, message, details, *rest = failure
+    assert isinstance(details, dict)
+    return [name, message, {**details, key: value}, *rest]
+
+
+def mark_outcome(failure: Failure, *, done: bool) -> Failure:
+    """Record in a ``BadResult`` failure whether its activity did its work."""
+    name, message, details, *rest = failure
+    assert isinstance(details, dict)
+    if done:
+        return [name, message, {**details, "outcome": AttemptOutcome.DONE.value}, *rest]
+    # The mark belongs to another run, which the activity awaited.
+    if details.get("outcome") == AttemptOutcome.DONE:
+        return [name, message, {**details, "outcome": "unknown"}, *rest]
+    return failure

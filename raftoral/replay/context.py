@@ -91,6 +91,7 @@ class Pulse:
         "clock",
         "details",
         "dropped",
+        "edition",
         "emitted",
         "is_heeded",
         "results",
@@ -106,6 +107,8 @@ class Pulse:
         self.beaten_at = clock()
         self.details = b"" if last_heartbeat is None else pack(last_heartbeat, floats=True)
         self.cancelled = False
+        self.edition = 1
+        """That of the workflow whose step is attempted."""
         self.is_heeded = False
         """Whether the activity's own code has seen the cancellation, and may therefore have stopped early."""
         self.results: ResultAccess | None = None

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
-from raftoral.errors import NonDeterminismError
+from raftoral.errors import NonDeterminismError, RunHeld
 from raftoral.ids import Millis
 from raftoral.lang.primitives import text
 from raftoral.replay.describe import describe
@@ -58,8 +58,8 @@ def crash_at_every_event(
 
     A lost attempt is repeated and ends when it would have ended, so that branches keep their order; only its
     attempt number changes. Two differences are expected and allowed: an at-most-once step that crashes during its
-    attempt ends in ``Interrupted``, and a saga may check the outcome of a lost attempt, provided that the run
-    ends the same way.
+    attempt ends in ``Interrupted`` or is held, and a saga may check the outcome of a lost attempt, provided that
+    the run ends the same way.
     """
     plan: Plan[R] = build_plan(workflow, args, options)
     settled: list[tuple[str, Event]] = []
@@ -110,22 +110,21 @@ def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
 
 def _run_with_crash(
     plan: Plan[R], where: str, *, after_event: int = 0, attempt: int = -1
-) -> Tested[R]:
+) -> Tested[R] | None:
     """Run the plan with one crash. Raises `AssertionError` if the rebuilt run diverges from its history.
 
     The crash follows event number ``after_event`` (from 1), or interrupts attempt number ``attempt`` (from 0).
-    ``where`` describes that point for the error message.
+    ``where`` describes that point for the error message. Returns None if the crash holds an at-most-once step.
     """
     worlds: list[World] = []
+    events: list[Event] = []
 
     def prepare(world: World, mocks: Mocks) -> None:
         worlds.append(world)
-        count = 0
 
-        def settled(_run: str, _event: Event) -> None:
-            nonlocal count
-            count += 1
-            if count == after_event:
+        def settled(_run: str, event: Event) -> None:
+            events.append(event)
+            if len(events) == after_event:
                 world.crash_soon(rejoin=True)
 
         lost = False
@@ -141,6 +140,10 @@ def _run_with_crash(
 
     try:
         return plan.run(prepare)
+    except RunHeld as held:
+        if _was_interrupted(events, events):
+            return None
+        raise AssertionError(f"after a crash {where}: {held}") from None
     except NonDeterminismError as error:
         divergence = explain(
             error.run_id, begin_of(plan.workflow), worlds[0].history(DEFAULT_RUN_ID)
@@ -186,7 +189,9 @@ def strip_lost_attempts(event: Event) -> Event:
             )
         case AttemptFailed():
             error = [_strip_unknown_marks(each) for each in _strip_origin(event.error)]
-            return event._replace(attempt=0, lost=0, next_at=Millis(0), error=error)
+            return event._replace(
+                attempt=0, lost=0, next_at=Millis(0), error=error, failing_since=0
+            )
         case ChildEnded(ok=False):
             return event._replace(value=_strip_unknown_marks(_strip_origin(event.value)))
         case RunEnded() if event.status != "completed":
@@ -227,13 +232,17 @@ def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> boo
     """Return whether the crash interrupted an at-most-once step, given the events of all runs."""
     once = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
-        isinstance(event, ActivityEnded)
-        and event.path in once
-        and not event.ok
-        and isinstance(event.value, list)
-        and event.value[0] == "Interrupted"
+        getattr(event, "path", "") in once and _error_name(event) == "Interrupted"
         for event in crashed
     )
+
+
+def _error_name(event: Event) -> str:
+    match event:
+        case ActivityEnded(ok=False, value=[str(name), *_]) | AttemptFailed(error=[str(name), *_]):
+            return name
+        case _:
+            return ""
 
 
 def _all_events(tested: Tested[Any]) -> list[Event]:
@@ -241,7 +250,9 @@ def _all_events(tested: Tested[Any]) -> list[Event]:
     return [decode(data) for history in tested.histories for data in history.events]
 
 
-def _require_same(baseline: Tested[Any], crashed: Tested[Any], where: str) -> None:
+def _require_same(baseline: Tested[Any], crashed: Tested[Any] | None, where: str) -> None:
+    if crashed is None:
+        return
     same = encode_for_comparison(baseline.events) == encode_for_comparison(crashed.events)
     if same or _has_checked_lost_outcome(baseline.events, crashed.events):
         return

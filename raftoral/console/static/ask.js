@@ -93,7 +93,7 @@ async function call(url, body) {
     pending.set(key, request);
     const text = await call(form.action, json({ ...body, [once]: request.id })).catch(error => {
       // A refusal of the caller says nothing about an earlier request.
-      const isRefused = error.code && error.status < 500;
+      const isRefused = error.code && error.status < 500 && error.code !== "update_held";
       if (isRefused && !(earlier && [401, 403, 429].includes(error.status))) pending.delete(key);
       throw error;
     });
@@ -104,13 +104,23 @@ async function call(url, body) {
     return text;
   }
 
+  // Returns the bodies that a bulk action sends to one run.
+  function requestsFor(form, run) {
+    const body = JSON.parse(form.dataset.body);
+    if (form.dataset.each !== "resolve") return [{ ...body, generation: run.generation }];
+    return run.holds
+      .filter(hold => hold.activity === body.activity && hold.error === body.error && !hold.ended && !(hold.in_doubt && hold.at_most_once))
+      .map(hold => ({ step: hold.path, verdict: "again", held_since: hold.since }));
+  }
+
   // Lists the runs of a bulk action in its dialog. The confirmation applies to exactly these.
   async function chooseRuns(form) {
     const submit = $(".first", form), box = $(".children input", form);
     submit.disabled = true;
-    const listed = JSON.parse(await call(form.action)).runs.sort((a, b) => a.ended_at - b.ended_at).slice(0, form.dataset.size);
+    const isRetry = form.dataset.each === "retry";
+    const listed = JSON.parse(await call(form.action)).runs.filter(run => requestsFor(form, run).length).sort((a, b) => a.ended_at - b.ended_at).slice(0, form.dataset.size);
     const count = number => `${number} run${number === 1 ? "" : "s"}`;
-    const topLevel = listed.filter(run => !run.id.includes("/"));
+    const topLevel = listed.filter(run => !(isRetry && run.id.includes("/")));
     $(".children", form).hidden = topLevel.length === listed.length;
     $(".children span", form).textContent = `Include ${count(listed.length - topLevel.length)} that a parent started.`;
     box.onchange = () => {
@@ -129,8 +139,14 @@ async function call(url, body) {
     for (const [done, run] of runs.entries()) {
       if (!dialog.open) return `Stopped after ${done} of ${runs.length} runs.`;
       toast(`${done} of ${runs.length} runs`);
-      await call(`${base}/v1/runs/${encodeURIComponent(run.id)}/${form.dataset.each}`, json({ ...JSON.parse(form.dataset.body), generation: run.generation }))
-        .catch(error => refused.push(`${run.id}: ${error.message}`));
+      const url = `${base}/v1/runs/${encodeURIComponent(run.id)}`;
+      try {
+        // A list has only the first twenty held steps of a run.
+        const whole = run.holds?.length >= 20 ? JSON.parse(await call(url)) : run;
+        for (const body of requestsFor(form, whole)) await call(`${url}/${form.dataset.each}`, json(body));
+      } catch (error) {
+        refused.push(`${run.id}: ${error.message}`);
+      }
     }
     if (refused.length) throw new Error(`${refused.length} of ${runs.length} were refused. ${refused[0]}`);
     return `Done for ${runs.length} of ${runs.length}.`;

@@ -97,6 +97,13 @@ class AtMostOnce:
 
 
 @node
+class BestEffort:
+    """``best_effort``: in edition 2, the step is never held, and may lose a race."""
+
+    span: Span
+
+
+@node
 class Limit:
     """``limit "queue" by e``: each attempt, or a child, waits in a queue, whose limits may apply per key."""
 
@@ -106,7 +113,7 @@ class Limit:
 
 
 Clause: TypeAlias = (
-    "Retry | RetryPolicy | Timeout | Deadline | Heartbeat | Key | AtMostOnce | Limit"
+    "Retry | RetryPolicy | Timeout | Deadline | Heartbeat | Key | AtMostOnce | BestEffort | Limit"
 )
 
 
@@ -154,6 +161,7 @@ class ChildStmt:
     close: Ident | None
     timeout: Expr | None = None
     limit: Limit | None = None
+    best_effort: BestEffort | None = None
 
 
 @node

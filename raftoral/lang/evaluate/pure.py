@@ -8,15 +8,19 @@ The meter holds the fuel, a budget of operations between two effects, and the va
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from raftoral.errors import Cancelled, WorkflowFailed
+from raftoral.lang.definitions import EXPRESSION_ERRORS
 from raftoral.lang.evaluate.expressions import items_of
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, GIVE, RETURN, Frame, Pure
 from raftoral.lang.evaluate.patterns import compile_pattern
+from raftoral.replay.origins import origin_of
 
 if TYPE_CHECKING:
     from raftoral.lang.ir import Node
+
+_DELIBERATE: Final = "_is_deliberate"
 
 
 def failure(value: Any) -> BaseException:
@@ -26,7 +30,7 @@ def failure(value: Any) -> BaseException:
     assert isinstance(value, WorkflowFailed)
     if value.name == "Cancelled":
         return Cancelled(value.message)
-    return WorkflowFailed(
+    error = WorkflowFailed(
         value.name,
         value.message,
         value.details,
@@ -34,6 +38,18 @@ def failure(value: Any) -> BaseException:
         where=value.where,
         traceback=value.traceback,
         classes=value.classes,
+    )
+    vars(error)[_DELIBERATE] = True
+    return error
+
+
+def is_of_expression(error: BaseException) -> TypeGuard[WorkflowFailed]:
+    """Return whether an error comes from an expression, such as a division by zero, and not from a step or `fail`."""
+    return (
+        isinstance(error, WorkflowFailed)
+        and error.name in EXPRESSION_ERRORS
+        and origin_of(error) is None
+        and _DELIBERATE not in vars(error)
     )
 
 

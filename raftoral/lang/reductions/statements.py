@@ -98,11 +98,13 @@ class Statements(Expressions):
         name, kind = children[1] or (None, None)
         version = None if children[4] is None else literals.integer_value(children[4])
         detached = children[0].value == "start"
-        limit, *later = children[12:] or [None]
+        rest = [each for each in children[12:] if each is not None]
+        later = [each for each in rest if isinstance(each, list)]
+        clauses = {type(each): each for each in rest}
         options = filter(None, (*children[8:12], *(each for pair in later for each in pair)))
         get = _options([*options]).get
         return ast.ChildStmt(
-            span(children[0], later[-1][-1] if later else last(children)),
+            span(children[0], later[-1][-1] if later and later[-1] is rest[-1] else last(children)),
             detached,
             name,
             kind,
@@ -111,7 +113,8 @@ class Statements(Expressions):
             children[6],
             optional_ident(get("close")),
             get("timeout"),
-            limit,
+            clauses.get(ast.Limit),
+            clauses.get(ast.BestEffort),
         )
 
     def child_clause(self, children: list[Any]) -> list[Any]:
@@ -237,6 +240,9 @@ class Statements(Expressions):
 
     def at_most_once(self, children: list[Any]) -> ast.AtMostOnce:
         return ast.AtMostOnce(at(children[0]))
+
+    def best_effort(self, children: list[Any]) -> ast.BestEffort:
+        return ast.BestEffort(at(children[0]))
 
     def limit(self, children: list[Any]) -> ast.Limit:
         where = at(children[1])

@@ -7,11 +7,13 @@ counted. Changes to runs after the cursor are ignored until the backfill reaches
 
 from __future__ import annotations
 
+from collections import Counter
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import group_time, keyspace
+from raftoral.machines.records.held_steps import HELD, IN_DOUBT
 from raftoral.replay.describe import step_name
 from raftoral.replay.history import StepEnd, decode
 
@@ -28,13 +30,15 @@ _TOTALS: Final = "total/"
 _CAUSES: Final = keyspace.count_key("cause/")
 _RUNS_OF_CAUSE: Final = keyspace.count_key("runs/")
 _CAUSE_OF_RUN: Final = keyspace.count_key("run/")
+_OF_HOLD: Final = b"\0"
+"""Follows the id in the key of a run's second cause: a step that needs a verdict."""
 
 EVENTS_SEARCHED: Final = 200
 """How many events before the end of a history are searched for the failed step."""
 
 
 class Cause(NamedTuple):
-    """Why a set of runs has the status ``kind``: failed, parked or paused. ``detail`` is the error name or reason."""
+    """Why runs are failed, parked, paused, held or in doubt (``kind``). ``detail`` is the error name or reason."""
 
     kind: str
     workflow: str
@@ -50,28 +54,41 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
         return
     keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
     if run.status in ("failed", "parked", "paused"):
-        (_add_cause if delta > 0 else _remove_cause)(txn, run)
+        if delta > 0:
+            _add_cause(txn, run, _cause_of_status(txn, run))
+        else:
+            _remove_cause(txn, run)
+    if run.first_hold:
+        kind, step, error = run.first_hold
+        if delta > 0:
+            _add_cause(txn, run, Cause(kind, run.name, run.version, step, error), _OF_HOLD)
+        else:
+            _remove_cause(txn, run, _OF_HOLD)
 
 
-def _add_cause(txn: Transaction, run: Run) -> None:
-    """Count a run under its cause, and index it in both directions: cause by run, and runs by cause and time."""
+def _cause_of_status(reader: Reader, run: Run) -> Cause:
     step, detail = "", run.reason[:200]
     if not run.live:
-        detail, event = find_failure(txn, run)
+        detail, event = find_failure(reader, run)
         step = "" if event is None else step_name(event)
-    cause = pack_record([run.status, run.name, run.version, step, detail])
+    return Cause(run.status, run.name, run.version, step, detail)
+
+
+def _add_cause(txn: Transaction, run: Run, why: Cause, suffix: bytes = b"") -> None:
+    """Count a run under its cause, and index it in both directions: cause by run, and runs by cause and time."""
+    cause = pack_record([*why])
     since = run.ended_at or group_time.now(txn)
     entry = cause + keyspace.u64(since)
-    txn.put(_CAUSE_OF_RUN + run.id.encode(), entry)
+    txn.put(_CAUSE_OF_RUN + run.id.encode() + suffix, entry)
     txn.put(_RUNS_OF_CAUSE + entry + run.id.encode(), b"")
     txn.put(_CAUSES + cause, keyspace.u64(keyspace.number_of(txn.get(_CAUSES + cause)) + 1))
 
 
-def _remove_cause(txn: Transaction, run: Run) -> None:
+def _remove_cause(txn: Transaction, run: Run, suffix: bytes = b"") -> None:
     """Undo `_add_cause`, using the cause that it stored for the run."""
-    entry = txn.get(_CAUSE_OF_RUN + run.id.encode())
+    entry = txn.get(_CAUSE_OF_RUN + run.id.encode() + suffix)
     assert entry is not None, "a counted run has no stored cause"
-    txn.delete(_CAUSE_OF_RUN + run.id.encode())
+    txn.delete(_CAUSE_OF_RUN + run.id.encode() + suffix)
     txn.delete(_RUNS_OF_CAUSE + entry + run.id.encode())
     key = _CAUSES + entry[:-8]
     if remaining := keyspace.number_of(txn.get(key)) - 1:
@@ -101,10 +118,19 @@ def counts(reader: Reader) -> dict[tuple[str, str, int], int]:
     return totals
 
 
-def causes(reader: Reader) -> Iterator[tuple[Cause, int]]:
-    """Yield each cause with its number of runs, the causes of failed runs first."""
-    for key, data in reader.scan(_CAUSES):
+def causes(reader: Reader, kind: str = "") -> Iterator[tuple[Cause, int]]:
+    """Yield each cause with its number of runs, by kind; with ``kind``, only those of that kind."""
+    prefix = pack_record([kind, *[None] * 4])[:-4] if kind else b""
+    for key, data in reader.scan(_CAUSES + prefix):
         yield Cause(*unpack_record(key[len(_CAUSES) :])), keyspace.number_of(data)
+
+
+def held_runs(reader: Reader) -> Counter[str]:
+    """Return the number of runs with a step that needs a verdict, by workflow."""
+    totals = Counter[str]()
+    for cause, number in (*causes(reader, HELD), *causes(reader, IN_DOUBT)):
+        totals[cause.workflow] += number
+    return totals
 
 
 def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:

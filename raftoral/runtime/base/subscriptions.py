@@ -345,7 +345,7 @@ def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
         case execution.RunCreated(run) | execution.Regenerated(run):
             return run.id, (STEPS, STATE, ITEMS)
         case execution.OwnerChanged(run) | execution.Parked(run):
-            return run.id, (STATE,)
+            return run.id, (STEPS, STATE) if run.held else (STATE,)
         case execution.Forgotten(run_id):
             return run_id, (STEPS, STATE, ITEMS)
         case execution.Answered(run_id, update_id):

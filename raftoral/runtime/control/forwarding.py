@@ -37,7 +37,12 @@ def route_of(routing: Routing, number: int, message: outbox.Message) -> Route:
     match commands.decode(message.command) if isinstance(message, outbox.Say) else None:
         case commands.DeleteDescendants(group=group):
             return Route(to, [GroupId(group) or routing.founding_group(to)])
-        case commands.ScheduledEnded() | commands.ScheduledLive() | commands.AskPermits():
+        case (
+            commands.ScheduledEnded()
+            | commands.ScheduledLive()
+            | commands.AskPermits()
+            | commands.SuspendPermit()
+        ):
             return Route(to, [routing.founding_group(to)])
         case commands.AskRun(withdraws=withdraws):
             return Route(to, routing.locator.chain(to), withdraws or number)

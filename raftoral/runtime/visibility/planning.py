@@ -102,6 +102,8 @@ def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
     ]
     if usable := [each for each in of_cells if each is not None and len(each) <= FACETS_MAX]:
         return min(usable, key=len)
+    if Condition("held", "in", [True]) in conditions:
+        return [keyspace.facet("held", "")]
     statuses = _allowed_values(conditions, "status")
     for field, op, values in conditions:
         if field == "error" or (field == "step" and op == "in" and all(values)):

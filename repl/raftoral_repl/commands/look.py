@@ -257,6 +257,8 @@ def _retries(session: Session, key: str) -> Output:
     for stop in stops_at(trace, key) if key else trace.event_stops:
         index = min(trace.stops[stop].position, len(trace.events) - 1)
         match event := trace.events[index]:
+            case h.AttemptFailed(_, attempt, failed) if event.held:
+                error, outlook = as_error(failed), "held"
             case h.AttemptFailed(_, attempt, failed, retry_at):
                 error, outlook = (
                     as_error(failed),

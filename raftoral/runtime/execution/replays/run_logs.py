@@ -44,6 +44,7 @@ def write_warning(warning: Warned, cached: CachedRun | None) -> None:
         return
     # With encryption, `PrivateLogs` hides the last argument of a message that ends with ": %s".
     message = "run %s: %s: %s" if warning.detail else "run %s: %s%s"
-    log.warning(
-        message, warning.run_id, warning.text, warning.detail, extra={"run": warning.run_id}
+    level = logging.ERROR if warning.is_error else logging.WARNING
+    log.log(
+        level, message, warning.run_id, warning.text, warning.detail, extra={"run": warning.run_id}
     )

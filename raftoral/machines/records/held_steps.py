@@ -1,0 +1,164 @@
+"""The records of the steps that need an operator's verdict, so that finding them needs no replay.
+
+A record is written when a step is held. A verdict or the step's end removes it. If the step ends in doubt, as by a
+cancellation, the record is kept as *ended*, also beyond the end of its run or generation.
+
+Each function that writes returns the run with its `Run.first_hold`, for the caller to store.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.codec import pack_record, unpack_record
+from raftoral.machines import keyspace
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptFailed,
+    AttemptOutcome,
+    StepResolved,
+    StepSkipped,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.history import Event
+
+HELD, IN_DOUBT = "held", "in_doubt"
+"""The kinds of `Run.first_hold`: the step is open, or has ended."""
+
+_OPEN: Final = b"H/"
+_ENDED: Final = b"D/"
+
+
+class Hold(NamedTuple):
+    """A step that has needed a verdict ``since`` that time. ``keys`` is its generation, as in `Run.keys`."""
+
+    path: str
+    keys: int
+    activity: str
+    error: str
+    since: int
+    in_doubt: bool
+    once: bool
+    has_ended: bool = False
+
+    def name(self, run: Run) -> str:
+        """Return the name by which operators know the step."""
+        return self.path if self.keys == run.keys else f"{self.path}@{self.keys}"
+
+
+def find(reader: Reader, run: Run, name: str) -> Hold | None:
+    """Return the record with this `Hold.name`, or None."""
+    keys = [_open_key(run, name), _ended_key(run, run.keys, name)]
+    path, _, generation = name.rpartition("@")
+    if generation.isdecimal() and len(generation) < 19:
+        keys.append(_ended_key(run, int(generation), path))
+    data = next(filter(None, map(reader.get, keys)), None) if run.first_hold else None
+    return None if data is None else Hold(*unpack_record(data))
+
+
+def of_run(reader: Reader, run: Run) -> Iterator[Hold]:
+    """Yield a run's records, those of open steps first."""
+    for section in (_OPEN, _ENDED):
+        for _, data in reader.scan(keyspace.run_prefix(run.id) + section):
+            yield Hold(*unpack_record(data))
+
+
+def summarized(reader: Reader, run: Run) -> Run:
+    """Return the run with the `Run.first_hold` of its records."""
+    first = next(of_run(reader, run), None)
+    if first is None:
+        return run._replace(first_hold=())
+    kind = IN_DOUBT if first.has_ended else HELD
+    return run._replace(first_hold=(kind, first.activity, first.error))
+
+
+def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
+    """Record a hold. If a saga was asking for the outcome of a step, the hold replaces that step's record."""
+    txn.delete(_ended_key(run, run.keys, _subject(event.path)))
+    name, _, details, *_ = event.error
+    in_doubt = isinstance(details, dict) and details.get("outcome") == AttemptOutcome.UNKNOWN
+    _put(txn, run, Hold(event.path, run.keys, event.held, str(name), now, in_doubt, event.once))
+    return summarized(txn, run)
+
+
+def remove(txn: Transaction, run: Run, hold: Hold) -> Run:
+    """Remove a record."""
+    txn.delete(_key(run, hold))
+    return summarized(txn, run)
+
+
+def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded) -> Run:
+    """Remove the record of a step whose outcome is now known, and otherwise keep it as ended."""
+    for path in dict.fromkeys((event.path, _subject(event.path))):
+        if (hold := find(txn, run, path)) is not None:
+            _end(txn, run, hold, in_doubt=event.outcome == AttemptOutcome.UNKNOWN)
+            run = summarized(txn, run)
+    return run
+
+
+def on_skipped(txn: Transaction, run: Run, path: str) -> Run:
+    """Remove the records of a skipped compensation, and of the step that it was to undo."""
+    for each in (path, path + OUTCOME, path.removeprefix(UNDO)):
+        if (hold := find(txn, run, each)) is not None:
+            run = remove(txn, run, hold)
+    return run
+
+
+def on_run_ended(txn: Transaction, run: Run) -> Run:
+    """End the steps that are still held."""
+    for hold in [each for each in of_run(txn, run) if not each.has_ended]:
+        _end(txn, run, hold, in_doubt=hold.in_doubt)
+    return summarized(txn, run)
+
+
+def on_restored(txn: Transaction, run: Run) -> None:
+    """Put all held steps in doubt, since the lost cluster may have attempted them again."""
+    for hold in [*of_run(txn, run)] if run.first_hold else ():
+        _put(txn, run, hold._replace(in_doubt=True))
+
+
+def rebuild(txn: Transaction, run: Run, events: Iterable[Event], now: int) -> Run:
+    """Record the steps that are held at the end of the history of a retry or a fork."""
+    held: dict[str, AttemptFailed] = {}
+    for event in events:
+        if isinstance(event, AttemptFailed) and event.held:
+            held[event.path] = event
+        elif held and isinstance(event, ActivityEnded | StepResolved | StepSkipped):
+            held.pop(event.path, None)
+            held.pop(event.path + OUTCOME, None)
+    for event in held.values():
+        run = add(txn, run, event, now)
+    return summarized(txn, run) if run.first_hold else run
+
+
+def _subject(path: str) -> str:
+    """Return the step whose outcome the step at ``path`` determines."""
+    return path.removeprefix(UNDO).removesuffix(OUTCOME) if path.endswith(OUTCOME) else path
+
+
+def _end(txn: Transaction, run: Run, hold: Hold, *, in_doubt: bool) -> None:
+    txn.delete(_key(run, hold))
+    if in_doubt:
+        _put(txn, run, hold._replace(in_doubt=True, has_ended=True))
+
+
+def _put(txn: Transaction, run: Run, hold: Hold) -> None:
+    txn.put(_key(run, hold), pack_record([*hold]))
+
+
+def _key(run: Run, hold: Hold) -> bytes:
+    return _ended_key(run, hold.keys, hold.path) if hold.has_ended else _open_key(run, hold.path)
+
+
+def _open_key(run: Run, path: str) -> bytes:
+    return keyspace.run_prefix(run.id) + _OPEN + path.encode()
+
+
+def _ended_key(run: Run, generation: int, path: str) -> bytes:
+    return keyspace.run_prefix(run.id) + _ENDED + keyspace.u64(generation) + path.encode()

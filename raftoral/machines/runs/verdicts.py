@@ -1,0 +1,102 @@
+"""Applies an operator's verdict on a step. It only appends `StepResolved`; the run's owner carries that out."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, get_args
+
+from raftoral.errors import UsageError
+from raftoral.machines import deduplication, keyspace
+from raftoral.machines.context import Refused, get_run, unpack_canonical
+from raftoral.machines.events import Parked
+from raftoral.machines.records import held_steps, runs
+from raftoral.machines.runs import held_runs, lifecycle, restored_runs
+from raftoral.machines.runs.appends import append_arrival
+from raftoral.replay import history
+from raftoral.replay.effects.sagas import OUTCOME
+
+if TYPE_CHECKING:
+    from raftoral.machines.base import Result
+    from raftoral.machines.commands import ResolveStep
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+
+def resolve(context: CommandContext, command: ResolveStep) -> Result:
+    """Record a verdict, at most once per request id."""
+    run = get_run(context, command.run_id)
+    if command.verdict not in get_args(history.Verdict):
+        raise UsageError("a verdict is again, done or fail")
+    reason = lifecycle.check_reason(command.reason)
+    result = deduplication.apply_once(
+        context,
+        keyspace.requests_key(run.id),
+        command,
+        (command.step, command.verdict, command.digest, reason),
+        lambda: _resolve(context, run, command),
+    )
+    if result[0] != "ok":
+        raise Refused(result[1], result[2])  # Store nothing, so that the request can be repeated.
+    return result
+
+
+def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
+    step, hold = command.step, held_steps.find(context.txn, run, command.step)
+    if command.held_since and (hold is None or hold.since != command.held_since or hold.has_ended):
+        raise UsageError(
+            f"step `{step:.200}` of run {run.id} has changed since you saw it; see `raftoral show`"
+        )
+    if hold is not None and hold.has_ended:
+        return _close(context, run, hold, command.verdict)
+    lifecycle.check_live(run)
+    if hold is None and not command.checked:
+        raise _not_held(context, run, step)
+    if (hold is None or command.verdict == "done") and not _is_as_checked(context, run, command):
+        raise Refused("unavailable", f"step `{step}` of run {run.id} has just changed; try again")
+    value = unpack_canonical(command.result, "a result") if command.result else None
+    in_doubt = hold is not None and hold.in_doubt
+    event = history.StepResolved(
+        step, command.verdict, value, context.time_of(run), in_doubt, command.by, command.reason
+    )
+    resolved = run = held_runs.lift(context, run)
+    if hold is not None:
+        resolved = held_steps.remove(context.txn, run, hold)
+    elif restored_runs.is_parked(run):
+        resolved = lifecycle.without_fault(context, run)
+    append_arrival(context, run, resolved, event)
+    return ["ok", "resolved"]
+
+
+def _close(context: CommandContext, run: Run, hold: held_steps.Hold, verdict: str) -> Result:
+    """Remove the record of a step that has ended in doubt."""
+    if verdict == "again":
+        raise UsageError(
+            f"step `{hold.name(run)}` of run {run.id} has ended, and cannot be attempted again. Check the other "
+            "system, and close the entry with `--result null` if the work was done, or else with `--fail`"
+        )
+    closed = held_steps.remove(context.txn, run, hold)
+    runs.put(context.txn, closed, run)
+    context.events.append(Parked(closed))  # Its owner needs the new record.
+    return ["ok", "closed"]
+
+
+def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> bool:
+    """Return whether a step is still open, without a claim or a verdict since its owner checked the command."""
+    if len(command.checked) != 3 or command.checked[:2] != [run.epoch, run.generation]:
+        return False
+    paths = command.step, command.step.removesuffix(OUTCOME)
+    later = map(history.decode, runs.history(context.txn, run.id, command.checked[2]))
+    return not any(
+        getattr(each, "path", "") in paths and not isinstance(each, history.AttemptFailed)
+        for each in later
+    )
+
+
+def _not_held(context: CommandContext, run: Run, step: str) -> UsageError:
+    names = [f"`{each.name(run)}`" for each in islice(held_steps.of_run(context.txn, run), 5)]
+    advice = "`raftoral show` says what the run waits for"
+    if names:
+        advice = f"it has {', '.join(names)}"
+    elif run.held:
+        advice = f"it waits for the held run {run.held[0]}, so resolve the step of that run"
+    return UsageError(f"run {run.id} has no held step `{step:.200}`; {advice}")

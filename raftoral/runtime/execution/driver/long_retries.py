@@ -1,0 +1,43 @@
+"""Tracks since when the steps of a node's own runs have been failing, for `raftoral doctor`.
+
+It reads committed events, so evicted runs count too. A new owner learns of a step at its next failure.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines.records import runs
+from raftoral.replay.effects.sagas import OUTCOME
+from raftoral.replay.history import ActivityEnded, AttemptFailed, StepSkipped, decode
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.machines.records.runs import Run
+
+LONG_MS: Final = 15 * 60_000
+
+
+class LongRetries:
+    """The steps of edition 2 that are being retried in one group."""
+
+    def __init__(self) -> None:
+        self.by_run: dict[RunId, dict[str, int]] = {}
+        """For each run, the log time of the first failure of each such step."""
+
+    def note(self, run: Run, events: list[bytes]) -> None:
+        """Process the committed events of a run that is tracked, or that has a failed attempt among them."""
+        steps = self.by_run.pop(run.id, {})
+        for event in map(decode, events):
+            if isinstance(event, AttemptFailed) and not event.held:
+                if event.failing_since:
+                    steps[event.path] = event.failing_since + run.clock_offset
+            elif isinstance(event, AttemptFailed | ActivityEnded | StepSkipped):
+                steps.pop(event.path, None)
+                steps.pop(event.path + OUTCOME, None)
+        if steps and run.status == runs.RUNNING:
+            self.by_run[run.id] = steps
+
+    def count_long(self, now: int) -> int:
+        """Return the number of runs with a step that has been failing for `LONG_MS`."""
+        return sum(min(steps.values()) <= now - LONG_MS for steps in self.by_run.values())
