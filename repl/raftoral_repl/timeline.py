@@ -330,9 +330,11 @@ def _title_and_detail(event: h.Event, name: str, notation: Notation) -> tuple[st
         case h.CellSet():
             return f"{name} was set", text(event.value, "checkpoint", event.path)
         case h.AttemptFailed():
-            return f"Attempt {event.attempt} of {name} failed", error_line(
-                as_error(event.error), notation
-            )
+            held = ", and the step was held" if event.held else ""
+            title = f"Attempt {event.attempt} of {name} failed{held}"
+            return title, error_line(as_error(event.error), notation)
+        case h.StepResolved():
+            return f"{name} got the verdict `{event.verdict}`", event.reason
         case h.Remembered():
             value = part_text(event, notation, VALUE_WIDTH)
             return f"{name} remembered a part", f"{without_digests(event.part)} = {value}"

@@ -6,7 +6,9 @@ import pytest
 from pydantic_ai import Agent, TextOutput
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, Hooks, Instrumentation
 
+from raftoral import UsageError
 from raftoral.agents import Durable, outer_hooks
+from raftoral.replay.context import attempt_context
 from tests.agents.playing import Scripted, attempt_with
 
 
@@ -80,3 +82,13 @@ def test_a_hook_that_runs_again_is_named_once(caplog, capabilities, named):
 def test_nothing_is_logged_outside_an_activity(caplog):
     """There are no later attempts."""
     assert (hook_calls([_Billing(), Durable()]), caplog.messages) == (1, [])
+
+
+def test_edition_2_refuses_such_a_hook_before_any_call():
+    """The other order works."""
+    with attempt_with(parts := {}):
+        attempt_context.get().pulse.edition = 2
+        with pytest.raises(UsageError, match="_Billing before Durable"):
+            hook_calls([_Billing(), Durable()])
+        assert not parts
+        assert hook_calls([Durable(), _Billing()]) == 1

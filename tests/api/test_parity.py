@@ -113,6 +113,7 @@ def plausible(node):
         "delete.id": [started("keep", 1, ended=True), started("idle")],
         "advance_clock.by": ["1d"], "to": [None], "checkpoints": [None, None, {"kept": True}],
         "live_histories.after": ["", "1/", "2/done-1", "0/"], "grow_groups.count": [1, len(node.status().groups) - 1],
+        "verdict": ["again", "done", "fail"], "result": [None, 1], "held_since": [None, 1],
         "stream.after": [None, "", f"{'a' * 12}-{1:012}"],
     }  # fmt: skip
     found |= {

@@ -77,6 +77,10 @@ SOME = Some()
             None,
         ),
         (
+            lambda c: c.resolve("r", "a/pay", "done", result=[1]),
+            ("resolve", ("r", "a/pay", "done"), {"result": [1], "request": SOME}),
+        ),
+        (
             lambda c: c.skip("r", "undo/pay", reason="by hand"),
             ("skip", ("r", "undo/pay"), {"reason": "by hand", "request": SOME}),
             None,

@@ -245,7 +245,7 @@ def _timers(session: Session, _: str) -> Output:
             f"{words.format_timestamp(due)} ({words.format_elapsed(history, due)}) {verb} {texts[wait.path]}"
             for wait in replay.waits.values()
             for field, verb in (("due", "ends"), ("not_before", "retries"))
-            if (due := getattr(wait, field, None))
+            if (due := getattr(wait, field, None)) and due < h.DUE_MAX
         ]
     yield from sorted(lines) or ["no active timers"]
 

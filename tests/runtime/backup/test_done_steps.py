@@ -22,6 +22,7 @@ from raftoral.replay.attempt_outcomes import unknown_steps
 from raftoral.replay.history import decode
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
+from tests.runtime.virtual_node import compiled
 
 CALLS = []
 SOURCE = """
@@ -204,5 +205,25 @@ def test_a_live_run_parks_on_the_message_of_a_marked_run():
         await stage.node.start_run("desk", id="desk")
         await start_marked("agent")
         assert ((await stage.node.show("desk")).status, CALLS) == ("parked", [])
+
+    play(story)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "result", "end", "calls"),
+    [("done", 7, 7, []), ("again", None, 0, ["open"]), ("fail", None, "failed", [])],
+)
+def test_a_verdict_continues_a_restored_run(verdict, result, end, calls):
+    """The workflow has no edition."""
+
+    async def story(stage, start_marked):
+        await stage.node.deploy_all(compiled(SOURCE))
+        await asyncio.sleep(1)
+        await start_marked("gate")
+        await stage.node.resolve("r", "booked", "done")
+        await asyncio.sleep(1)
+        await stage.node.resolve("r", "opened", verdict, result=result)
+        view = await stage.node.wait("r", 30)
+        assert (view.status if view.error else view.result, CALLS) == (end, calls)
 
     play(story)

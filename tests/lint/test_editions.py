@@ -1,0 +1,57 @@
+"""The rules of edition 2 are reported only where the source proves them."""
+
+import pytest
+
+from raftoral.lint.check import check_paths
+
+CODE = """
+from raftoral import *
+
+@activity("plain")
+def plain(): ...
+
+@activity("declaring", raises=KeyError)
+def declaring(): ...
+
+def helper(item=None):
+    yield from Compute("s", plain)
+
+def failing():
+    yield from Compute("s", plain)
+    raise WorkflowFailed("No")
+
+@workflow("w", version=1, edition={})
+def w(name):
+    {}
+"""
+TRY = "try:\n        yield from {}\n    except WorkflowFailed:\n        return 1"
+RACE = 'yield from Saga(Race(None, a={}, b=Sleep("1s")))'
+
+
+@pytest.mark.parametrize(
+    ("body", "first", "second"),
+    [
+        (RACE.format('Compute("s", plain)'), "", "RPY33"),
+        (RACE.format("helper()"), "", "RPY33"),
+        (RACE.format('CallWorkflow("c", "other")'), "", "RPY33"),
+        (RACE.format('Compute("s", plain).compensate(plain)'), "", ""),
+        (RACE.format('Compute("s", plain).best_effort()'), "RPY35", ""),
+        ('yield from ForEach("f", [1, 2], helper).enough(1)', "", "RPY33"),
+        ('yield from ForEach("f", [1, 2], helper).tolerate(1)', "", "RPY34"),
+        (TRY.format('Compute("s", plain).retry(3)'), "", "RPY34"),
+        (TRY.format('Compute("s", "by.name")'), "", "RPY34"),
+        (TRY.format("helper()"), "", "RPY34"),
+        (TRY.format("failing()"), "", ""),
+        (TRY.format('Compute("s", declaring)'), "", ""),
+        (TRY.format('Compute("s", name)'), "", ""),
+        (TRY.format('Compute("s", plain).deadline("1m")'), "", ""),
+        (TRY.format('Compute("s", plain).raises("No")'), "RPY35", ""),
+        (TRY.format('CallWorkflow("c", "other")'), "", ""),
+    ],
+)
+def test_each_edition_reports_its_own(tmp_path, body, first, second):
+    """Edition 1 refuses nothing new."""
+    for edition, expected in enumerate((first, second), 1):
+        (file := tmp_path / f"app{edition}.py").write_text(CODE.format(edition, body))
+        found = [one.code for each in check_paths([file]).reports for one in each.diagnostics]
+        assert found == expected.split()
