@@ -14,6 +14,7 @@ from weakref import WeakSet
 from raftoral.errors import CorruptionError, StorageFailed
 from raftoral.storage.engine import SQLITE_FILE
 from raftoral.storage.records import corruption_error
+from raftoral.switch_interval import short_switches
 from raftoral.system import IS_UNIX
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ class Connection:
 
     def execute(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
         """Execute a statement and return its rows. An error rolls the transaction back."""
-        with self.lock:
+        with self.lock, short_switches:
             self._check_open()
             try:
                 return self._db.execute(statement, parameters).fetchall()
@@ -70,7 +71,7 @@ class Connection:
 
     def script(self, statements: str) -> None:
         """Execute statements without caching them. They may start a transaction, but not continue one."""
-        with self.lock:
+        with self.lock, short_switches:
             self._check_open()
             try:
                 self._db.executescript(statements)

@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 from uuid import uuid4
 
 from raftoral import Compute, Flow, Node, Registry, activity, workflow
+from raftoral.storage.base import NodeStore
 from raftoral.storage.opening import FolderStore
-from raftoral.storage.sqlite.disk import SqliteDisk
 from tests.harness.bench.ten.load import addresses
 
 TEMPLATE = "template" * 4
@@ -57,14 +57,14 @@ def fill(folder, megabytes):
 
 def time_writes():
     """Return a list that gets the wall time and the CPU time of each write from now on, in milliseconds."""
-    times, write = [], SqliteDisk.write
+    times, write = [], NodeStore.write
 
     def timed(self, batch, *, sync):
         wall, cpu = time.perf_counter(), time.thread_time()
         write(self, batch, sync=sync)
         times.append((1000 * (time.perf_counter() - wall), 1000 * (time.thread_time() - cpu)))
 
-    SqliteDisk.write = timed
+    NodeStore.write = timed
     return times
 
 
@@ -107,7 +107,13 @@ async def load(node, seconds, *, is_busy):
 async def member(folder, listen, seeds, barrier, args):
     """Found the cluster, fill the folder, and measure."""
     registry = Registry(workflows=[ten], activities=[text])
-    settings = {"data": folder, "storage": "sqlite", "listen": listen, "join": seeds, "expect": 3}
+    settings = {
+        "data": folder,
+        "storage": args.storage,
+        "listen": listen,
+        "join": seeds,
+        "expect": 3,
+    }
     async with Node(registry, **settings) as node:
         await node.run(ten, 2000, id=TEMPLATE)
         await settle(node)
@@ -133,6 +139,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=1000)
     parser.add_argument("--seconds", type=int, default=120)
+    parser.add_argument("--storage", default="sqlite")
     args, seeds = parser.parse_args(), addresses(3)
     context = multiprocessing.get_context("spawn")
     barrier = context.Barrier(3, timeout=300)

@@ -29,6 +29,7 @@ ROOT = Path(__file__).parents[3]
 
 def release_environment(commit: str, folder: Path) -> dict[str, str]:
     """Unpack a commit into ``folder``, and return the environment in which a process runs it."""
+    pytest.importorskip("rocksdict", reason="earlier releases have no other storage engine")
     command = [
         "git",
         "-C",

@@ -8,7 +8,6 @@ therefore shortened while a job runs.
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from contextlib import suppress
 from contextvars import Context
@@ -16,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftoral.replay.scheduler import pacing
 from raftoral.runtime.execution.replays.watchdog import StepTooLong, Watchdog
+from raftoral.switch_interval import short_switches
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 T = TypeVar("T")
 
-SWITCH_INTERVAL_S: Final = 0.0002
 ABORTS_MAX: Final = 3
 """A thread that survives this many aborts is blocked in C or catches them. Nothing waits for it any longer."""
 
@@ -34,32 +33,6 @@ class TooSlow(Exception):
     def reason(self) -> str:
         """The rest of a sentence whose subject is the code."""
         return f"computes for {self}"
-
-
-class _SwitchInterval:
-    """Shortens the interpreter's switch interval while any thread is in this context."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._users = 0
-        self._original = self._shortened = 0.0
-
-    def __enter__(self) -> None:
-        with self._lock:
-            self._users += 1
-            if self._users == 1:
-                self._original = sys.getswitchinterval()
-                sys.setswitchinterval(min(self._original, SWITCH_INTERVAL_S))
-                self._shortened = sys.getswitchinterval()
-
-    def __exit__(self, *_: object) -> None:
-        with self._lock:
-            self._users -= 1
-            if not self._users and sys.getswitchinterval() == self._shortened:
-                sys.setswitchinterval(self._original)
-
-
-_short_switches: Final = _SwitchInterval()
 
 
 class JobWatchdog(Watchdog):
@@ -96,7 +69,7 @@ def start_thread(job: Callable[[Watchdog], T], watchdog: JobWatchdog) -> asyncio
 
     def work() -> None:
         outcome: tuple[Any, BaseException | None]
-        with _short_switches:
+        with short_switches:
             try:
                 watchdog.start()
                 outcome = run_here(job, watchdog), None
