@@ -1,0 +1,187 @@
+"""The rules of edition 2 other than holds, and what a release does to them."""
+
+import asyncio
+from enum import Enum
+from typing import TypedDict
+
+import pytest
+
+from raftoral import Checkpoint, DefinitionRefused, RaftoralError, Registry, workflow
+from raftoral.machines import entry_format
+from raftoral.runtime.cluster import registration
+from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, pay, serving, state
+from tests.runtime.control.test_asks import virtual
+from tests.runtime.definitions.releases import Project
+from tests.runtime.virtual_node import compiled, virtual_node
+
+EDITION = "version=1, since=1, edition=2"
+SHARE = """
+record Receipt {{ what: string }}
+activity work(what: string) -> Receipt timeout 5s idempotent
+activity revert(receipt: Receipt) timeout 5s idempotent
+workflow share version {} edition 2 (n: int) -> int {{
+  saga {{
+    compute seat = work("seat") compensate revert(seat) retry 1
+    {}
+  }}
+}}
+"""
+
+
+@virtual
+async def test_a_bug_in_rwf_parks_and_its_fix_moves_the_run():
+    """The fix completes the saga, whose compensation is unchanged."""
+    async with serving() as node:
+        await node.deploy(SHARE.format(1, "return [5][n]"))
+        await node.start("share", 1, id="r")
+        assert await state(node) == "parked"
+        await node.deploy(SHARE.format(2, "return [5, 6][n]"))
+        await node.migrate("r", 2)
+        assert (await state(node), CALLS) == (6, ["seat"])
+
+
+@virtual
+async def test_retry_1_attempts_a_compensation_once():
+    """A deliberate failure is no bug."""
+    async with serving(**{"revert seat": "down"}) as node:
+        await node.deploy(SHARE.format(1, 'fail "no"'))
+        await node.start("share", 1, id="r")
+        assert (await state(node, after=30), CALLS) == ("held", ["seat", "revert seat"])
+
+
+@pytest.mark.parametrize("how", ["", "undo"])
+@virtual
+async def test_a_retry_never_goes_back_past_work(how):
+    """It continues a run that has done nothing since its failure."""
+    async with serving(ship="declined") as node:
+        await node.start(pay, how, id="r")
+        assert await state(node) == "failed"
+        FAULTS.clear()
+        if how:
+            with pytest.raises(RaftoralError, match="never goes back past work"):
+                await node.retry("r")
+        else:
+            await node.retry("r")
+        assert await state(node) == ("failed" if how else "card")
+        assert CALLS.count("card") == 1
+
+
+@pytest.mark.parametrize("how", ["", "once"])
+@pytest.mark.parametrize("stop", ["terminate", "cancel"])
+@virtual
+async def test_a_retry_does_not_repeat_a_step_in_doubt(how, stop):
+    """Only a verdict does."""
+    async with serving(card="lost") as node:
+        await node.start(pay, how, id="r")
+        assert await state(node) == "in doubt"
+        await getattr(node, stop)("r")
+        await state(node)
+        FAULTS.clear()
+        if stop == "cancel":
+            with pytest.raises(RaftoralError, match="`card` may have had an effect"):
+                await node.retry("r")
+        else:
+            await node.retry("r")
+            assert await state(node) == "in doubt"
+        assert (CALLS, len(DONE)) == (["card"], 1)
+
+
+def test_a_step_in_a_race_parks_before_it_starts(tmp_path):
+    """The lint cannot see this one. The corrected code continues the run."""
+    app = Project(tmp_path)
+    body = (
+        'steps = {{"a": Compute("s", "send", 1){}}}\nyield from Race(None, b=Sleep("1h"), **steps)'
+    )
+
+    @app.play
+    async def _():
+        await app.release(body.format(""), EDITION)
+        view = await app.start()
+        assert (view.status, "best_effort" in view.reason, app.calls) == ("parked", True, [])
+        await app.release(body.format(".best_effort()"), EDITION)
+        assert (await app.view()).status == "completed"
+
+
+@pytest.mark.parametrize("is_recorded_in_edition", [False, True])
+def test_a_removed_timeout_is_not_taken_for_its_signal(tmp_path, is_recorded_in_edition):
+    """A history from before the edition still replays."""
+    app = Project(tmp_path)
+    body = 'yield from ReceiveSignal("yes", str){}\nyield from ReceiveSignal("go")'
+
+    @app.play
+    async def _():
+        await app.release(body.format('.timeout("1s")'), *[EDITION] * is_recorded_in_edition)
+        await app.start()
+        await asyncio.sleep(2)
+        if is_recorded_in_edition:
+            with pytest.raises(DefinitionRefused, match="run r would not continue"):
+                await app.release(body.format(""), EDITION)
+        else:
+            await app.release(body.format(""), EDITION)
+            assert (await app.go()).status == "completed"
+
+
+def test_the_edition_waits_for_the_end_of_the_upgrade(tmp_path, monkeypatch):
+    """A node of the last release could not read a hold."""
+    monkeypatch.setattr(registration, "NEWEST", 5)
+    app, body = Project(tmp_path), 'yield from ReceiveSignal("go")'
+
+    @app.play
+    async def _():
+        await app.release(body)
+        with pytest.raises(DefinitionRefused, match="edition 2"):
+            await app.node.deploy_all(compiled("workflow w version 1 edition 2 () { sleep 1s }"))
+        with pytest.raises(DefinitionRefused, match="edition 2"):
+            await app.release(body, EDITION)
+        await app.release(body)
+        await app.node.finish_upgrade()
+        await app.release(body, EDITION)
+
+
+def test_a_step_that_succeeds_costs_no_further_commit(tmp_path, monkeypatch):
+    """Both editions apply the same number of entries."""
+    split, entries, counts = entry_format.split, [], []
+    monkeypatch.setattr(entry_format, "split", lambda entry: entries.append(1) or split(entry))
+    app, body = Project(tmp_path), 'for n in range(20):\n    yield from Compute(None, "send", n)'
+
+    @app.play
+    async def _():
+        for edition in (1, 2):
+            await app.release(body, f"version={edition}, since=1, edition={edition}")
+            entries.clear()
+            await app.node.run("flow")
+            counts.append(len(entries))
+
+    assert counts[0] == counts[1] >= 20
+
+
+class Stage(Enum):
+    """The value of a checkpoint."""
+
+    NEW = "new"
+
+
+class Checkpoints(TypedDict):
+    """What the query expects."""
+
+    stage: Stage
+
+
+def is_new(checkpoints: Checkpoints) -> bool:
+    """Compare with a member."""
+    return checkpoints["stage"] is Stage.NEW
+
+
+@pytest.mark.parametrize("edition", [1, 2])
+@virtual
+async def test_a_query_gets_the_classes_that_it_names(edition, caplog):
+    """Edition 1 warns instead."""
+
+    @workflow("staged", version=1, edition=edition, queries={"is_new": is_new})
+    def staged():
+        yield from Checkpoint("stage", Stage.NEW)
+
+    async with virtual_node(Registry(workflows=[staged])) as node:
+        await node.run(staged, id="r")
+        assert await node.query("r", "is_new") == (edition == 2)
+    assert ("as plain data" in caplog.text) == (edition == 1)
