@@ -78,7 +78,7 @@ _CONTEXTS: Final = {
     "on": "must be inside a `race`; to wait for a single signal, use `await`",
     "after": "must be inside a `race`; for a plain wait, use `sleep`",
     "given mock expect": "must be inside a `test`",
-    "retry backoff jitter deadline compensate at_most_once": "is a clause of `compute`",
+    "retry backoff jitter deadline compensate at_most_once best_effort": "is a clause of `compute`",
     "collect tolerate": "must follow `for ... parallel`",
 }
 # The message and help for a statement in a block that allows none, keyed by a keyword that the block accepts.
