@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from raftoral import WorkflowFailed
+from tests.harness.runs import verdicts
 from tests.harness.runs.checks import accounting, advice, agreement, deletion, restarts
 from tests.harness.runs.flows import FLOW, V1, V1_AMENDED
 from tests.harness.runs.record import is_within
@@ -176,6 +177,17 @@ async def skip(player, action, run):
         await player.ask("skip", run, call, action=action, before=before, name=path)
 
 
+@performs("resolve", on=lambda view: view.holds or _compensations(view))
+async def resolve(player, action, run):
+    """Give a true verdict on a held step, or else on a compensation; see `tests.harness.runs.verdicts`."""
+    if (view := await player.show(run)) and view.holds:
+        await verdicts.resolve(
+            player, action, view, view.holds[action.get("who", 0) % len(view.holds)]
+        )
+    elif view and (paths := _compensations(view)):
+        await verdicts.resolve_compensation(player, action, view, paths[0])
+
+
 @performs("retry", on=_is_unsuccessful)
 async def retry(player, action, run):
     """Retry a run, perhaps on a ``version``. A ``dry_run`` comes first; ``twice`` repeats it for its generation."""
@@ -340,8 +352,8 @@ async def amend(player, _action):
     """Correct version 1 without checking that its live runs replay, and restart with the new code."""
     call = player.node.amend(player.definition(V1_AMENDED), player.definition(V1).meaning_hash)
     request = await player.ask("amend", "", call)
-    if request.outcome == "ok" and player.workflows[1] is V1:
-        player.workflows[1] = V1_AMENDED
+    if request.outcome == "ok" and player.workflows[1] is player.in_edition(V1):
+        player.workflows[1] = player.in_edition(V1_AMENDED)
         await player.restart()
 
 

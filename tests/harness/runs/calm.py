@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from raftoral.replay.history import CallbackOpened
-from tests.harness.runs import actions
+from tests.harness.runs import actions, verdicts
 from tests.harness.runs.checks.liveness import parked_for
 from tests.harness.runs.flows import FLOW
 from tests.harness.runs.story import ON_DEMAND
@@ -48,6 +48,9 @@ async def calm(player):
             break
         else:
             delay = min(2 * delay, 16)
+        if any(view.holds for view in live) and len(record.requests) % 4 == 0:
+            await player.look()
+            live = [view for run in listed if (view := await player.show(run))]
         for view in live:
             await _help(player, view, tried)
 
@@ -74,6 +77,19 @@ async def _help(player, view, tried):
         await actions.control(player, {"do": "terminate"}, view.id)
     elif view.status == "running":
         await _feed(player, view)
+        await _resolve(player, view)
+
+
+async def _resolve(player, view):
+    """Resolve the held steps that no deadline ends. Two of three verdicts ask for another attempt."""
+    limited = {each.path for each in view.standing if each.due}
+    for hold in view.holds:
+        if not (hold.ended or hold.path in limited):
+            action = {
+                "again": len(player.record.accepted(view.id, "resolve") + player.story["runs"]) % 3,
+                "signed": True,
+            }
+            await verdicts.resolve(player, action, view, hold)
 
 
 async def _restarts_forever(player, view):

@@ -26,7 +26,7 @@ DIFFER = "agreement/places differ"
 _BRANCH = re.compile(r"((?:race|parallel|each|tolerate|enough|either|tally)\d+)(?:\[i?|/b)(\d)")
 _ORDERLESS = ("parallel", "each")
 """Groups that, as long as no branch fails, do the same whichever branch is first."""
-_FROM_CALLERS = ("cancel", "terminate", "skip", "callback")
+_FROM_CALLERS = ("cancel", "terminate", "skip", "callback", "verdict")
 
 
 class Step(NamedTuple):
@@ -84,6 +84,11 @@ def _steps(record, history):
                 yield _step("group", path, tuple(order[:1] if is_race else sorted(order)))
             case h.StepSkipped(path):
                 yield _step("skip", path, named="send#" not in path)
+            case h.AttemptFailed(path, attempt, error) if event.held:
+                kind = "compensation" if "undo/" in path else "activity"
+                yield _step(kind, path, (error[0], attempt, "held", error[2].get("outcome")))
+            case h.StepResolved(path, verdict):
+                yield _step("verdict", path, verdict)
             case h.CancelRequested(unadmitted=True):
                 yield Step("cancel", name="before its admission")
             case h.CancelRequested():
@@ -281,7 +286,8 @@ class Comparison:
         options = [each for tree, each in self._options if tree == name]
         options += [each["undo"] for each in options if "undo" in each]
         for each in options:
-            if "deadline" in each and {"queue", "backoff"} & {*each}:
+            has_jitter = "edition" in pairs[0][0].story and "tries" not in each
+            if "deadline" in each and (has_jitter or {"queue", "backoff"} & {*each}):
                 return "a deadline that includes a queue or a random delay"
             if {"timeout", "heartbeat", "deadline"} & {*each} and not self._exact_time:
                 return "a time limit on a real clock"

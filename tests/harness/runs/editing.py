@@ -74,18 +74,19 @@ class EditingPlayer(Player):
     def __init__(self, story, stage):
         super().__init__(story, stage)
         self._releases = Random(dumps(story))
-        self.workflows[1] = RELEASES[0]
-        self.second_version = SECOND_VERSION
+        self._code = [*map(self.in_edition, RELEASES)]
+        self.workflows[1] = self._code[0]
+        self.second_version = self.in_edition(SECOND_VERSION)
         self.record.is_editable = True
 
     def definition(self, workflow):
         """Return what is deployed for a workflow. The catalog keeps the first code of a version."""
-        return super().definition(RELEASES[0] if workflow in RELEASES else workflow)
+        return super().definition(RELEASES[0] if workflow in self._code else workflow)
 
     async def _start_node(self):
         previous = self.workflows[1]
         if self.node is not None:
-            others = [each for each in RELEASES if each is not previous]
+            others = [each for each in self._code if each is not previous]
             self.workflows[1] = self._releases.choice(others)
         try:
             await super()._start_node()

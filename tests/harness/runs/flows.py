@@ -6,7 +6,9 @@ must stay, values that a replay must reproduce (``=...``), and faults that the c
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
+from functools import cache
 from itertools import accumulate, chain, count, cycle, islice, repeat
 from typing import Any
 
@@ -80,10 +82,22 @@ def _flat(lists):
 
 
 # ------------------------------------------------------------------ steps
+def activity_name(service, options):
+    """Return the name of the activity that calls a service for a step with these options."""
+    return f"service.{service}" + "_plain" * bool(options.get("plain"))
+
+
+def _with_effort(effect, options):
+    return effect.best_effort() if options.get("best_effort") else effect
+
+
 def _step(name, activity, options):
     """Return a call of a service, which gets the options too and behaves as they say."""
-    suffix = "_plain" if options.get("plain") else ""
-    step = Compute(name, f"service.{activity}{suffix}", options=options)
+    step = _with_effort(Compute(name, activity_name(activity, options), options=options), options)
+    # A call by name lacks what `@activity` declares, and each story has its own activities.
+    step.call = replace(step.call, raises=("No",), idempotent="idempotent" in options)
+    if "raises" in options:
+        step = step.raises(*options["raises"])
     if "wording" in options:  # Only edited code adds it; see `tests.harness.runs.editing`.
         step = step.allow_changed_arguments()
     if options.get("once"):
@@ -308,7 +322,7 @@ def _either(name, options, parts, version):
 def _callback(name, options, parts, version):
     """Open a callback, publish its token, execute the parts, and wait for the result."""
     pending = yield from _with_limits(Callback(name, str), options, "timeout", "heartbeat")
-    yield from Compute(f"{name}-publish", "service.publish", pending.token)
+    yield from _with_effort(Compute(f"{name}-publish", "service.publish", pending.token), options)
     kept = yield from _steps(name, options, parts, version)
     return [*kept, f"={(yield from pending.wait())}"]
 
@@ -334,7 +348,7 @@ def _book_input(name, options, version):
 
 def _call(name, options, parts, version):
     booked = yield from _book_input(name, options, version)
-    yield from _child(CallWorkflow, name, options, parts, booked)
+    yield from _with_effort(_child(CallWorkflow, name, options, parts, booked), options)
     return booked
 
 
@@ -569,3 +583,12 @@ QUERIES = {"cells": _cells, "tag": _tag}
 V1 = Workflow(FLOW, 1, _first, queries=QUERIES)
 V1_AMENDED = Workflow(FLOW, 1, _amended, queries=QUERIES)
 V2 = Workflow(FLOW, 2, _second, queries=QUERIES, search=("tag",))
+
+
+@cache
+def in_edition(workflow, edition):
+    """Return a workflow with the same code in an edition."""
+    if edition == workflow.edition:
+        return workflow
+    options = {"since": workflow.since, "queries": QUERIES, "search": workflow.search}
+    return Workflow(FLOW, workflow.version, workflow.function, edition=edition, **options)

@@ -13,6 +13,7 @@ from typing import get_args
 from raftoral.runtime.views import Overlap, Policy
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards
+from tests.harness.runs.holds import with_holds
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
 
@@ -120,6 +121,8 @@ WITH_BATCHES = COORDINATED + 1_000_000
 """From this seed on, stories may have `_add_batch`."""
 WITH_HAZARDS = 3_000_000_000
 """From this seed on, stories may have `tests.harness.runs.hazards`."""
+WITH_HOLDS, ONLY_HOLDS = 5_000_000_000, 7_000_000_000
+"""From these seeds on, every second story and every story is in edition 2; see `tests.harness.runs.holds`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -140,6 +143,8 @@ def generate(seed, without=()):
         add_coordination(story, Random(f"coordination {seed}"))
     if seed >= WITH_HAZARDS:
         add_hazards(story, Random(f"hazards {seed}"))
+    if seed >= (WITH_HOLDS if seed % 2 else ONLY_HOLDS):
+        return with_holds(story, Random(f"holds {seed}"))
     return story
 
 

@@ -54,9 +54,9 @@ from raftoral.runtime.history import streams as stream_reading
 from raftoral.runtime.operations import cluster, runs
 from raftoral.runtime.operations.deletion import Delete
 from raftoral.runtime.operations.schedules import PauseSchedule, ShowSchedule
-from tests.harness.runs import coordination_bugs, hazard_bugs, regressions
+from tests.harness.runs import coordination_bugs, hazard_bugs, hold_bugs, regressions
 from tests.harness.runs.checks.resources import LEFT_BOOKED
-from tests.harness.runs.generator import COORDINATED, WITH_BATCHES, WITH_HAZARDS
+from tests.harness.runs.generator import COORDINATED, ONLY_HOLDS, WITH_BATCHES, WITH_HAZARDS
 from tests.harness.sim.mutants import Mutant
 from tests.harness.sim.stack.mutants import OWNER_MUTANTS
 
@@ -383,6 +383,7 @@ MUTANTS = (
     *(Planted("liveness/a run parks without a cause in the story", hang()) for hang in regressions.REGRESSIONS),
     *(Planted(law, mutant, needs, COORDINATED) for law, needs, mutant in coordination_bugs.BUGS),
     *(Planted(law, mutant, needs, WITH_HAZARDS, place) for law, needs, place, mutant in hazard_bugs.BUGS),
+    *(Planted(law, mutant, needs, ONLY_HOLDS) for law, needs, mutant in hold_bugs.BUGS),
     _bug("liveness/a run stays ", "report no child's end",
          children, "report_end", _report_nothing, '"call",'),
     _handling("liveness/update gets no response", "let an update outwait its run",

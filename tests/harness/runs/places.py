@@ -18,6 +18,7 @@ from tests.harness.runs.player import play
 from tests.harness.runs.real_stage import RealPlayer, RealStage
 from tests.harness.runs.record import Violation
 from tests.harness.runs.rwf_player import RwfPlayer
+from tests.harness.runs.rwf_printer import activity_of, declarations
 from tests.harness.runs.story import dumps, trees
 from tests.harness.runs.worker_stage import WorkerPlayer, WorkerStage
 from tests.harness.runs.world_stage import WorldPlayer, WorldStage
@@ -77,7 +78,7 @@ def on_growing_cluster(story):
 
 def in_world(story):
     """Play a story in the test world, where a bug fails the test, and nothing is queued, scheduled or expired."""
-    kept = ("runs", "actions", "step_queue", "child_queue", "failures_recorded")
+    kept = ("runs", "actions", "step_queue", "child_queue", "failures_recorded", "edition")
     story = {key: story[key] for key in kept if key in story}
     story, actions, gap = _without_bugs(story), [], 0
     for run in story["runs"]:
@@ -96,7 +97,7 @@ def in_world(story):
 
 def as_rwf(story):
     """Play a story as `.rwf` on one node; see `tests.harness.runs.rwf_printer.UNSAYABLE`."""
-    story = _without_bugs(story)
+    story, declared = _without_bugs(story), declarations(story)
     for tree in trees(story):
         kind, _, options, *_ = tree
         if kind == "save":
@@ -106,7 +107,9 @@ def as_rwf(story):
         options.pop("mutates", None)
         options.pop("shares_key", None)
         options.pop("priority", None)
-        options.get("undo", {}).pop("priority", None)
+        options |= declared[activity_of(tree)]
+        for name in ("priority", "raises"):
+            options.get("undo", {}).pop(name, None)
         if kind == "race":
             options.pop("limit", None)
     return _agreed(play(story, player_class=RwfPlayer))

@@ -30,7 +30,7 @@ from tests.harness.runs import actions, checks
 from tests.harness.runs.archive import Archive
 from tests.harness.runs.calm import calm
 from tests.harness.runs.checks import agreement, errors
-from tests.harness.runs.flows import FLOW, V1, V2
+from tests.harness.runs.flows import FLOW, V1, V2, in_edition
 from tests.harness.runs.reading import first_generation
 from tests.harness.runs.record import EXPIRED, NEVER, History, Record, Request, Violation
 from tests.harness.runs.services import Services
@@ -78,14 +78,15 @@ class Player:
         self.story = story
         self.stage = stage
         self.services = self.services_class(stage.now, stage.block)
+        self.services.edition = story.get("edition", 1)
         self.record = Record(story, self.services, stage.slack_ms)
         self.queues = {
             "steps": Queue("steps", **story.get("step_queue", {"concurrency": 100})),
             "runs": Queue("runs", **story.get("run_queue", {"concurrency": 100})),
             "children": Queue("children", **story.get("child_queue", {"concurrency": 100})),
         }
-        self.workflows = {1: V1}
-        self.second_version = V2
+        self.workflows = {1: self.in_edition(V1)}
+        self.second_version = self.in_edition(V2)
         """The code that the node gets at its next start, by version."""
         self.archive = Archive(self)
         self.emits = '"emits"' in dumps(story)
@@ -141,6 +142,10 @@ class Player:
         await self._collect()
         await checks.check_end(self)
 
+    async def look(self):
+        """Compare the stored holds with the histories."""
+        await agreement.check_holds(self)
+
     async def _start_runs(self):
         runs = self.story["runs"]
         for number in sorted(range(len(runs)), key=lambda n: "early" not in runs[n]):
@@ -149,6 +154,7 @@ class Player:
     async def _act(self, action):
         perform, can_take = actions.ACTIONS[action["do"]]
         calling = await self._await_call(action["during"]) if "during" in action else []
+        calling += await self._await_hold() if "held" in action else []
         if can_take is None:
             await perform(self, action)
             return
@@ -167,6 +173,14 @@ class Player:
         for _ in range(CALL_POLLS):
             calls = [each for each in self.services.calls if each.service == service]
             if runs := [call.run for call in calls if call.ended is None]:
+                return runs
+            await asyncio.sleep(CALL_POLL_S)
+        return []
+
+    async def _await_hold(self):
+        """Wait a while for a held step, and return the runs that it holds up."""
+        for _ in range(CALL_POLLS):
+            if runs := [view.id for view in await self.views() if view.holds or view.held]:
                 return runs
             await asyncio.sleep(CALL_POLL_S)
         return []
@@ -295,13 +309,17 @@ class Player:
         return self.node.put_schedule("s", FLOW, self.input(), when=when, **options)
 
     # -------------------------------------------------------------- the node
+    def in_edition(self, workflow):
+        """Return a workflow in the story's edition."""
+        return in_edition(workflow, self.story.get("edition", 1))
+
     def code(self, workflow):
         """Return what histories are replayed on for one of the workflows of `tests.harness.runs.flows`."""
         return workflow
 
     def definition(self, workflow):
         """Return what is deployed for one of the workflows of `tests.harness.runs.flows`."""
-        return python_definition(workflow)
+        return python_definition(self.in_edition(workflow))
 
     def registry(self, workflows):
         """Return a registry with these workflows, and the story's activities and queues."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from raftoral.replay import history as h
+
 ASK_ID = "ask-"
 CLOSED = "its parent ended, or waits for it no longer"
 QUEUED = "it waits in queue "
@@ -54,3 +56,22 @@ def branches_of(path):
     """Return the path of each group around a step, with the index of its branch. A compensation is in none."""
     found = () if path.startswith("undo/") else _BRANCH.finditer(path)
     return [(path[: each.start(1)], int(each[2])) for each in found]
+
+
+def subject_of(path):
+    """Return the step whose outcome a saga asks for at a path, or else that path."""
+    return path.removeprefix("undo/").replace("#outcome", "") if "#outcome" in path else path
+
+
+def open_holds(events):
+    """Return whether each step that is held after these events is in doubt, by path."""
+    holds = {}
+    for event in events:
+        if isinstance(event, h.AttemptFailed) and event.held:
+            holds[event.path] = event.error[2].get("outcome") == "unknown"
+        elif isinstance(event, h.StepResolved | h.ActivityEnded | h.StepSkipped):
+            holds.pop(event.path, None)
+            holds.pop(f"{event.path}#outcome", None)
+        elif isinstance(event, h.RunEnded | h.ContinuedAsNew):
+            holds.clear()
+    return holds

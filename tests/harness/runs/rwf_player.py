@@ -103,11 +103,23 @@ class _Calls:
         paths = {python_path(each.path): each.path for each in (await self.show(run)).standing}
         await self._node.skip(run, paths.get(step, step), **options)
 
+    async def resolve(self, run, step, **options):
+        view = await self.show(run)
+        self._player.paths |= {
+            python_path(each.path): each.path for each in (*view.standing, *view.holds)
+        }
+        await self._node.resolve(run, self._player.paths.get(step, step), **options)
+
 
 class RwfPlayer(Player):
     """A player that deploys the printed story instead of `tests.harness.runs.flows`."""
 
     services_class = _Services
+
+    def __init__(self, story, stage):
+        super().__init__(story, stage)
+        self.paths = {}
+        """The recorded paths of the steps that an operator has seen, by Python's paths."""
 
     @property
     def node(self):
@@ -116,7 +128,9 @@ class RwfPlayer(Player):
 
     def source(self, workflow):
         """Return the text that stands for one of the Python workflows."""
-        return printed(self.story, workflow.version, amended=workflow is V1_AMENDED)
+        return printed(
+            self.story, workflow.version, amended=workflow.function is V1_AMENDED.function
+        )
 
     def definition(self, workflow):
         """Return the compiled `source`."""
@@ -144,7 +158,8 @@ class RwfPlayer(Player):
             return None
         standing = [replace(each, path=python_path(each.path)) for each in view.standing]
         progress = [replace(each, path=python_path(each.path)) for each in view.progress]
-        return replace(view, standing=standing, progress=progress)
+        holds = [replace(each, path=python_path(each.path)) for each in view.holds]
+        return replace(view, standing=standing, progress=progress, holds=holds)
 
     def decode(self, view):
         """Return a generation, with Python's paths and payloads."""

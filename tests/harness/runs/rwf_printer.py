@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 
-from tests.harness.runs.flows import ASKED, FIRST_RETRY_S, FLOW, ask_payload
+from tests.harness.runs.flows import ASKED, FIRST_RETRY_S, FLOW, activity_name, ask_payload
 from tests.harness.runs.services import SERVICES
+from tests.harness.runs.story import trees
 
 UNSAYABLE = {
     "bug": "no statement can park a run, so it is printed as the corrected code",
@@ -22,6 +23,7 @@ UNSAYABLE = {
     "forgets": "the compiler requires an `answer` on each path",
     "mutates": "values are immutable",
     "shares_key": "the key is a random value, so it is printed as one plain booking",
+    "raises": "like `idempotent`, it belongs to an activity, so all steps of one activity share it",
     "priority": "`limit` has no priority",
     "race.limit": "all arms of a `race` start together",
 }
@@ -53,20 +55,44 @@ def labelled(generations, label):
     return [["generation", f"{label}.{n}", tree[2]] for n, tree in enumerate(generations)]
 
 
+def activity_of(tree):
+    """Return the activity that a tree calls with its own options, or None."""
+    service = {"work": "work", "book": "book", "lease": "open"}.get(tree[0])
+    return service and activity_name(service, tree[2])
+
+
+def declarations(story):
+    """Return ``raises`` and ``idempotent`` for each activity, from the last step that has them."""
+    declared = {}
+    for tree in trees(story):
+        own = {key: tree[2][key] for key in ("raises", "idempotent") if key in tree[2]}
+        declared.setdefault(activity_of(tree), {}).update(own)
+    return declared
+
+
+def _declaration(declared):
+    errors = ", ".join(["No", *declared.get("raises", ())])
+    return f" raises {errors}" + " idempotent" * ("idempotent" in declared)
+
+
 def printed(story, version, *, amended=False):
     """Return the source of one version. An amended one has another meaning hash, and the same steps."""
     printer = _Printer(version, 0 if amended else version)
     for number, run in enumerate(story["runs"]):
         printer.generations(run["generations"], f"r{number}")
-    activities = [
+    edition, declared = " edition 2" * ("edition" in story), declarations(story)
+    errors = sorted({name for each in declared.values() for name in each.get("raises", ())})
+    activities = [f"error {name}" for name in errors] + [
         f"activity service.{name}{suffix}(options: string, booking: string? = none)"
         f" -> {'json' if name == 'work' else 'string'}"
+        + _declaration(declared.get(f"service.{name}{suffix}", {}))
+        * bool(edition)
         for name in SERVICES
         for suffix in ("", "_plain")
     ]
     others = sorted(printer.children - {(FLOW, version)})
     workflow = _block(
-        f"workflow {FLOW} version {version} {SIGNATURE}{' search tag' * (version == 2)}",
+        f"workflow {FLOW} version {version}{edition} {SIGNATURE}{' search tag' * (version == 2)}",
         *(f"signal {name}(value: string)" for name in "ab"),
         *(f"update {name}(value: string) -> string" for name in "utl"),
         "query tagged -> string = tag",
@@ -96,11 +122,15 @@ def _limits(options, *names):
     return "".join(f" {name} {_span(options[name])}" for name in names if name in options)
 
 
+def _effort(options):
+    return " best_effort" * ("best_effort" in options)
+
+
 def _call(service, options, *more):
     """Return the call of a service, with its clauses."""
     text = json.dumps(json.dumps(options)).replace("{", "\\{").replace("}", "\\}")
     arguments = ", ".join([text, *more])
-    call = f"service.{service}{'_plain' * bool(options.get('plain'))}({arguments})"
+    call = f"{activity_name(service, options)}({arguments}){_effort(options)}"
     if options.get("once"):
         call += " at_most_once"
     elif "tries" in options:
@@ -253,7 +283,7 @@ class _Printer:
     def _callback(self, name, options, parts, kept):
         return [
             f"callback {name}: string{_limits(options, 'timeout', 'heartbeat')}",
-            f"compute {name}_publish = service.publish({name}.token)",
+            f"compute {name}_publish = service.publish({name}.token){_effort(options)}",
             *self.all(parts, kept),
             f"await {name} as {name}_result",
             f'{kept} = {kept} + ["={{{name}_result}}"]',
@@ -276,7 +306,9 @@ class _Printer:
         return f"{name} = {workflow} version {version} {self._input(name, parts)}"
 
     def _call(self, name, options, parts, _kept):
-        return [f"call {self._child(name, options, parts)}{_queue('children', options)}"]
+        return [
+            f"call {self._child(name, options, parts)}{_queue('children', options)}{_effort(options)}"
+        ]
 
     def _start(self, name, options, parts, _kept):
         close = f" close {options['close']}" if "close" in options else ""

@@ -6,6 +6,8 @@ The options of a step say how its service behaves:
     One word for each of the first calls of the step; later ones succeed. ``no`` refuses and ``busy`` is unreachable,
     both without doing the work. ``lost`` does it and loses the response, ``hang`` responds very late, and ``big``
     returns more than can be stored. ``limited`` refuses and states a retry delay.
+    Edition 2 adds HTTP statuses, of which only ``500`` follows the work, and ``resent``: a 429 after the work.
+    The activity has a ``bug`` before the work, or a ``late_bug`` after it.
 ``takes``, ``beats``
     The duration in seconds, and whether the activity sends a heartbeat first.
 ``plain``, ``firm``
@@ -46,7 +48,18 @@ class LimitedError(Exception):
     retry_after = RETRY_AFTER_S
 
 
+class StatusError(Exception):
+    """An HTTP response."""
+
+    def __init__(self, behavior):
+        super().__init__(behavior)
+        self.status_code = int(behavior.replace("resent", "429"))
+
+
+WITHOUT_WORK = ("no", "busy", "limited", "bug", "401", "409", "429", "503")
 ERRORS = {
+    **dict.fromkeys(("401", "409", "429", "500", "503", "resent"), StatusError),
+    **dict.fromkeys(("bug", "late_bug"), ValueError),
     "limited": LimitedError,
     "no": WorkflowFailed,
     "busy": ConnectionRefusedError,
@@ -87,6 +100,13 @@ class Call:
     def part(self):
         """The name of the part that the attempt remembers."""
         return f"p{self.number}" if self.options["part"] == "fresh" else "p"
+
+    @property
+    def result(self):
+        """What the service returns for its work: usually the key."""
+        if "large" in self.options:
+            return self.options.get("cargo") or cargo(self.options["large"])
+        return {"key": self.key, "notes": []} if self.options.get("mutates") else self.key
 
     def speak(self, moment):
         """Emit a `Word`, if the step ``emits``. Must be called in the attempt."""
@@ -142,6 +162,7 @@ class Services:
         self.released: defaultdict[str, list[Release]] = defaultdict(list)
         self.leases: dict[tuple[str, str], bool] = {}
         """Whether the lease of a run and path is open."""
+        self.edition = 1
         self.unreachable = False
         """Set while a crashed node is being stopped, so that it starts nothing after its crash."""
 
@@ -195,8 +216,7 @@ class Services:
         number = self._counts[run, path]
         self._counts[run, path] += 1
         behavior = [*options.get("script", [])[number:], "ok"][0]
-        # A service does not refuse what it has done, and a fork may hold what its source has done.
-        if behavior in ("no", "busy", "limited") and (key in self.booked or run.startswith("f")):
+        if self._cannot_refuse(behavior, run, key):
             behavior = "ok"
         call = Call(
             service, run, path, key, attempt.attempt, options, number, behavior, self._now()
@@ -207,6 +227,20 @@ class Services:
             yield call
         finally:
             call.ended = self._now()
+
+    def _cannot_refuse(self, behavior, run, key):
+        """A service does not refuse what it has done, and a fork may hold what its source has done."""
+        if self.edition > 1 and not run.startswith("f"):
+            return behavior == "no" and any(
+                each.has_worked for each in self.calls if each.key == key
+            )
+        return behavior in WITHOUT_WORK and (key in self.booked or run.startswith("f"))
+
+    def is_hidden(self, key):
+        """Return whether each call that worked under a key then raised an error that implies no doubt."""
+        return {each.behavior for each in self.calls if each.key == key and each.has_worked} == {
+            "late_bug"
+        }
 
     def speaking_part(self, call) -> str:
         """Do the part of a call, in its attempt."""
@@ -221,7 +255,7 @@ class Services:
         """Do the work of a call, unless it is refused."""
         if call.options.get("beats"):
             current_attempt().heartbeat(call.number)
-        if call.behavior in ("no", "busy", "limited"):
+        if call.behavior in WITHOUT_WORK:
             return
         call.has_worked = True
         match call.service:
@@ -236,13 +270,11 @@ class Services:
 
     def respond(self, call):
         """Return the result of a call, usually its key, or raise its error."""
-        if call.behavior in ERRORS:
-            raise ERRORS[call.behavior]("No")
+        if error := ERRORS.get(call.behavior):
+            raise error(call.behavior if error is StatusError else "No")
         call.returned = True
         if call.service == "close":  # An interrupted call closes nothing.
             self.leases[call.run, call.path.removesuffix("-close")] = False
         if call.behavior == "big" and call.service == "work":
             return TOO_BIG
-        if "large" in call.options:
-            return call.options.get("cargo") or cargo(call.options["large"])
-        return {"key": call.key, "notes": []} if call.options.get("mutates") else call.key
+        return call.result

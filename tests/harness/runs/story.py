@@ -9,6 +9,7 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     What callers do, in order: ``do`` names the action, and ``gap`` is the delay before it in seconds. It aims
     at run number ``who`` among the runs that can take it, or among all if it is ``blind``. A ``patient`` action
     waits for such a run, and one that is ``during`` a service waits for a call of it and aims at its run.
+    One that is ``held`` waits for a held step in the same way.
     ``at`` names the run instead. `tests.harness.runs.actions` describes the other options.
 ``step_queue``, ``run_queue``, ``child_queue``
     The limits of the queues ``steps``, ``runs`` and ``children``, as arguments of `Queue`.
@@ -17,6 +18,8 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     every minute if it has a ``zone``.
 ``retention``, ``id_retention``, ``encrypted``
     Settings of the node.
+``edition``
+    2, if the workflows are in that edition. All activities then declare the error ``No``.
 ``failures_recorded``
     How many failed attempts a history records, in place of the hundreds that no story reaches.
 ``long_after``

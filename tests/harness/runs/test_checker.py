@@ -15,7 +15,7 @@ from raftoral import errors
 from raftoral.replay.history import Event
 from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
-from tests.harness.runs.generator import COORDINATED, WITH_HAZARDS
+from tests.harness.runs.generator import COORDINATED, ONLY_HOLDS, WITH_HAZARDS
 from tests.harness.runs.mutants import MUTANTS
 from tests.harness.runs.places import PLACES
 from tests.harness.runs.surface import surface
@@ -26,8 +26,11 @@ SEEDS = [
     *range(220),
     *(COORDINATED + n for n in (*range(30), 33, 39, 109)),
     *range(WITH_HAZARDS, WITH_HAZARDS + 125),
+    *range(ONLY_HOLDS, ONLY_HOLDS + 60),
 ]
-MORE_SEEDS = [seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n)]
+MORE_SEEDS = [
+    seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 60 + n)
+]
 """Played only while a rare option or law is still unused, since any change of the generator changes all stories."""
 
 ERASURE = {

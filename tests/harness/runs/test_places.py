@@ -18,7 +18,7 @@ from tests.harness.runs import rwf_printer
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.comparison import DIFFER
 from tests.harness.runs.flows import KINDS
-from tests.harness.runs.generator import COORDINATED, WITH_HAZARDS, generate
+from tests.harness.runs.generator import COORDINATED, ONLY_HOLDS, WITH_HAZARDS, generate
 from tests.harness.runs.mutants import DEFAULTS_AS_INPUT
 from tests.harness.runs.places import PLACES, as_rwf, in_world, on_cluster, on_real_node
 from tests.harness.runs.player import play
@@ -58,7 +58,14 @@ def check(record):
 def test_fixed_seeds_keep_the_laws_and_agree(place):
     """Most comparisons reach the end of their runs, so the law of agreement has something to judge."""
     ends = Counter()
-    for seed in (*SEEDS[place], COORDINATED, COORDINATED + 1, WITH_HAZARDS, WITH_HAZARDS + 1):
+    for seed in (
+        *SEEDS[place],
+        COORDINATED,
+        COORDINATED + 1,
+        WITH_HAZARDS,
+        WITH_HAZARDS + 1,
+        ONLY_HOLDS + 17,
+    ):
         check(record := PLACES[place](generate(seed)))
         ends += record.comparisons
     assert ends["same"] > ends.total() / 2, ends
@@ -188,7 +195,11 @@ def test_every_statement_of_the_language_is_printed():
     """Each statement, and each clause of `compute`, is in a story of the fixed seeds or exempt, and not both."""
     language = {*f"{ast.Stmt} | {ast.Clause}".split(" | ")}
     missing = set(language)
-    for seed in (*range(60), *range(COORDINATED, COORDINATED + 15)):
+    for seed in (
+        *range(60),
+        *range(COORDINATED, COORDINATED + 15),
+        *range(ONLY_HOLDS, ONLY_HOLDS + 9),
+    ):
         source = Source.from_bytes("story.rwf", printed(generate(seed), 1).encode())
         missing -= {*_kinds_in(parse(source, Diagnostics()))}
     assert missing == UNPRINTED.keys()

@@ -28,4 +28,7 @@ def transcript(record):
 
 def _event(event):
     subject = getattr(event, "path", getattr(event, "status", ""))
+    subject += (
+        " held" * bool(getattr(event, "held", "")) + f" {getattr(event, 'verdict', '')}".rstrip()
+    )
     return f"{type(event).__name__}({subject}{'' if getattr(event, 'ok', True) else ' failed'})"

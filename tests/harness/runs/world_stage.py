@@ -164,6 +164,9 @@ class _Calls:
         """Continue a run that has parked after many crashes, for the calm."""
         self.world().propose(Resume(run))
 
+    async def resolve(self, run, step, verdict, *, result=None, **_options):
+        self.world().resolve(run, step, verdict, result=result)
+
     async def delete(self, run, *, request):
         assert request is None, "a deletion in a world has no request id"
         return self.world().delete(run)
@@ -227,6 +230,9 @@ class WorldPlayer(Player):
         await calm(self)
         await self._collect()
         checks.check_record(self)
+
+    async def look(self):
+        """Do nothing, since a world has no lists."""
 
     def decode(self, view):
         """Return a history of the world, which is decoded already."""

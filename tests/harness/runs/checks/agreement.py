@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 from raftoral import QueryFailed, RaftoralError, ResultExpired, UnknownRun
 from raftoral.replay import history as h
+from tests.harness.runs.checks.holds import stored_holds
 from tests.harness.runs.flows import FLOW
 from tests.harness.runs.outputs import divergence_of, replay_of
 from tests.harness.runs.reading import STATUSES, is_unstarted
@@ -50,6 +51,13 @@ async def _check_lasting(player, *comparisons):
 async def check_listings(player):
     """Lists, counts, searches and `attention` say what `show` says, and `show` what the history says."""
     await _check_lasting(player, _counts, _attention, _shown)
+    await check_holds(player)
+
+
+async def check_holds(player):
+    """The stored holds say what the histories say."""
+    if "edition" in player.story:
+        await _check_lasting(player, stored_holds)
 
 
 async def _counts(player, views):

@@ -8,8 +8,8 @@ from itertools import combinations, pairwise
 from typing import NamedTuple
 
 from raftoral.replay import history as h
-from tests.harness.runs.reading import FAILURE_EVENTS_MAX, QUEUED
-from tests.harness.runs.record import NEVER, is_scheduled
+from tests.harness.runs.reading import FAILURE_EVENTS_MAX, QUEUED, subject_of
+from tests.harness.runs.record import NEVER, is_scheduled, is_within
 from tests.harness.runs.services import RETRY_AFTER_S, LimitedError
 from tests.harness.runs.story import trees
 
@@ -35,6 +35,21 @@ def _revivals(record, run):
     return len(record.inherited(run, "retry", "start_again"))
 
 
+def _renewals(record, call):
+    """Return the verdicts that may have renewed the attempts and the deadline of a call's step."""
+    verdicts = record.accepted(call.run, "resolve")
+    return [
+        each
+        for each in verdicts
+        if (subject_of(each.name), each.action["verdict"]) == (call.path, "again")
+    ]
+
+
+def _has_default_retries(record, options):
+    """Return whether edition 2 chooses the attempts of a step; `failure_table` judges those."""
+    return "edition" in record.story and not {"tries", "once", "best_effort"} & {*options}
+
+
 def attempts_keep_their_policy(record):
     """A step has one attempt at a time, no more than it may have, and none after one has returned."""
     for calls in _steps(record):
@@ -46,7 +61,8 @@ def attempts_keep_their_policy(record):
         for one, other in pairwise(calls):
             if other.started + record.slack_ms < (one.ended or NEVER) and not abandoned:
                 yield "limits/two attempts of a step run at once", first.key
-        if options.get("once") and len(calls) > 1 + revivals:
+        renewals = _renewals(record, first)
+        if options.get("once") and len(calls) > 1 + revivals + len(renewals):
             yield f"limits/an at_most_once {first.service} is repeated", first.key
         own_key = first.key.partition("/retry-")[0] if revivals else first.key
         if options.get("own_key", own_key) != own_key:
@@ -54,12 +70,14 @@ def attempts_keep_their_policy(record):
         if first.service != "work":
             continue  # The others are also attempted to find out an unknown outcome.
         tries = options.get("tries", 1) + ("part" in options)
-        if len(calls) > tries * (1 + revivals) + len(record.outages):
+        tries += len(options.get("script", ())) * _has_default_retries(record, options)
+        if len(calls) > tries * (1 + revivals + len(renewals)) + len(record.outages):
             yield "limits/a step has too many attempts", f"{first.key} {len(calls)}"
         stops = record.inherited(first.run, "retry", "start_again", "cancel", "terminate")
         if not record.tally.judges(
             after_stop_or_retry=record.has_preceded(calls[-1].started, stops),
             after_outage=record.had_outage(calls[-1].started),
+            after_verdict=renewals,
         ):
             continue
         for call in calls[:-1]:
@@ -101,7 +119,9 @@ def failures_keep_their_share(record):
             failures = [
                 each
                 for each in history.of(h.AttemptFailed)
-                if each.path.rpartition("/")[2] in steps and each.error[0] not in NOT_FAILURES
+                if each.path.rpartition("/")[2] in steps
+                and each.error[0] not in NOT_FAILURES
+                and not each.held
             ]
             if len(failures) > share:
                 yield "limits/failed attempts exceed their share of a history", f"{run} {failures}"
@@ -133,7 +153,11 @@ def retry_delays_hold(record):
     recorded = defaultdict(list)
     for run, histories in record.histories.items():
         for at, event in (each for history in histories for each in history.timed()):
-            if isinstance(event, h.AttemptFailed) and event.error[0] == LimitedError.__name__:
+            if (
+                isinstance(event, h.AttemptFailed)
+                and event.error[0] == LimitedError.__name__
+                and not event.held
+            ):
                 recorded[run, event.path, event.attempt].append(at)
     for calls in _steps(record):
         for one, other in pairwise(calls):
@@ -151,7 +175,9 @@ def parts_run_once(record):
     calls = {(call.run, key): call for call, key in record.services.parts}
     counts = Counter((call.run, key) for call, key in record.services.parts)
     for (run, key), times in record.tally.judged(counts.items()):
-        if times > 1 + len(record.outages) + _revivals(record, run):
+        is_unstored = calls[run, key].options["part"] == "big"
+        renewals = len(_renewals(record, calls[run, key])) * is_unstored
+        if times > 1 + len(record.outages) + _revivals(record, run) + renewals:
             yield f"limits/a {calls[run, key].options['part']} part is repeated", key
 
 
@@ -200,6 +226,49 @@ def _calls_before(record, request):
     ended = record.histories.get(request.run, [])[generation : generation + 1]
     ended_at = max((at for history in ended for at in history.times), default=0)
     return max(request.calls_before, sum(call.started < ended_at for call in record.services.calls))
+
+
+def _held_at(record, run):
+    """Return when a step of a run or of a descendant was first held."""
+    histories = (
+        each
+        for other in record.histories
+        if is_within(other, run)
+        for each in record.histories[other]
+    )
+    return min(
+        (at for each in histories for at, event in each.timed() if getattr(event, "held", "")),
+        default=NEVER,
+    )
+
+
+def _split_at_holds(record, calls):
+    """Return a run's calls, split where it has waited for a permit again. A held run that is cancelled needs none."""
+    held_at, groups = _held_at(record, calls[0].run), defaultdict(list)
+    events = (
+        [
+            pair
+            for each in record.histories[calls[0].run]
+            for pair in each.timed()
+            if pair[0] >= held_at
+        ]
+        if held_at < NEVER
+        else []
+    )
+    waits = sorted(
+        at - 1 for at, e in events if isinstance(e, h.Paused) and e.reason.startswith(QUEUED)
+    )
+    cancels = [
+        at
+        for each in record.histories.get(calls[0].run, ())
+        for at, e in each.timed()
+        if isinstance(e, h.CancelRequested)
+    ]
+    until = max(held_at, min(cancels, default=NEVER)) - record.slack_ms
+    for call in calls:
+        if call.started < until:
+            groups[bisect(waits, call.started)].append(call)
+    return groups.values()
 
 
 def _calls_by_permit(record, run):
@@ -254,7 +323,10 @@ def queues_limit_runs(record):
             if record.tally.judges(
                 resumed=jumped, cancelled_in_queue=_needs_no_permit(record, calls[0])
             ):
-                spans.append((calls[0].started, calls[-1].started, options["queue"]))
+                spans += [
+                    (each[0].started, each[-1].started, options["queue"])
+                    for each in _split_at_holds(record, calls)
+                ]
     # A run's first call may come long after its admission, so the services cannot see the rate.
     limits = {key: n for key, n in record.story.get("run_queue", {}).items() if key != "rate"}
     yield from _queue(record, "runs", limits, spans)
@@ -272,9 +344,13 @@ def queues_limit_children(record):
         if calls and record.tally.judges(
             resumed_or_retried=record.has_preceded(record.views[child].ended_at or NEVER, lifts)
         ):
-            # A plain function may outlast its run.
-            end = min(calls[-1].ended or NEVER, record.views[child].ended_at or NEVER)
-            spans.append((calls[0].started, end, request.key))
+            for each in _split_at_holds(record, calls):
+                # A plain function may outlast its run, or the hold of its step.
+                end = min(each[-1].ended or NEVER, record.views[child].ended_at or NEVER)
+                may_outlast = each[-1].options.get("plain") and _held_at(record, child) < end
+                spans.append(
+                    (each[0].started, each[-1].started if may_outlast else end, request.key)
+                )
     limits = {key: n for key, n in record.story.get("child_queue", {}).items() if key != "rate"}
     yield from _queue(record, "children", limits, spans)
 
@@ -355,7 +431,10 @@ def schedules_keep_their_overlap_rule(record):
     views.sort(key=lambda view: (view.started_at, view.ended_at or NEVER))
     for one, other in pairwise(views):
         until = max(one.ended_at or NEVER, other.started_at)
-        is_judged = record.tally.judges(after_manual_start=record.has_preceded(until, manual))
+        is_judged = record.tally.judges(
+            after_manual_start=record.has_preceded(until, manual),
+            held=_held_at(record, one.id) <= other.started_at + record.slack_ms,
+        )
         if is_judged and other.started_at + record.slack_ms < (one.ended_at or NEVER):
             yield "limits/runs of a schedule overlap", f"{overlap} {one.id} {other.id}"
 
@@ -400,6 +479,14 @@ def attempts_keep_their_time(record):
                 may_resolve_outcome=first.service != "work",
                 after_outage=record.had_outage(ended),
                 after_retry=record.has_preceded(ended, revivals),
+                after_verdict=record.has_preceded(ended, _renewals(record, call)),
+                repeatable_in_doubt="idempotent" in options
+                and _has_default_retries(record, options)
+                and any(
+                    each.has_worked or each.behavior == "503"
+                    for each in calls
+                    if each.index < call.index
+                ),
             )
             if is_judged and ended > deadline + OVERRUN_MS:
                 yield "limits/work outlasts its deadline", f"{call.key} {ended - first.started}"

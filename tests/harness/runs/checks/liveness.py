@@ -29,7 +29,8 @@ def parked_for(record, view):
 
 def check_parking(player, view):
     """A run parks only for a cause in the story. Parking as a safety net hides no hang."""
-    if view.blocked and player.record.tally.judges() and not parked_for(player.record, view):
+    is_parked = view.blocked and not view.held
+    if is_parked and player.record.tally.judges() and not parked_for(player.record, view):
         player.report(
             "liveness/a run parks without a cause in the story", f"{view.id} {view.reason}"
         )

@@ -10,6 +10,10 @@ REFUSALS = ("no", "limited")
 
 def _has_worked(record, key, until):
     """Return whether a service worked under an idempotency key before a time, and has not denied it since."""
+    if "edition" in record.story:
+        # No service of these stories denies its work, but a `late_bug` hides it, as documented.
+        calls = [each for each in record.services.calls if each.key == key and each.started < until]
+        return any(each.has_worked and each.behavior != "late_bug" for each in calls)
     has_worked = False
     for call in record.services.calls:
         if call.key == key and call.behavior != "busy":

@@ -65,7 +65,13 @@ def results_follow_their_items(record):
         for (path, part), moments in wanted.items():
             # A fork may hold a part of a step that it finishes itself.
             is_judged = path in emitting and record.tally.judges(
-                part_in_fork=part and run.startswith("f")
+                part_in_fork=part and run.startswith("f"),
+                stated_result=not part
+                and any(
+                    (e.path, e.verdict) == (path, "done")
+                    for each in record.histories[run]
+                    for e in each.of(h.StepResolved)
+                ),
             )
             if is_judged and texts.get((path, part)) != moments:
                 yield "accounting/a result lacks its items", f"{run} {path} {part} {items}"

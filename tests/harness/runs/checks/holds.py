@@ -1,0 +1,187 @@
+"""Edition 2: no work is hidden or done twice, a verdict counts once, and the stored holds agree with the histories."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import pairwise
+
+from raftoral import ResultExpired, UnknownRun
+from raftoral.replay import history as h
+from tests.harness.runs.checks.steps import is_cancellation, steps_of
+from tests.harness.runs.reading import open_holds, subject_of
+
+LISTED_MAX = 20
+
+
+def _is_listed(record, step):
+    """Return whether a step is listed as ended in doubt, or was until an operator closed the entry."""
+    run, path = step.calls[0].run, step.calls[0].path
+    views, recorded = [record.views[run]], {each.reason for each in step.of(h.StepResolved)}
+    views += [
+        each.before
+        for each in record.accepted(run, "resolve")
+        if subject_of(each.name.partition("@")[0]) == path and each.message_id not in recorded
+    ]
+    return any(
+        hold.in_doubt and subject_of(hold.path.partition("@")[0]) == path
+        for view in views
+        for hold in view.holds
+    )
+
+
+def _is_terminated_unheld(step):
+    """Return whether `terminate` has ended a run while the step was being attempted or retried."""
+    path = step.calls[0].path
+    return any(
+        getattr(history.events[-1], "status", "") == "terminated"
+        and path not in open_holds(history.events[:-1])
+        and all(each.path != path for each in history.of(h.ActivityEnded))
+        for history in step.histories
+    )
+
+
+def lasting_work_is_known(record):
+    """Work that nobody compensated is its step's result, and has one key. The reference names each exemption."""
+    for step in steps_of(record):
+        first, worked = step.calls[0], [call for call in step.calls if call.has_worked]
+        if first.service not in ("work", "book", "open") or not worked:
+            continue
+        lasting = {call.key for call in worked} - record.services.released.keys()
+        ends = [each for each in step.of(h.ActivityEnded) if each.path == first.path]
+        is_known = any(each.ok for each in step.of(h.ActivityEnded))
+        is_raised = any(not (each.ok or is_cancellation(each)) for each in ends)
+        if len(lasting) <= is_known and not (lasting and is_raised and not ends[-1].ok):
+            record.tally.judges()
+        elif record.tally.judges(
+            best_effort=first.options.get("best_effort"),
+            other_error_after_work=sum(not record.services.is_hidden(key) for key in lasting)
+            <= is_known
+            and any(map(record.services.is_hidden, lasting)),
+            stopped_and_listed=len(lasting) == 1 and not is_raised and _is_listed(record, step),
+            terminated_while_attempted=_is_terminated_unheld(step),
+            compensation_skipped=any(
+                each.name.removesuffix("#outcome") == f"undo/{first.path}"
+                for each in record.accepted(first.run, "skip")
+            ),
+        ):
+            what = "is done under two keys" if len(lasting) > 1 else "is hidden"
+            yield f"accounting/lasting work {what}", f"{sorted(lasting)} {ends}"
+
+
+def only_repeatable_work_is_repeated(record):
+    """A service that ignores keys would do the work of any other step once, unless its node is lost."""
+    for step in steps_of(record):
+        first = step.calls[0]
+        allows = {"idempotent", "tries"} & {*first.options} or first.service in ("book", "unbook")
+        if first.service == "close" or (allows and "once" not in first.options):
+            continue
+        verdicts = [
+            each for each in record.accepted(first.run, "resolve") if each.name == first.path
+        ]
+        for one, other in pairwise([*step.calls, None]):
+            if not one.has_worked:
+                continue
+            if other is None or any(
+                one.index < e.calls_before <= other.index and e.action["verdict"] == "again"
+                for e in verdicts
+            ):
+                record.tally.judges()
+            elif record.tally.judges(
+                node_lost="once" not in first.options
+                and any(
+                    start <= other.started and one.started <= end + record.slack_ms
+                    for start, end in record.outages
+                ),
+                run_retried=len(step.histories) > 1
+                and (
+                    one.behavior == "late_bug"
+                    or _is_terminated_unheld(step)
+                    or first.service == "unbook"
+                ),
+            ):
+                yield "accounting/work is repeated without a verdict", other.key
+
+
+def verdicts_count_once(record):
+    """An acknowledged verdict is recorded once and carried out. A late one is refused."""
+    for request in record.requests:
+        if not request.do.startswith("resolve"):
+            continue
+        histories = record.histories.get(request.run, ())
+        is_gone = isinstance(request.value, UnknownRun | ResultExpired)
+        is_unnamed = any(not e.reason for each in histories for e in each.of(h.StepResolved))
+        if not record.tally.judges(
+            expired=is_gone or not all(each.events for each in histories), in_world=is_unnamed
+        ):
+            continue
+        detail = f"{request.run} {request.name} {request.value!r}"
+        count = max(
+            sum(e.reason == request.message_id for e in each.of(h.StepResolved))
+            for each in histories
+        )
+        ends = [e for each in histories for e in each.of(h.ActivityEnded) if e.path == request.name]
+        may_close = any(
+            each.ended for each in request.before.holds if each.path == request.name
+        ) or any(map(is_cancellation, ends))
+        allowed = {"ok": (1, 1 - may_close), "refused": (0,), "unknown": (0, 1)}[request.outcome]
+        if count not in allowed:
+            yield "accounting/a verdict's history contradicts its response", detail
+        if (request.do, request.outcome) == ("resolve_late", "ok"):
+            yield "accounting/a late verdict is accepted", detail
+    for run, histories in record.histories.items():
+        for history in histories:
+            stated = {}
+            for event in history.of(h.StepResolved | h.ActivityEnded):
+                if isinstance(event, h.StepResolved):
+                    stated[event.path] = event.verdict
+                elif stated.pop(event.path, "") == ("fail" if event.ok else "done"):
+                    yield "accounting/a step ends against its verdict", f"{run} {event}"
+
+
+# ------------------------------------------------------------------ the stored holds
+def _holders(view, views, history):
+    """Return the runs that a run may name as ``held``; none if anything else can continue it."""
+    children = {each.path: views.get(each.id) for each in history.of(h.ChildRequested)}
+    holders = set()
+    for wait in view.standing if view.status == "running" else ():
+        if wait.held and not wait.due:
+            holders.add(view.id)
+        elif wait.kind == "call" and (child := children[wait.path]) and child.held:
+            holders.add(child.held)
+        elif wait.kind not in ("signal", "update") or wait.due:
+            return set()
+    return holders
+
+
+async def stored_holds(player, listed):
+    """Yield where the holds in `show`, lists and `attention` differ from the histories, also after a deletion."""
+    node, views = player.node, {each.id: each for each in listed}
+    for run in views:
+        view, history = await player.show(run), await player.history(run)
+        if view is None or len(history.events) != view.events:
+            continue
+        shown = {each.path: each.in_doubt for each in view.holds if not each.ended}
+        if shown != open_holds(history.events):
+            yield "agreement/the held steps differ from the history", f"{run} {view.holds}"
+        # A paused run keeps its mark, which only its parent shows.
+        is_known = len(view.standing) < LISTED_MAX and not any(
+            each.parent == run and each.status in ("paused", "parked") for each in listed
+        )
+        if is_known and view.held not in (_holders(view, views, history) or {""}):
+            yield (
+                "agreement/a run's mark differs from its waits",
+                f"{run} {view.held!r} {view.standing}",
+            )
+    found = {each.id for each in await node.list(where="held == true", limit=1000)}
+    if found != {each.id for each in listed if each.holds or each.held}:
+        yield "agreement/the filter of held runs differs from list", found
+    counts = Counter()
+    for cause in (await node.attention()).causes:
+        counts[cause.kind] += cause.runs * (cause.kind in ("held", "in_doubt"))
+    if counts != Counter(
+        "in_doubt" if each.holds[0].ended else "held" for each in listed if each.holds
+    ):
+        yield "agreement/attention miscounts the held runs", counts
+
+
+LAWS = (lasting_work_is_known, only_repeatable_work_is_repeated, verdicts_count_once)

@@ -1,0 +1,142 @@
+"""Moves any story to edition 2: its steps fail in every way, and an operator resolves them."""
+
+from __future__ import annotations
+
+from itertools import count
+
+from tests.harness.runs.story import trees
+
+FAULTS = (
+    *("no", "busy", "limited", "lost", "lost", "hang", "bug", "bug"),
+    *("401", "409", "429", "500", "503", "resent", "late_bug"),
+)
+DECLARATIONS = (["Exception"], ["StatusError"], ["TimeoutError", "ConnectionRefusedError"])
+OPTIONS = (
+    *({"idempotent": True}, {"best_effort": True}, {"once": True}),
+    *({"tries": 1}, {"tries": 3}, {"deadline": 2.6}, {"timeout": 1.6}),
+    *({"plain": True}, {"part": "same"}),
+    *({"raises": each} for each in DECLARATIONS),
+)
+INTERRUPTIONS = ("cancel", "cancel", "terminate", "pause", "crash", "crash", "restart", "look")
+GROUPS = ("call", "call", "parallel", "parallel", "race", "try", "regret", "each", "lease", "start")
+SEQUENCES = (
+    *(
+        "cancel",
+        "cancel skip",
+        "cancel retry",
+        "terminate retry",
+        "terminate resolve retry",
+        "terminate delete",
+    ),
+    *(
+        "terminate start_again",
+        "pause resolve resume",
+        "pause resolve cancel",
+        "pause resume",
+        "pause signal resume",
+    ),
+    *(
+        "resolve crash",
+        "resolve cancel",
+        "resolve terminate retry",
+        "crash cancel",
+        "fork",
+        "deploy migrate",
+        "signal",
+    ),
+)
+
+
+def _small_story(random):
+    """Return a few small runs, and a burst of actions that starts when a step is held."""
+    numbers = count(1)
+
+    def tree(depth):
+        leaves = ("work", "work", "work", "book", "book", "book", "nap", "signal", "fail")
+        kind = random.choice(GROUPS if random.random() < 0.7 - depth / 4 else leaves)
+        options = {"work": "takes", "book": "takes", "nap": "s"}
+        options = {options[kind]: random.choice((0, 0, 1, 2))} if kind in options else {}
+        if kind in ("work", "book", "call") and random.random() < queued:
+            options["queue"] = random.choice("kl")
+        width = (kind in GROUPS) + (kind in ("parallel", "race", "try"))
+        return [kind, f"{kind}{next(numbers)}", options, *[tree(depth + 1) for _ in range(width)]]
+
+    queued, actions = random.choice((0, 0, 0.5)), []
+    runs = [{"generations": [["generation", "g", {}, tree(0), tree(2)]]}]
+    if random.random() < 0.2:
+        runs[0]["generations"].append(["generation", "g", {}, tree(2)])
+    story = {"runs": runs, "actions": actions}
+    if queued:
+        runs[0]["queue"] = "k"
+        runs.append(
+            {"generations": [["generation", "g", {}, tree(2)]], "queue": random.choice("kl")}
+        )
+        for queue in ("step_queue", "run_queue"):
+            story[queue] = {"concurrency": 1} | random.choice(({}, {"per_key": 1}))
+    for sequence in random.sample(SEQUENCES, 2):
+        for n, do in enumerate([*sequence.split(), "look"]):
+            action = {"do": do, "gap": random.choice((0, 0, 0.5, 3)), "who": random.randrange(2)}
+            action |= {
+                "fork": {"position": random.randrange(9)},
+                "start_again": {"policy": "retry_failed"},
+            }.get(do, {})
+            action |= {"again": True} if do == "resolve" and random.random() < 0.5 else {}
+            actions.append(action | ({} if n else {"held": True}))
+    return story
+
+
+def _add_faults(story, random, share):
+    faults = random.sample(FAULTS, random.randint(2, 6))
+    choices = random.sample(OPTIONS, random.randint(0, 4))
+    steps = [(tree[0], tree[2]) for tree in trees(story) if tree[0] in ("work", "book", "lease")]
+    for kind, options in [*steps]:
+        if kind == "book" and ("undo" in options or random.random() < 0.2):
+            steps.append(("undo", options.setdefault("undo", {})))
+    for kind, options in steps:
+        if "shares_key" in options or random.random() > share:
+            continue
+        options["script"] = random.choices(faults, k=random.randint(1, 4))
+        for each in choices:
+            options.update(each if random.random() < 0.5 else {})
+        if {"timeout", "deadline"} & {*options}:
+            options["takes"] = min(options.get("takes", 0), 1)
+        if kind in ("book", "undo"):
+            options.pop("best_effort", None)
+        if kind == "undo":
+            options.pop("part", None)
+        if kind != "book":
+            options["script"] = [each.replace("resent", "429") for each in options["script"]]
+
+
+def _let_rivals_lose(tree, *, may_lose=False):
+    """Make the steps and children in races ``best_effort`` unless they have a compensation, as the edition requires."""
+    kind, _, options, *parts = tree
+    if may_lose and kind in ("work", "lease", "callback", "call"):
+        options["best_effort"] = True
+    may_lose |= kind in ("race", "enough", "either")
+    for part in parts:
+        _let_rivals_lose(part, may_lose=may_lose and kind not in ("call", "start", "ask"))
+
+
+def _add_operator(story, random):
+    """Add verdicts, and interruptions of runs that have a held step. `reuse_id` must stay the last action."""
+    actions, kinds = story["actions"], ["resolve"] * 2 + random.sample(INTERRUPTIONS, 2)
+    for do in random.choices(kinds, k=random.randint(0, 6)):
+        action = {"do": do, "gap": random.choice((0, 0, 0, 0.5, 2)), "who": random.randrange(6)}
+        flags = ("patient", "again", "twice", "late", "signed") if do == "resolve" else ("held",)
+        action |= {each: True for each in flags if random.random() < 0.6}
+        actions.insert(random.randint(0, len(actions) - ("id_retention" in story)), action)
+
+
+def with_holds(story, random):
+    """Return a story in edition 2: this one, changed in place, or more often a small one."""
+    if is_small := random.random() < 0.7:
+        story = _small_story(random)
+    story["edition"] = 2
+    _add_faults(story, random, 0.8 if is_small else random.choice((0.2, 0.5)))
+    for run in story["runs"]:
+        for generation in run["generations"]:
+            _let_rivals_lose(generation)
+    if not is_small or random.random() < 0.3:
+        _add_operator(story, random)
+    return story

@@ -1,0 +1,55 @@
+"""A small story for each planted bug of edition 2, so that `make test` shows that the laws see them."""
+
+import pytest
+
+from tests.harness.runs.hold_bugs import BUGS
+from tests.harness.runs.player import play
+from tests.harness.sim.mutants import planted
+
+
+def story(script, *actions, kind="work", **options):
+    """Return a story of one step with these faults, and a sleep after its failure."""
+    step = [kind, f"{kind}1", {"script": script.split(), **options}]
+    tree = ["try", "try2", {}, step, ["nap", "nap3", {"s": 5}]]
+    runs = [{"generations": [["generation", "g", {}, tree]]}]
+    return {"edition": 2, "runs": runs, "actions": [{"gap": 1, **each} for each in actions]}
+
+
+STORIES = {
+    "ignore retry": story("bug", tries=2),
+    "ignore best_effort": story("lost", best_effort=True),
+    "ignore raises": story("no"),
+    "retry beyond the limit": story("busy", tries=1),
+    "hold an unsent request": story("busy"),
+    "hold for a busy service": story("429"),
+    "take no conflict for busy": story("lost 409", idempotent=True),
+    "ignore idempotent": story("500", idempotent=True),
+    "raise an undeclared error": story("bug"),
+    "trust a busy response": story("resent", kind="book", tries=1),
+    "end doubt by an unsent request": story("lost busy", tries=2),
+    "end doubt by a denial": story("lost 401", idempotent=True),
+    "end doubt by any other error": story("lost bug", idempotent=True),
+    "keep doubt after a named error": story("503 no", idempotent=True),
+    "raise a declared error in doubt": story("500", raises=["StatusError"]),
+    "repeat any step": story("lost"),
+    "list no step that is cancelled in doubt": story(
+        "lost limited", {"do": "cancel"}, idempotent=True
+    ),
+    "raise at a deadline in doubt": story("hang", deadline=2),
+    "apply a verdict to a later hold": story(
+        "bug bug", {"do": "resolve", "again": True, "late": True, "who": 1}
+    ),
+    "keep the record of a step that has ended": story("bug", {"do": "look"}, deadline=0.5),
+    "mark no run": story("bug", {"do": "look"}),
+}
+
+
+@pytest.mark.parametrize(
+    ("law", "mutant"), [pytest.param(law, mutant, id=mutant.name) for law, _, mutant in BUGS]
+)
+def test_a_story_breaks_its_law_only_with_the_bug(law, mutant):
+    """Without the bug, it keeps all laws."""
+    small = STORIES[mutant.name.removeprefix("hold: ")]
+    assert play(small).violations == []
+    with planted(mutant):
+        assert law in play(small).laws
