@@ -33,6 +33,7 @@ HELD, IN_DOUBT = "held", "in_doubt"
 
 _OPEN: Final = b"H/"
 _ENDED: Final = b"D/"
+_LAST_RESOLVED: Final = b"L"
 
 
 class Hold(NamedTuple):
@@ -83,14 +84,22 @@ def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
     txn.delete(_ended_key(run, run.keys, _subject(event.path)))
     name, _, details, *_ = event.error
     in_doubt = isinstance(details, dict) and details.get("outcome") == AttemptOutcome.UNKNOWN
-    _put(txn, run, Hold(event.path, run.keys, event.held, str(name), now, in_doubt, event.once))
+    # A verdict names its hold by this time, so the step's next hold needs a later one, even if the clock stands still.
+    since = max(now, _last_resolved(txn, run) + 1)
+    _put(txn, run, Hold(event.path, run.keys, event.held, str(name), since, in_doubt, event.once))
     return summarized(txn, run)
 
 
 def remove(txn: Transaction, run: Run, hold: Hold) -> Run:
     """Remove a record."""
     txn.delete(_key(run, hold))
+    if hold.since > _last_resolved(txn, run):
+        txn.put(keyspace.run_prefix(run.id) + _LAST_RESOLVED, keyspace.u64(hold.since))
     return summarized(txn, run)
+
+
+def _last_resolved(reader: Reader, run: Run) -> int:
+    return keyspace.number_of(reader.get(keyspace.run_prefix(run.id) + _LAST_RESOLVED))
 
 
 def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded) -> Run:

@@ -8,6 +8,7 @@ from raftoral.replay import history as h
 
 ASK_ID = "ask-"
 CLOSED = "its parent ended, or waits for it no longer"
+PAST_WORK = "a retry never goes back past work"
 QUEUED = "it waits in queue "
 STALLED = "it has stalled: "
 WITHHELD = "the reason is not stored, since the run is encrypted"

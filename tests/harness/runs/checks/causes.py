@@ -6,7 +6,7 @@ from collections import Counter
 
 from raftoral.replay import history as h
 from tests.harness.runs.checks.retries import retried
-from tests.harness.runs.reading import is_unstarted
+from tests.harness.runs.reading import PAST_WORK, is_unstarted
 
 
 def _causes(history):
@@ -65,6 +65,11 @@ def failed_children_are_retried(record):
                 for end in each.of(h.RunEnded)
             )
             is_due = request.path in _causes(new) and (was_closed or request.path in _causes(old))
+            is_refused = any(
+                each.path == request.path and not each.ok and PAST_WORK in each.value[1]
+                for each in new.of(h.ChildEnded)
+            )
+            is_due |= is_refused
             retries[child] += is_due
             if not is_due or len(ends) > retries[child]:
                 record.tally.judges()
@@ -75,6 +80,7 @@ def failed_children_are_retried(record):
                     for each in new.of(h.ChildEnded)
                     if not each.ok
                 ),
+                cause_past_work=is_refused and request.path in _causes(old),
                 never_started=child in record.views and is_unstarted(record.views[child]),
                 stopped=record.accepted(child, "cancel", "terminate")
                 or record.is_cancelled_by_run(child),

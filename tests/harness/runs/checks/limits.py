@@ -8,6 +8,7 @@ from itertools import combinations, pairwise
 from typing import NamedTuple
 
 from raftoral.replay import history as h
+from tests.harness.runs.checks.steps import is_cancellation
 from tests.harness.runs.reading import FAILURE_EVENTS_MAX, QUEUED, subject_of
 from tests.harness.runs.record import NEVER, is_scheduled, is_within
 from tests.harness.runs.services import RETRY_AFTER_S, LimitedError
@@ -150,7 +151,7 @@ def long_histories_are_reported(record):
 
 def retry_delays_hold(record):
     """The attempt after an error that states a retry delay starts no earlier, if that error was recorded."""
-    recorded = defaultdict(list)
+    recorded, cancelled = defaultdict(list), defaultdict(list)
     for run, histories in record.histories.items():
         for at, event in (each for history in histories for each in history.timed()):
             if (
@@ -159,13 +160,21 @@ def retry_delays_hold(record):
                 and not event.held
             ):
                 recorded[run, event.path, event.attempt].append(at)
+            elif is_cancellation(event):
+                cancelled[run, event.path].append(at)
     for calls in _steps(record):
         for one, other in pairwise(calls):
             ended, times = one.ended or NEVER, recorded[one.run, one.path, one.attempt]
             is_retry = other.attempt > one.attempt and any(
                 one.started <= at <= other.started for at in times
             )
-            is_judged = is_retry and record.tally.judges()
+            is_judged = is_retry and record.tally.judges(
+                # The delay belongs to the step, and not to a saga that asks for its outcome.
+                step_cancelled=any(
+                    one.started <= at <= other.started + record.slack_ms
+                    for at in cancelled[one.run, one.path]
+                )
+            )
             if is_judged and other.started + record.slack_ms < ended + RETRY_AFTER_S * 1000:
                 yield "limits/a retry delay is not kept", f"{one.key} {other.started - ended}"
 
