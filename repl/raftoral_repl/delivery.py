@@ -138,7 +138,7 @@ def restore_mailboxes(top: ForkRun) -> None:
     for sequence, request, sender in sent:
         target = sender.find(request.target)
         is_open = request.path in sender.mail.requests and not sender.has_ended
-        is_kept = request.verb == "signal" or (request.verb == "update" and is_open)
+        is_kept = is_open or request.verb == "signal"
         if is_kept and target is not None and receiver_of(request, target) is None:
             post(sender, request, target, sequence)
 

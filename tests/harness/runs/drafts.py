@@ -111,8 +111,12 @@ fn even(n: int) -> int { require n % 2 == 0 else "odd" return n }
     """
 from raftoral import (
     CallWorkflow, Compute, ContinueAsNew, Log, Race, ReceiveSignal, RunRef, Saga, Sleep,
-    StartWorkflow, ThisRun, Update, WorkflowFailed, workflow,
+    StartWorkflow, ThisRun, Update, WorkflowFailed, activity, workflow,
 )
+
+@activity("job.work")
+def work(n=0):
+    return n
 
 def even(n):
     if n % 2:
