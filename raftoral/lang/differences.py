@@ -1,6 +1,7 @@
 """Compares the interfaces of two workflow versions: inputs, result, messages, callbacks, queries and their types.
 
-A change is breaking if something that a caller could do with the old version no longer works.
+A change is breaking if something that a caller could do with the old version no longer works: what it could
+send is refused, or what it could read is gone. A type that no caller reaches may change freely.
 
 A `Unit` is a compiled workflow. Its tables are lists of rows: ``[name, fields]`` for signals and records, ``[name,
 fields, result type]`` for updates, ``[name, type, ...]`` for queries and ``[name, cases]`` for enums.
@@ -8,13 +9,12 @@ fields, result type]`` for updates, ``[name, type, ...]`` for queries and ``[nam
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.lang.boundary import show
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from raftoral.lang.ir import Node, Unit
 
 
@@ -27,51 +27,139 @@ class Difference(NamedTuple):
 
 def differences(old: Unit, new: Unit) -> list[Difference]:
     """Return the interface changes from ``old`` to ``new``, breaking changes first."""
-    changes = [*_compare_fields("input", old.inputs, new.inputs)]
-    if old.output != new.output:
-        text = f"the result changed from {show(old.output)} to {show(new.output)}"
-        changes.append(Difference(text, breaks=True))
-    for noun, before, after in (
-        ("signal", old.signals, new.signals),
-        ("update", old.updates, new.updates),
-    ):
-        old_rows, new_rows = _by_name(before), _by_name(after)
-        changes += _compare_names(noun, old_rows, new_rows)
-        for name in old_rows.keys() & new_rows.keys():
-            changes += _compare_fields(f"{noun} {name}", old_rows[name][1], new_rows[name][1])
-            if noun == "update" and old_rows[name][2:] != new_rows[name][2:]:
-                changes.append(
-                    Difference(f"{noun} {name} has a different result type", breaks=True)
-                )
-    old_queries, new_queries = _by_name(old.queries), _by_name(new.queries)
-    changes += _compare_names("query", old_queries, new_queries)
-    changes += [
-        Difference(
-            f"query {name} changed from {show(old_queries[name][1])} to {show(new_queries[name][1])}",
-            True,
-        )
-        for name in old_queries.keys() & new_queries.keys()
-        if old_queries[name][1] != new_queries[name][1]
+    changes = [
+        Difference(text, level == _Level.REFUSED) for text, level in _compare(old, new).items()
     ]
-    changes += [
-        Difference(f"error {name} is new", breaks=False)
-        for name in new.raises
-        if name not in old.raises
-    ]
-    callbacks, new_callbacks = _callback_types(old), _callback_types(new)
-    changes += [
-        Difference(f"callback {name} changed from {kinds} to {new_callbacks[name]}", breaks=True)
-        for name, kinds in callbacks.items()
-        if new_callbacks.get(name, kinds) != kinds
-    ]
-    records, new_rows = _by_name(old.records), _by_name(new.records)
-    for name in records.keys() & new_rows.keys():
-        changes += _compare_fields(f"record {name}", records[name][1], new_rows[name][1])
-    enums, new_rows = _by_name(old.enums), _by_name(new.enums)
-    for name in enums.keys() & new_rows.keys():
-        cases, cases_now = _by_name(enums[name][1]), _by_name(new_rows[name][1])
-        changes += _compare_names(f"case of {name}", cases, cases_now)
     return sorted(changes, key=lambda difference: (not difference.breaks, difference.text))
+
+
+def unrefused_breaks(old: Unit, new: Unit) -> list[str]:
+    """Return the changes that can break a caller, but which earlier releases have deployed without a refusal."""
+    return sorted(text for text, level in _compare(old, new).items() if level == _Level.WARNED)
+
+
+class _Level(IntEnum):
+    SAFE = 0
+    WARNED = 1
+    REFUSED = 2
+
+
+def _compare(old: Unit, new: Unit) -> dict[str, _Level]:
+    sent, read = _Comparison(old, new, is_sent=True), _Comparison(old, new, is_sent=False)
+    sent.fields("input", old.inputs, new.inputs)
+    read.type("the result", old.output, new.output)
+    for before, after in sent.names("signal", old.signals, new.signals):
+        sent.fields(f"signal {before[0]}", before[1], after[1])
+    for before, after in sent.names("update", old.updates, new.updates):
+        sent.fields(f"update {before[0]}", before[1], after[1])
+        fits = read.fits(before[2], after[2])
+        if before[2] != after[2]:
+            read.add(f"update {before[0]} has a different result type", breaks=not fits)
+    for before, after in sent.names("query", old.queries, new.queries):
+        read.type(f"query {before[0]}", before[1], after[1])
+    errors, new_errors = dict(old.errors), dict(new.errors)
+    for name in new.raises:
+        if name not in old.raises:
+            read.add(f"error {name} is new", breaks=False)
+        elif name in errors and name in new_errors:
+            read.fields(f"error {name}", errors[name], new_errors[name], _Level.WARNED)
+    callbacks, new_callbacks = _callback_types(old), _callback_types(new)
+    for name in callbacks.keys() & new_callbacks.keys():
+        kinds, now = callbacks[name], new_callbacks[name]
+        for text, kind in kinds.items():
+            for other in [now[text]] if now.keys() == kinds.keys() else now.values():
+                sent.type(f"callback {name}", kind, other)
+    changes = [*sent.finish().items(), *read.finish().items()]
+    return dict(sorted(changes, key=lambda change: change[1]))
+
+
+class _Comparison:
+    """Compares the types that callers send (``is_sent``), or else those that they read."""
+
+    def __init__(self, old: Unit, new: Unit, *, is_sent: bool) -> None:
+        self._old, self._new = (dict([*unit.records, *unit.enums]) for unit in (old, new))
+        self._is_sent = is_sent
+        self._changes: dict[str, _Level] = {}
+        self._reached: list[tuple[str, str, str]] = []
+        """The kind, the old name and the new name of each record and enum that callers reach."""
+
+    def add(self, text: str, *, breaks: bool, level: _Level = _Level.REFUSED) -> None:
+        level = level if breaks else _Level.SAFE
+        self._changes[text] = max(level, self._changes.get(text, level))
+
+    def names(self, noun: str, old: Node, new: Node) -> list[tuple[Node, Node]]:
+        """Compare the names in two tables, and return the pairs of rows with the same name."""
+        before, after = _by_name(old), _by_name(new)
+        for name in after.keys() - before.keys():
+            self.add(f"{noun} {name} is new", breaks=False)
+        for name in before.keys() - after.keys():
+            self.add(f"{noun} {name} was removed", breaks=self._is_sent)
+        return [(row, after[name]) for name, row in before.items() if name in after]
+
+    def fields(self, owner: str, old: Node, new: Node, level: _Level = _Level.REFUSED) -> None:
+        """Compare two lists of ``[name, type, default]``."""
+        before, after = _by_name(old), _by_name(new)
+        for name, row in after.items():
+            is_required = self._is_sent and _is_required(row)
+            if name not in before:
+                text = f"{owner}: {name} ({show(row[1])}) is new" + " and required" * _is_required(
+                    row
+                )
+                self.add(text, breaks=is_required, level=level)
+                continue
+            self.type(f"{owner}: {name}", before[name][1], row[1], level)
+            if is_required and not _is_required(before[name]):
+                now = _Level.WARNED if before[name][1] == row[1] else level
+                self.add(f"{owner}: {name} is now required", breaks=True, level=now)
+        for name in before.keys() - after.keys():
+            self.add(f"{owner}: {name} was removed", breaks=True, level=level)
+
+    def type(self, subject: str, old: Node, new: Node, level: _Level = _Level.REFUSED) -> None:
+        # What is only a warning here must not become a refusal inside a type with another name.
+        fits = (old == new or level == _Level.REFUSED or not _is_named(new)) and self.fits(old, new)
+        if old != new:
+            self.add(
+                f"{subject} changed from {show(old)} to {show(new)}", breaks=not fits, level=level
+            )
+
+    def fits(self, old: Node, new: Node) -> bool:
+        """Return whether a change of type is safe, apart from its records and enums, which `finish` compares."""
+        given, wanted = (old, new) if self._is_sent else (new, old)
+        if old[0] == new[0] and old[0] in ("record", "enum"):
+            if (pair := (old[0], old[1], new[1])) not in self._reached:
+                self._reached.append(pair)
+            return True
+        if old[0] == new[0] and old[0] in ("list", "map", "optional"):
+            return self.fits(old[1], new[1])
+        if wanted[0] == "optional":
+            return self.fits(old, new[1]) if self._is_sent else self.fits(old[1], new)
+        if given[0] == "money" and wanted == ["money", None]:
+            return True
+        return bool(old == new) or (self._is_sent and new == ["json"])
+
+    def finish(self) -> dict[str, _Level]:
+        """Compare the records and enums that were reached, and return all changes."""
+        for kind, name, new_name in self._reached:  # The list grows meanwhile.
+            old, new = self._old[name], self._new[new_name]
+            if kind == "record":
+                self.fields(f"record {name}", old, new)
+                continue
+            level = _Level.WARNED if name == new_name else _Level.REFUSED
+            for (case, before), (_, after) in self.names(f"case of {name}", old, new):
+                self.fields(f"case of {name} {case}", before, after, level)
+        return self._changes
+
+
+def _is_required(field: Node) -> bool:
+    return not field[2] and field[1][0] != "optional"
+
+
+def _is_named(kind: Node) -> bool:
+    return (
+        _is_named(kind[1])
+        if kind[0] in ("list", "map", "optional")
+        else kind[0] in ("record", "enum")
+    )
 
 
 def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
@@ -101,46 +189,20 @@ def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
     return names
 
 
-def _callback_types(unit: Unit) -> dict[str, str]:
-    """Return the result type of each callback as text. Several blocks can declare one name."""
-    kinds: dict[str, set[str]] = {}
+def _callback_types(unit: Unit) -> dict[str, dict[str, Node]]:
+    """Return the result types of each callback, by their text. Several blocks can declare one name."""
+    kinds: dict[str, dict[str, Node]] = {}
     todo = [unit.body]
     while todo:
         match todo.pop():
             case ["callback", int(), str(name), list(kind), _, _]:
-                kinds.setdefault(name, set()).add(show(kind))
+                kinds.setdefault(name, {})[show(kind)] = kind
             case list(parts) if parts[:1] != ["const"]:
                 todo += parts
             case _:
                 pass
-    return {name: " or ".join(sorted(each)) for name, each in kinds.items()}
+    return kinds
 
 
 def _by_name(rows: Node) -> dict[str, Node]:
     return {row[0]: row for row in rows}
-
-
-def _compare_names(noun: str, old: dict[str, Node], new: dict[str, Node]) -> Iterator[Difference]:
-    yield from (
-        Difference(f"{noun} {name} is new", breaks=False) for name in new.keys() - old.keys()
-    )
-    yield from (
-        Difference(f"{noun} {name} was removed", breaks=True) for name in old.keys() - new.keys()
-    )
-
-
-def _compare_fields(owner: str, old: Node, new: Node) -> Iterator[Difference]:
-    """Yield the differences between two lists of ``[name, type, default]``."""
-    old_rows, new_rows = _by_name(old), _by_name(new)
-    for name, (_, kind, default) in new_rows.items():
-        if name not in old_rows:
-            is_required = not default and kind[0] != "optional"
-            text = f"{owner}: {name} ({show(kind)}) is new"
-            yield Difference(text + (" and required" if is_required else ""), is_required)
-        elif old_rows[name][1] != kind:
-            yield Difference(
-                f"{owner}: {name} changed from {show(old_rows[name][1])} to {show(kind)}",
-                breaks=True,
-            )
-    for name in old_rows.keys() - new_rows.keys():
-        yield Difference(f"{owner}: {name} was removed", breaks=True)
