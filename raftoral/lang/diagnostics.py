@@ -21,6 +21,10 @@ Severity: TypeAlias = Literal["error", "warning"]
 
 _UNUSED_NAME_CODES: Final = frozenset({"RWF0501", "RWF0502", "RWF0506"})
 
+_OPPOSITES: Final = re.compile(
+    r"(?<![a-z])(?:(?:un|de|dis|en|in|ex|im)(?=[a-z]{4})|min|max|not_?|up|down)"
+)
+
 DIAGNOSTICS_MAX: Final = 50
 """The most errors, and the most warnings, that are kept for one source."""
 
@@ -171,6 +175,16 @@ class Diagnostics:
         """Add a warning. Warnings do not prevent compilation."""
         self.add(Diagnostic(code, message, span, label, (), help, (), "warning", fixes))
 
+    def explain_optional(self, cause: Label, end: int) -> None:
+        """Add a label to the first error about an optional type between that label and the offset ``end``."""
+        for key, each in self._by_location.items():
+            is_optional = each.code == "RWF0211" or (
+                each.code.startswith("RWF021") and "?" in each.message
+            )
+            if is_optional and cause.span.start < each.span.start <= end:
+                self._by_location[key] = copy_with(each, labels=(*each.labels, cause))
+                return
+
     def __len__(self) -> int:
         """Return the number of diagnostics so far."""
         return len(self._by_location)
@@ -201,7 +215,7 @@ class Diagnostics:
 
 def closest_match(word: str, known: Iterable[str]) -> str | None:
     """Return the name in ``known`` that ``word`` is most likely a misspelling of, or None."""
-    pool = sorted({k for k in known if k != word})
+    pool = sorted({k for k in known if k != word and not _are_opposites(k, word)})
     folded = word.lower()
     for name in pool:
         if name.lower() == folded:
@@ -213,6 +227,13 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
     similar = get_close_matches(word[:80], candidates, 5, 0.5)
     best = max(similar, key=lambda name: similarity(word, name), default="")
     return best if similarity(word, best) >= 0.7 else None
+
+
+def _are_opposites(word: str, other: str) -> bool:
+    """Return whether two names differ only in a part that reverses their meaning."""
+    return word.lower() != other.lower() and _OPPOSITES.sub("", word.lower()) == _OPPOSITES.sub(
+        "", other.lower()
+    )
 
 
 def similarity(word: str, other: str) -> float:

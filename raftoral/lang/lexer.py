@@ -9,13 +9,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from pygments import token as t
-from pygments.lexer import RegexLexer, include, words
+from pygments.lexer import RegexLexer, bygroups, include, words
 from pygments.lexers import get_lexer_by_name
 
 from raftoral.lang.words import (
+    CAPITALIZED_FIELD,
     CLAUSES,
     CONSTANTS,
     CONTEXTUAL_EFFECTS,
+    CONTEXTUAL_TESTING,
     CONTROL,
     DEFINITIONS,
     EFFECTS,
@@ -64,6 +66,13 @@ class RwfLexer(RegexLexer):
             (r"[a-z_]\w*" + _NAMED, t.Name.Variable),
             (r"(?:min|max)(?=\()", t.Name.Function),
             (CONTEXTUAL_EFFECTS, t.Keyword.Reserved),
+            (
+                CONTEXTUAL_TESTING,
+                bygroups(
+                    t.Keyword.Namespace, t.Whitespace, t.Name, t.Whitespace, t.Keyword.Namespace
+                ),
+            ),
+            (CAPITALIZED_FIELD, t.Name.Variable),
             (_words(EFFECTS), t.Keyword.Reserved),
             (_words(CONTROL), t.Keyword),
             (_words(CLAUSES), t.Keyword.Pseudo),

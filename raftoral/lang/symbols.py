@@ -7,14 +7,15 @@ kind of node usually needs no change here.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from raftoral.lang import ast
+from raftoral.lang.imports import path_of
 from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from raftoral.lang.definitions import Mention
 
@@ -32,6 +33,9 @@ _DEFINED: Final[dict[type, Kind]] = {
 _MEMBERS: Final[dict[type, Kind]] = {ast.Param: "field", ast.Variant: "case", ast.Branch: "branch"}
 """Members, which are named after a dot or before a colon and are never in scope by themselves."""
 
+_MENTIONED: Final = ("field", "case", "branch", "signal", "update", "callback", "input")
+"""The kinds of symbol whose uses the checker reports."""
+
 # The kinds of definition that a capitalized name can refer to.
 _TYPES: Final = ("record", "enum", "error", "constant")
 
@@ -41,6 +45,7 @@ class Symbol:
     """A named entity: the span of its name, the node that declares it, and its uses.
 
     The first of ``uses`` is the declaration. ``scope`` is where the name is visible; None means the whole file.
+    With a ``path``, it is declared in that imported file: ``span`` lies there, and ``uses`` lacks the declaration.
     """
 
     kind: Kind
@@ -49,13 +54,44 @@ class Symbol:
     node: Any
     scope: Span | None = None
     uses: list[Span] = field(default_factory=list)
+    path: str = ""
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether a file that imports the declaration can refer to it."""
+        return self.kind in _MENTIONED or (self.scope is None and self.kind != "file")
 
 
 class Index:
     """The symbols of a file."""
 
-    def __init__(self, file: ast.File, mentions: Iterable[Mention] = ()) -> None:
-        """Index a file. ``mentions`` come from the checker, because resolving a field requires types."""
+    def __init__(
+        self,
+        file: ast.File,
+        mentions: Iterable[Mention] = (),
+        trees: Mapping[str, ast.File] | None = None,
+    ) -> None:
+        """Index a file. ``mentions`` come from the checker, because resolving a field requires types.
+
+        ``trees`` holds the imported files that the checker has read, by path.
+        """
+        self.imported = [
+            replace(symbol, uses=[], path=path)
+            for path, tree in (trees or {}).items()
+            for symbol in Index(tree).symbols
+            if symbol.is_exported
+        ]
+        """The symbols of the imported files, with their uses in this one."""
+        aliases = [
+            (i.name.text, path_of("", i.path)) for i in file.items if isinstance(i, ast.Import)
+        ]
+        self.qualified = {
+            (symbol.kind, f"{alias}.{symbol.name}"): symbol
+            for alias, path in aliases
+            for symbol in self.imported
+            if symbol.path == path and symbol.scope is None
+        }
+        """The imported definitions, by their kind and their name in this file."""
         self.symbols: list[Symbol] = []
         self._globals: dict[tuple[Kind, str], Symbol] = {}
         self._blocks: list[dict[str, Symbol]] = []
@@ -75,8 +111,8 @@ class Index:
         # Key by node identity, because another file may have the same name at the same offset.
         declared = {
             id(symbol.node.name): symbol
-            for symbol in self.symbols
-            if symbol.kind in ("field", "case", "branch", "signal", "update")
+            for symbol in (*self.symbols, *self.imported)
+            if symbol.kind in _MENTIONED
         }
         for mention in mentions:
             target = getattr(mention.among.get(mention.name.text), "name", None)
@@ -85,13 +121,14 @@ class Index:
 
     def at(self, offset: int) -> Symbol | None:
         """Return the symbol at an offset, or None."""
+        symbols = [*self.symbols, *self.imported]
         candidates = [
             (use.end - use.start, use != symbol.span, number)
-            for number, symbol in enumerate(self.symbols)
+            for number, symbol in enumerate(symbols)
             for use in symbol.uses
             if use.start <= offset <= use.end
         ]
-        return self.symbols[min(candidates)[2]] if candidates else None
+        return symbols[min(candidates)[2]] if candidates else None
 
     def rename_edits(self, symbol: Symbol, name: str) -> dict[Span, str]:
         """Return the replacement text for each span that must change to rename a symbol.
@@ -162,12 +199,19 @@ class Index:
         imported = self._globals.get(("file", alias))
         if dot and imported is not None:
             imported.uses.append(Span(span.start, span.start + len(alias)))
+            for kind in kinds:
+                if symbol := self.qualified.get((kind, name)):
+                    symbol.uses.append(Span(span.end - len(symbol.name), span.end))
+                    return
+
+    def _has(self, kind: Kind, name: str) -> bool:
+        return (kind, name) in self._globals or (kind, name) in self.qualified
 
     def _refer_mocked(self, name: str, span: Span) -> None:
         """Record what a test mocks or counts: an activity, a workflow, or the workflow of ``workflow.message``."""
         workflow = name.rpartition(".")[0]
-        is_defined = ("activity", name) in self._globals or ("workflow", name) in self._globals
-        if not is_defined and ("workflow", workflow) in self._globals:
+        is_defined = self._has("activity", name) or self._has("workflow", name)
+        if not is_defined and self._has("workflow", workflow):
             self._refer(workflow, Span(span.start, span.start + len(workflow)), "workflow")
         else:
             self._refer(name, span, "activity", "workflow")
@@ -258,6 +302,10 @@ class Index:
             case ast.Name(span, name):
                 if not self._use(name, span):
                     self._refer(name, span, "function", "file")
+            case ast.Member(span, ast.Name(_, alias), member) if self._has(
+                "file", alias
+            ) and not any(alias in block for block in self._blocks):
+                self._refer(f"{alias}.{member.text}", span, "function", *_TYPES)
             case ast.TypeName(span, name):
                 self._refer(name, span, *_TYPES)
             case ast.TypeRef(span, name, arguments):
@@ -293,7 +341,7 @@ class Index:
         here = scope or Span(0, 0)
         match node:
             case ast.ShapePattern(_, name_, fields):
-                self._refer(name_.text.split(".")[0], _head(name_), *_TYPES)
+                self._refer(*_type_part(name_), *_TYPES)
                 for field_pattern in fields or ():
                     # `Done(output)`: both a field and a binding
                     if field_pattern.pattern.span == field_pattern.name.span:
@@ -417,6 +465,8 @@ class Index:
             case ast.Mock(_, name_, answer_) | ast.MockTakes(_, name_, answer_):
                 self._refer_mocked(name_.text, name_.span)
                 self._walk((node.args, answer_))
+            case ast.MockReal(_, name_):
+                self._refer(name_.text, name_.span, "workflow")
             case ast.TestDef(_, _, name_, _, steps):
                 self._refer(name_.text, name_.span, "workflow")
                 self._blocks.append(self._test_scope(name_.text))
@@ -434,10 +484,10 @@ class Index:
                 self._arguments("workflow", child.workflow.text, child.args)
                 self._walk((parts, getattr(node, "response", None)))
             case ast.SendSignal(_, _, name_, args):
-                self._use(name_.text, name_.span)
+                self._use_message(name_)
                 self._walk((args, node.response))
             case ast.CompleteCallback(_, name_, answer_):
-                self._use(name_.text, name_.span)
+                self._use_message(name_)
                 self._walk(answer_)
             case ast.ExpectFailure(_, name_, args):
                 self._refer(name_.text, name_.span, "error")
@@ -445,6 +495,13 @@ class Index:
             case _:
                 return False
         return True
+
+    def _use_message(self, name: ast.Ident) -> None:
+        """Record what a test's event names: a message of the tested workflow, or the child that gets one."""
+        if child := name.text.rpartition(".")[0]:
+            self._refer(child, Span(name.span.start, name.span.start + len(child)), "workflow")
+        else:
+            self._use(name.text, name.span)
 
     def _test_scope(self, workflow: str) -> dict[str, Symbol]:
         """Return the symbols that a workflow's tests can use: checkpoints, signals, updates, callbacks, queries."""
@@ -481,9 +538,10 @@ def _dotted(node: ast.Expr) -> str:
             return ""
 
 
-def _head(name: ast.Ident) -> Span:
-    """Return the span of a dotted name's first part."""
-    return Span(name.span.start, name.span.start + len(name.text.split(".")[0]))
+def _type_part(name: ast.Ident) -> tuple[str, Span]:
+    """Return the name of a pattern without its case, and the span of that part."""
+    text = ".".join(name.text.split(".")[: 1 if name.text[0].isupper() else 2])
+    return text, Span(name.span.start, name.span.start + len(text))
 
 
 def outline(file: ast.File) -> Iterator[tuple[Kind, str, Span, Span]]:

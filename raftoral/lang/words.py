@@ -19,6 +19,12 @@ CONTEXTUAL_EFFECTS: Final = (
 )
 """Matches `send` and `answer` where they start a statement."""
 
+CONTEXTUAL_TESTING: Final = r"\b(mock)([ \t]+)([\w.]+)([ \t]+)(real)\b"
+"""Matches the line in which `real` is a keyword."""
+
+CAPITALIZED_FIELD: Final = r"(?<!const )(?<!\[)\b[A-Z]\w*(?=:)"
+"""Matches a capitalized name that is a field or a key, and no type."""
+
 CONTROL: Final = (
     "branch", "break", "case", "catch", "collect", "continue", "else", "fail", "finally", "for",
     "give", "if", "match", "require", "return", "then", "try", "while",

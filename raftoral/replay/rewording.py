@@ -47,7 +47,12 @@ _WORDING: Final = {
     "HistoryTooLong": {
         rf"(the history has [^;]*); {re.escape(EARLIER_TOO_LONG_ADVICE)}": rf"\1; {TOO_LONG_ADVICE}"
     },
-    "BadKey": {r"two turns have the key": "two iterations have the key"},
+    "BadKey": {
+        r"two turns have the key": "two iterations have the key",
+        rf"a key has 1 to {_NUMBER} printable characters, no `/` and no `\]`": (
+            r"the key of an iteration needs 1 to \1 printable characters without `/` or `]`; write `by hash(...)`"
+        ),
+    },
     "TooLarge": {
         rf"{_NUMBER} turns at once; {_NUMBER} are possible": (
             r"\1 concurrent iterations exceed the maximum of \2"

@@ -6,9 +6,11 @@ import json
 from typing import Any, Final
 
 from raftoral.lang.words import (
+    CAPITALIZED_FIELD,
     CLAUSES,
     CONSTANTS,
     CONTEXTUAL_EFFECTS,
+    CONTEXTUAL_TESTING,
     CONTROL,
     DEFINITIONS,
     EFFECTS,
@@ -66,6 +68,11 @@ def grammar() -> str:
         _match("entity.name.function", r"\b(?:min|max)(?=\()"),
         # What writes events has a scope of its own, so that a theme can let it stand out.
         _match("keyword.control.effect", CONTEXTUAL_EFFECTS),
+        {
+            "match": CONTEXTUAL_TESTING,
+            "captures": {group: {"name": "keyword.other.test.rwf"} for group in "15"},
+        },
+        _match("variable.other.member", CAPITALIZED_FIELD),
         _words("keyword.control.effect", EFFECTS),
         _words("keyword.control", CONTROL),
         _words("storage.modifier", CLAUSES),

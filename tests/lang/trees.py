@@ -489,6 +489,7 @@ class Maker:
                 ast.Given(HERE, self.args()),
                 ast.Mock(HERE, self.dotted(), answer, self.maybe(lambda: 2)),
                 ast.MockTakes(HERE, self.dotted(), self.expr()),
+                ast.MockReal(HERE, self.dotted()),
                 ast.At(HERE, self.expr(), event),
                 ast.Expect(HERE, self.expr()),
                 ast.ExpectFailure(HERE, self.tname()),
@@ -797,6 +798,7 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.Mock: lambda n: (
         f"mock {n.name.text} {write(n.answer)}" + ("" if n.times is None else f" times {n.times}")
     ),
+    ast.MockReal: lambda n: f"mock {n.name.text} real",
     ast.MockTakes: lambda n: f"mock {n.name.text} takes {write(n.value)}",
     ast.SendSignal: _send,
     ast.CompleteCallback: lambda n: f"callback {_to(n)}{n.name.text} {write(n.answer)}",

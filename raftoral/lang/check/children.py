@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.lang.check import certain
+from raftoral.lang.check import certain, steps
 from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.steps import check_limit
 from raftoral.lang.diagnostics import did_you_mean
@@ -43,7 +43,8 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
         if not is_assignable(STRING if node.detached else callee.result, kind):
             shown = "the id of the child, a string" if node.detached else show(callee.result)
             message = f"`{'start' if node.detached else 'call'}` returns {shown}, not {show(kind)}"
-            checker.error("RWF0210", message, node.type.span)
+            label = "" if node.detached else steps.decode_advice(callee.result, kind)
+            checker.error("RWF0210", message, node.type.span, label)
     timeout = (
         None
         if node.timeout is None

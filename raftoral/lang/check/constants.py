@@ -102,10 +102,11 @@ def evaluate(
             f"{subject} is evaluated at compile time, so it cannot call a `fn`",
             node.span,
         )
+    tables = _decoded_types(inner) if not local.has_errors else ([], [])
     value: Value = None
     if not local.has_errors and not inner.saw_invalid:
         try:
-            value = _value_of(ir, len(inner.scope.variables))
+            value = _value_of(ir, inner, tables)
             if count_elements(value) > PARTS_MAX:
                 message = f"{subject} has more than {PARTS_MAX:,} elements"
                 inner.error("RWF0218", message, node.span, f"this {show(kind)} is too large")
@@ -119,13 +120,25 @@ def evaluate(
     return UNKNOWN if failed else kind, value
 
 
-def _value_of(ir: Node, slots: int) -> Value:
-    """Evaluate the IR of a constant expression that needs a frame of ``slots`` variables."""
+def _decoded_types(checker: Expressions) -> tuple[Node, Node]:
+    """Return the records and enums that a constant expression decodes to."""
+    from raftoral.lang.check.type_tables import types_of  # It evaluates their defaults.
+
+    if not checker.decoded:
+        return [], []
+    if checker.definitions.diagnostics.has_errors:  # One of their fields may have no type.
+        checker.saw_invalid = True
+        return [], []
+    return types_of(checker, checker.decoded)
+
+
+def _value_of(ir: Node, checker: Expressions, tables: tuple[Node, Node]) -> Value:
+    """Evaluate the IR of a constant expression that ``checker`` has checked."""
     if ir[0] == "const":
         return decode_value(ir[1])
     from raftoral.lang.evaluate.expressions import constant_value  # lazy: literals do not need it
 
-    return constant_value(ir, slots)
+    return constant_value(ir, len(checker.scope.variables), *tables)
 
 
 def count_elements(value: Value) -> int:

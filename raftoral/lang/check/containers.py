@@ -66,7 +66,7 @@ def map_of(checker: Expressions, entries: Sequence[ast.Entry], wanted: Type | No
         result = _with_entry(checker, result, entry, ir)
         shared = common_type(kind, item_type)
         if shared is None:
-            help_ = "use a record for mixed types"
+            help_ = "for mixed types use a record, or declare it as json: `let name: json = {...}`"
             message = f"all values of a map must have the same type, but this is {show(item_type)}; {help_}"
             checker.error("RWF0213", message, entry.value.span, f"the others are {show(kind)}")
             shared = UNKNOWN

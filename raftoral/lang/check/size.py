@@ -276,5 +276,11 @@ def _constant_length(node: Node) -> int | None:
             return len(items)
         case ["do", "range", [["const", int(start)], ["const", int(end)]]]:
             return max(0, end - start)
+        case [
+            "do",
+            "range.step",
+            [["const", int(start)], ["const", int(end)], ["const", int(step)]],
+        ] if step:
+            return max(0, -((start - end) // step))
         case _:
             return None

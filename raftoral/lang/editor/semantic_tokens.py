@@ -82,8 +82,8 @@ def classify_tokens(text: str, index: Index | None) -> list[SemanticToken]:
 
 def _symbol_tokens(index: Index) -> Iterator[tuple[int, SemanticToken]]:
     """Yield the start offset and token of each declaration and use of a symbol."""
-    for symbol in index.symbols:
+    for symbol in (*index.symbols, *index.imported):
         kind, marks = _SYMBOLS[symbol.kind]
         for use in symbol.uses:
-            modifiers = ("declaration", *marks) if use == symbol.span else marks
+            modifiers = ("declaration", *marks) if use == symbol.span and not symbol.path else marks
             yield use.start, SemanticToken(use.start, use.end, kind, modifiers)

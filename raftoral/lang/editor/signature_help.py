@@ -111,6 +111,18 @@ def _callee_signatures(
         yield from _message_signatures(name, known)
         return
     assert known.index is not None
+    for (_, written), symbol in known.index.qualified.items():
+        if written in (name, name.rpartition(".")[0]):
+            yield from _signatures_of(name.partition(".")[2], version, known.home(symbol))
+            return
+    yield from _signatures_of(name, version, known)
+
+
+def _signatures_of(
+    name: str, version: str, known: Document
+) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
+    """Yield the signatures of the definitions with this name in one file."""
+    assert known.index is not None
     for symbol in known.index.symbols:
         node: Any = symbol.node
         match symbol.kind:
@@ -149,6 +161,7 @@ def _message_signatures(
 ) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
     """Yield the signature of each signal or update called ``name``."""
     assert known.index is not None
-    for symbol in known.index.symbols:
+    for symbol in (*known.index.symbols, *known.index.imported):
         if symbol.kind in ("signal", "update") and symbol.name == name:
-            yield known.signature(symbol), symbol.node.params, known.doc(symbol)
+            home = known.home(symbol)
+            yield home.signature(symbol), symbol.node.params, home.doc(symbol)

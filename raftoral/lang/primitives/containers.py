@@ -36,10 +36,12 @@ def _sum_by(add: Callable[[Any, Any], Any]) -> Callable[[list[Any], Any], Any]:
     return run
 
 
-def _range(start: int, end: int) -> list[int]:
-    if end - start > ITEMS_MAX:
+def _range(start: int, end: int, step: int = 1) -> list[int]:
+    if step == 0:
+        raise WorkflowFailed("OutOfRange", "the step of a range must not be 0")
+    if range(start, end, step)[ITEMS_MAX:]:
         raise WorkflowFailed("TooLarge", f"a range may have {ITEMS_MAX:,} numbers")
-    return list(range(start, end))
+    return list(range(start, end, step))
 
 
 def _at(items: list[Any], index: int) -> Any:
@@ -100,6 +102,7 @@ PRIMITIVES: Final[Table] = {
     "sum.money": (2, _sum_by(add_money)),
     "sum.duration": (2, _sum_by(add_duration)),
     "range": (2, _range),
+    "range.step": (3, _range),
     "count": (1, _count),
     "concat.list": (2, _concat_list),
     "keys": (1, _keys),

@@ -218,7 +218,7 @@ class UnexpectedToken:
                 SYNTAX, self._text, self.masked, line
             ):
                 if new is None and start <= self.at and end >= self._last.end:
-                    yield Guess("RWF0005", message, Span(start, end), help=help_)
+                    yield Guess("RWF0005", message, Span(start, end), help=help_, safe=safe)
                 elif new is not None and start <= self._span.end and new != self._text[start:end]:
                     span = minimal_edit(start, self._text[start:end], new).span
                     gap = _PLACEHOLDERS["INT" if "retry" in new else "NAME"]

@@ -143,6 +143,8 @@ _PATH: Final = r"(?<![\w.])([A-Za-z_][\w.]*)"
 _ARGS: Final = r"((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)"
 _BIND: Final = _S + r"(?:(?:let|var|const) +)?(\w+) *:?= *"
 _VALUE: Final = r"(?:(?<== )|(?<=return )|(?<=log )|(?<=give )|(?<=: )|(?<=\())(?<![=!<>]= )"
+_VALUE_END: Final = r"(?= *(?:[,)}]|$))"
+_INDEXED: Final = "index a map with square brackets"
 _TYPE: Final = r"([\w.]+(?:<[\w<>, ?]*>)?)"
 _FAILS: Final = "raise|throw|panic|abort"
 _CLAUSES: Final = (
@@ -161,6 +163,23 @@ _CHOICE: Final = "a conditional expression is written `if c then a else b`"
 _BRANCHES: Final = "`parallel { branch a { ... } branch b { ... } }`"
 
 SYNTAX: Final = (
+    Habit(
+        r"\bcatch\b[\w., ]*? +(?:if|when|where) +([^{]+?) *\{",
+        "a `catch` has no condition",
+        help=r"name the error `as e`, and start the block with `require \1 else e`",
+        safe=True,
+    ),
+    Habit(
+        r"([\w.]+)\?\.?\[([^][]*)\]",
+        "there is no `?[`",
+        help=r"write `first(\1 ?? [])` for a list's first item, or `(\1 ?? {})[key]` for a map; json needs no `?`",
+        safe=True,
+    ),
+    _advice(
+        r"^(?:workflow|activity|fn|signal|update) .*[(,] *([A-Z]\w*) *:",
+        "a parameter starts with a lowercase letter",
+        r"only a field of a record or an error may be named `\1`",
+    ),
     # Maps
     Habit(
         _S + r"(?:del|delete) +(\w+)\[(.+)\]" + _E,
@@ -263,9 +282,14 @@ SYNTAX: Final = (
         r"\1, ",
     ),
     Habit(
-        r"for *\(?(?:\w+ +)?(\w+) *:?= *0; *\1 *< *([^;]+);[^{]*",
+        r"for *\(?(?:\w+ +)?(\w+) *:?= *0; *\1 *< *([^;]+); *(?:\1\+\+|\+\+\1|\1 *\+= *1) *\)? *(?=\{|$)",
         "use `range` for a counting loop",
         r"for \1 in range(\2) ",
+    ),
+    Habit(
+        r"for *\(?(?:\w+ +)?(\w+) *:?= *(\w+); *\1 *< *([^;]+); *\1 *\+= *(\w+) *\)? *(?=\{|$)",
+        "use `range` for a counting loop",
+        r"for \1 in range(\2, \3, \4) ",
     ),
     Habit(r"for *\((?:\w+ +)?(\w+) +(?:of|in|:) +(.*)\)(?= *\{)", _LOOP, r"for \1 in \2"),
     Habit(r"for +(?:_, *)?([\w, ]+?) *:= *range\b", _LOOP, r"for \1 in"),
@@ -757,7 +781,6 @@ SYNTAX: Final = (
 _FUNCTIONS: Final = {
     "len": "length|size|count",
     "text": "str|string|String|toString|to_string|format_duration",
-    "whole": "int",
     "trim": "strip",
     "count": "count_if",
     "sort": "sorted",
@@ -811,9 +834,14 @@ MEANING: Final = (
         r"\.(?:items|entries)\(\)", "a loop with two variables iterates over keys and values", ""
     ),
     Habit(
-        r"\b(?i:coalesce|ifnull)\(([^,]+), *" + _ARGS + r"\)",
+        _VALUE + r"(?i:coalesce|ifnull)\(([^,]+), *" + _ARGS + r"\)" + _VALUE_END,
         "use `??` for a default value",
         r"\1 ?? \2",
+    ),
+    Habit(
+        r"\b(?i:coalesce|ifnull)\(([^,]+), *" + _ARGS + r"\)",
+        "use `??` for a default value",
+        r"(\1 ?? \2)",
     ),
     Habit(_BIND + r"(?=[\w.]+\()", _COMPUTE, r"compute \1 = "),
     Habit(_BIND + r"(?=[\w.]+\()", "this is a workflow; use `call`", r"call \1 = "),
@@ -839,11 +867,11 @@ MEANING: Final = (
         r"\1",
     ),
     Habit(r'\["(_+)"\]|\.get\("(_+)"\)', "access a record field with a dot", r".\1\2"),
+    Habit(r"\.get\(([^,()]*)\)", _INDEXED, r"[\1]"),
     Habit(
-        r"\.get\(([^,()]*)(?:, *([^()]*))?\)",
-        "index a map with square brackets",
-        lambda key, default: f"[{key}]{default and ' ?? '}{default}",
+        _VALUE + _PATH + r"\.get\(([^,()]*), *([^()]*)\)" + _VALUE_END, _INDEXED, r"\1[\2] ?? \3"
     ),
+    Habit(_PATH + r"\.get\(([^,()]*), *([^()]*)\)", _INDEXED, r"(\1[\2] ?? \3)"),
     Habit(r"\bappend\((\w+), *" + _ARGS + r"\)", "concatenate lists with `+`", r"\1 + [\2]"),
     Habit(
         r'("_*")(?: % |\.format(?=\())(\(.*\)|[\w.]+)|fmt\.Sprintf\(("_*"),(.*)\)',

@@ -125,6 +125,8 @@ class Explanation:
     def _best(self, error: UnexpectedToken) -> Guess:
         """Choose the best guess. A habit must let parsing get past the error, any other guess past its line."""
         size, habits = len(self._text), [*error.habits()]
+        if certain := next((guess for guess in habits if guess.safe and not guess.edits), None):
+            return certain  # A repair that parses would mean something else.
         # Pairs of (characters left after the next error, guess). Fewer is better; -1 means that the text parses.
         habit_repairs = [
             (left, guess)

@@ -1,0 +1,52 @@
+"""Warns where concurrent branches wait for one signal, and the `where` of one discards what another needs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from raftoral.lang import ast
+from raftoral.lang.deprecated import walk
+
+if TYPE_CHECKING:
+    from raftoral.lang.diagnostics import Diagnostics
+
+
+def warn_of_discarded_signals(body: ast.Block, diagnostics: Diagnostics) -> None:
+    """Report each filtered wait that competes with another branch for its mailbox."""
+    if all(wait.where is None for wait in _waits_in(body)):
+        return
+    for node, _ in walk(body):
+        branches = _concurrent_waits(node)
+        readers = Counter(name for waits in branches for name in {w.source.text for w in waits})
+        for wait in (wait for waits in branches for wait in waits):
+            if wait.where is not None and readers[wait.source.text] > 1:
+                diagnostics.warning(
+                    "RWF0511",
+                    f"this branch discards the `{wait.source.text}` signals that other branches wait for",
+                    wait.where.span,
+                    "a signal that does not match is lost to all branches",
+                    help=(
+                        "give each branch its own `callback`, or `call` a child for each and signal that",
+                    ),
+                )
+
+
+def _concurrent_waits(node: object) -> list[list[ast.Await | ast.OnArm]]:
+    """Return the waits of each branch that a statement runs at the same time."""
+    match node:
+        case ast.For(fan=ast.Fan(limit=ast.Literal(_, 1))) | ast.Parallel(limit=ast.Literal(_, 1)):
+            return []
+        case ast.For(fan=ast.Fan()):
+            return [_waits_in(node.block)] * 2
+        case ast.Parallel():
+            return [*map(_waits_in, node.branches)]
+        case ast.Race():  # The block of an `on` or an `after` runs once the race is decided.
+            arms = (arm for arm in node.arms if not isinstance(arm, ast.AfterArm))
+            return [[arm] if isinstance(arm, ast.OnArm) else _waits_in(arm) for arm in arms]
+        case _:
+            return []
+
+
+def _waits_in(root: object) -> list[ast.Await | ast.OnArm]:
+    return [node for node, _ in walk(root) if isinstance(node, ast.Await | ast.OnArm)]

@@ -1,0 +1,76 @@
+"""Checks ``mock NAME real``, with which a test runs an imported workflow and the children in its file."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftoral.lang import ast
+from raftoral.lang.check.workflows import Workflow
+from raftoral.lang.deprecated import redundant_none_checks
+from raftoral.lang.diagnostics import Diagnostics, Suggestion, TooManyErrors, did_you_mean
+
+if TYPE_CHECKING:
+    from raftoral.lang.definitions import Child, Definitions
+
+
+class RealChildren:
+    """Finds the imported workflows that the tests of one file run. Their bodies are checked only for that."""
+
+    def __init__(self, definitions: Definitions, diagnostics: Diagnostics) -> None:
+        self._definitions, self._diagnostics = definitions, diagnostics
+        self._checked: dict[str, tuple[list[Workflow], Diagnostics]] = {}
+
+    def of(self, test: ast.TestDef) -> list[Workflow]:
+        """Return the imported workflows that a test runs."""
+        found: list[Workflow] = []
+        for step in test.steps:
+            if isinstance(step, ast.MockReal) and (child := self._resolve(step, test)):
+                bodies = self._bodies(child.origin, step)
+                todo = [each for each in bodies if each.node.name.text == child.name.text]
+                while todo:
+                    if (body := todo.pop()) not in found:
+                        found.append(body)
+                        todo += (
+                            b for b in bodies if (b.node.name.text, b.node.version) in body.children
+                        )
+        return found
+
+    def _resolve(self, step: ast.MockReal, test: ast.TestDef) -> Child | None:
+        """Return the imported workflow that a step names, or report why it cannot run."""
+        name, find, error = step.name, self._definitions.find, self._diagnostics.error
+        versions: list[Child] = find("children", name.text) or []
+        mocks = (each for each in test.steps if isinstance(each, ast.Mock | ast.MockTakes))
+        if not versions and find("activities", name.text):
+            label = "mock it with `returns`, or test it from Python with `real=True`"
+            error("RWF0220", "a test block cannot run an activity", name.span, label)
+        elif not versions:
+            known = self._definitions.names("children")
+            same = (Suggestion(each) for each in known if each.endswith(f".{name.text}"))
+            label = next(same, None) or did_you_mean(name.text, known, "not declared")
+            error("RWF0203", f"cannot find workflow `{name.text}`", name.span, label)
+        elif all(each.definition.block is None for each in versions):
+            label = "import the file that has its body, or mock it with `returns`"
+            error("RWF0220", f"`{name.text}` is only a contract", name.span, label)
+        elif other := next((m for m in mocks if find("children", m.name.text) is versions), None):
+            error(
+                "RWF0220",
+                f"`{name.text}` is both real and mocked",
+                other.span,
+                "remove one of the two",
+            )
+        elif versions[0].origin is not self._definitions:
+            return versions[0]
+        return None
+
+    def _bodies(self, origin: Definitions, step: ast.MockReal) -> list[Workflow]:
+        if origin.path not in self._checked:
+            bodies, local = self._checked[origin.path] = [], Diagnostics()
+            origin.diagnostics = local
+            with suppress(TooManyErrors):
+                bodies += (Workflow(each, origin, local) for each in origin.workflows)
+        bodies, local = self._checked[origin.path]
+        if local.has_errors and not redundant_none_checks(local.all()):
+            label = f"`raftoral check {origin.path}` shows them"
+            self._diagnostics.error("RWF0132", f"`{origin.path}` has errors", step.name.span, label)
+        return bodies

@@ -1,0 +1,91 @@
+"""Encodes the records and enums that a workflow, a test or a constant needs, as the tables of `ir.Unit`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.lang.check import constants
+from raftoral.lang.ir import encode_value
+from raftoral.lang.types import (
+    JSON,
+    EnumType,
+    ListType,
+    MapType,
+    OptionalType,
+    OutcomeType,
+    RecordType,
+    Type,
+    outcome_cases,
+    show,
+    to_ir,
+)
+
+if TYPE_CHECKING:
+    from raftoral.lang.check.expressions import Expressions
+    from raftoral.lang.check.nodes import Node
+    from raftoral.lang.definitions import Field
+
+
+def types_of(checker: Expressions, kinds: list[Type]) -> tuple[Node, Node]:
+    """Return the IR of the records and enums that are reachable from these types."""
+    builder = TypeTables(checker)
+    builder.kinds += kinds
+    return builder.types()
+
+
+class TypeTables:
+    """Collects in ``kinds`` the types whose definitions the tables must include."""
+
+    def __init__(self, checker: Expressions) -> None:
+        self.checker = checker
+        self.known = checker.definitions.known
+        self.kinds: list[Type] = []
+        self.errors_read: set[str] = set()
+
+    def type(self, kind: Type) -> Node:
+        """Encode a type for the IR, and include its records and enums in the unit."""
+        self.kinds.append(kind)
+        return to_ir(kind)
+
+    def fields(self, fields: dict[str, Field]) -> Node:
+        """Return ``[name, type, default]`` for each field."""
+        return [[name, self.type(f.type), self._default(f)] for name, f in fields.items()]
+
+    def _default(self, field: Field) -> Node:
+        if field.default is None:
+            return []
+        return [encode_value(constants.evaluate_default(self.checker, field))]
+
+    def types(self) -> tuple[Node, Node]:
+        """Return the IR of the records and enums that are reachable from the unit's types."""
+        known = self.known
+        records: dict[str, Node] = {}
+        enums: dict[str, Node] = {}
+        todo = list(self.kinds)
+        while todo:
+            match todo.pop():
+                case RecordType(name) if name not in records:
+                    shape = known.records[name]
+                    todo.extend(field.type for field in shape.fields.values())
+                    records[name] = [name, self.fields(shape.fields)]
+                case EnumType(name) if name not in enums:
+                    cases = known.enums[name].cases
+                    todo.extend(f.type for shape in cases.values() for f in shape.fields.values())
+                    enums[name] = [
+                        name,
+                        [[n, self.fields(member.fields)] for n, member in cases.items()],
+                    ]
+                case OutcomeType(item) as kind if show(kind) not in enums:
+                    todo.append(item)
+                    rows = [
+                        [case, [[name, to_ir(member), []] for name, member in fields.items()]]
+                        for case, fields in outcome_cases(item).items()
+                    ]
+                    if self.errors_read:
+                        rows[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
+                    enums[show(kind)] = [show(kind), rows]
+                case ListType(item) | MapType(item) | OptionalType(item):
+                    todo.append(item)
+                case _:
+                    pass
+        return [records[name] for name in sorted(records)], [enums[name] for name in sorted(enums)]

@@ -1,0 +1,116 @@
+"""References and renaming across the `.rwf` files of a workspace.
+
+A symbol is identified by the file and the span of its declaration. Only the files that import it are checked, each
+at most twice, so the cost is linear in the workspace.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.errors import UsageError
+from raftoral.lang import imports
+from raftoral.lang.diagnostics import Edit, Fix
+from raftoral.lang.editor.completion import Document
+from raftoral.lang.fixing import apply_fixes
+from raftoral.lang.source import Source
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator
+    from pathlib import Path
+
+    from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lang.symbols import Symbol
+
+
+class Workspace:
+    """The files of an editor during one request. ``read`` returns the text of a resolved path, or None."""
+
+    def __init__(self, read: Callable[[Path], str | None]) -> None:
+        self._read = read
+        self._documents: dict[Path, Document] = {}
+
+    def loader(self, file: Path) -> Callable[[str], Source | None]:
+        """Return the function that loads the imports of a file."""
+
+        def load(path: str) -> Source | None:
+            try:
+                text = self._read((file.parent / path).resolve())
+            except (OSError, ValueError, RuntimeError):  # A NUL, or a loop of links.
+                return None
+            return None if text is None else Source(path, text)
+
+        return load
+
+    def document(self, file: Path) -> Document:
+        """Return a checked file."""
+        if file not in self._documents:
+            self._documents[file] = Document(str(file), self._read(file) or "", self.loader(file))
+        return self._documents[file]
+
+    def depends_on(self, file: Path, other: Path) -> bool:
+        """Return whether a file imports another one, directly or not. Neither has to parse."""
+        bundle = imports.bundle_imports(
+            Source(str(file), self._read(file) or ""), self.loader(file)
+        )
+        return any((file.parent / path).resolve() == other for path in imports.split(bundle)[1])
+
+    def occurrences(
+        self, file: Path, symbol: Symbol, files: Collection[Path]
+    ) -> Iterator[tuple[Path, Symbol]]:
+        """Yield each of ``files`` that declares or uses a symbol of ``file``, with its own `Symbol` for it."""
+        key = home_of(file, symbol), symbol.span, symbol.kind
+        for other in self._candidates(file, symbol, files, symbol.name):
+            index = self.document(other).index
+            for each in (*index.symbols, *index.imported) if index else ():
+                if each.name == symbol.name and (home_of(other, each), each.span, each.kind) == key:
+                    yield other, each
+
+    def _candidates(
+        self, file: Path, symbol: Symbol, files: Collection[Path], part: str
+    ) -> Iterator[Path]:
+        """Yield the files that can see a symbol and contain the text ``part``."""
+        home = home_of(file, symbol)
+        for other in sorted({file, home, *files}) if symbol.is_exported else [file]:
+            if part in (self._read(other) or "") and (
+                other in (file, home) or self.depends_on(other, home)
+            ):
+                yield other
+
+    def rename(
+        self, file: Path, symbol: Symbol, name: str, files: Collection[Path]
+    ) -> dict[Path, Fix]:
+        """Return the edits that rename a symbol. Raises `UsageError` if they may be incomplete or add an error."""
+        if (home := home_of(file, symbol)) not in files:
+            raise UsageError(f"it is declared in {home}, outside the workspace; add that folder")
+        for other in self._candidates(file, symbol, files, symbol.name):
+            if other != home and (errors := _errors(self.document(other))):
+                raise UsageError(
+                    f"{other.name} may use it, so fix that file first: {errors[0].message}"
+                )
+        fixes = {}
+        for other, own in self.occurrences(file, symbol, files):
+            index = self.document(other).index
+            assert index is not None
+            edits = index.rename_edits(own, name).items()
+            fixes[other] = Fix("rename", tuple(Edit(*each) for each in edits))
+        texts = {
+            other: apply_fixes(self.document(other).source.text, [fix])[0]
+            for other, fix in fixes.items()
+        }
+        renamed = Workspace(lambda path: texts.get(path) or self._read(path))
+        # Also a file without either name may import two types that now have the same one.
+        for other in dict.fromkeys([home, *self._candidates(file, symbol, files, "")]):
+            errors = _errors(renamed.document(other))
+            if errors and len(errors) > len(_errors(self.document(other))):
+                raise UsageError(errors[0].message + f" in {other.name}" * (other != file))
+        return fixes
+
+
+def home_of(file: Path, symbol: Symbol) -> Path:
+    """Return the file that declares a symbol which ``file`` uses."""
+    return (file.parent / symbol.path).resolve() if symbol.path else file
+
+
+def _errors(document: Document) -> list[Diagnostic]:
+    return [each for each in document.read.diagnostics.all() if each.severity == "error"]

@@ -1,0 +1,53 @@
+"""Other people's JSON."""
+
+import pytest
+
+from raftoral.lang.compile import Source, compile_source, new_forms
+from raftoral.testing import run_trial
+from tests.lang import documents
+
+
+def compiled(body, before=""):
+    """Compile a workflow with a test that expects nothing."""
+    text = f'{before}\nworkflow w version 1 (j: json = 0) {{ {body} }}\ntest "t" for w {{}}'
+    return compile_source(Source("w.rwf", text))
+
+
+def test_parse_json_differs_from_python_only_by_its_limits():
+    """Accepted and refused documents are both common."""
+    assert 500 < sum(map(documents.check, range(3000))) < 2500
+
+
+@pytest.mark.parametrize(
+    ("before", "value"),
+    [
+        ("", "j[0]"),
+        ("", 'parse_json("1")'),
+        ("", "format_json(j)"),
+        ("", "range(0, 4, 2)"),
+        ("", 'url_encode("a")'),
+        ("record R { Id: int }", "decode(R, j)"),
+        ("fn f() -> int { try { return 1 } catch { return 2 } }", "f()"),
+    ],
+)
+def test_a_new_form_needs_format_6(before, value):
+    """A node of the release before could not load it."""
+    (unit,) = compiled(f"log {value}", before).units
+    assert (len(new_forms(unit.ir, 5)), new_forms(unit.ir, 6)) == (1, [])
+
+
+@pytest.mark.parametrize("name", ["parse_json", "format_json", "url_encode", "real"])
+def test_a_new_word_is_still_a_name(name):
+    """The file's own function wins."""
+    body = f'var {name} = {name}(1) {name} = {name} + 1 require {name} == 2 else "no" log {name}'
+    program = compiled(body, f"fn {name}(n: int) -> int {{ return n }}")
+    assert run_trial(program.tests[0], program).passed
+
+
+def test_parsing_costs_what_it_reads():
+    """So does a text that turns out to be invalid."""
+    body = """let s = join(["12345678" for _i in range(8000)], ",")
+        for _i in range(%d) { try { log parse_json(s) } catch {} }"""
+    few, many = (compiled(body % times) for times in (100, 1000))
+    assert run_trial(few.tests[0], few).passed
+    assert "FuelExhausted" in str(run_trial(many.tests[0], many).wrong)
