@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import re
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote, urlparse
@@ -17,22 +18,23 @@ from pygls.exceptions import JsonRpcInvalidParams
 from pygls.lsp.server import LanguageServer
 from pygls.uris import to_fs_path
 
-from raftoral.lang.diagnostics import Diagnostics, Edit, Fix
-from raftoral.lang.editor.completion import Document
+from raftoral.errors import UsageError
+from raftoral.lang.diagnostics import Diagnostics, Fix
 from raftoral.lang.editor.semantic_tokens import KINDS, MODIFIERS, classify_tokens
 from raftoral.lang.editor.signature_help import signatures
-from raftoral.lang.fixing import apply_fixes
+from raftoral.lang.editor.workspace import Workspace, home_of
 from raftoral.lang.format import format_source, modernize
-from raftoral.lang.read import read
-from raftoral.lang.source import Source
 from raftoral.lang.symbols import outline
 from raftoral.registry.files import import_loader
+from raftoral.registry.targets import rwf_files
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lang.editor.completion import Document
     from raftoral.lang.source import Span
+    from raftoral.lang.symbols import Symbol
 
 _LINE: Final = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
 """Matches a line with its terminator, as the protocol defines lines."""
@@ -65,16 +67,14 @@ class _OpenDocument:
     ``units`` returns the length of a string in the encoding that the editor uses for columns.
     """
 
-    def __init__(self, path: Path, text: str, units: Callable[[str], int]) -> None:
+    def __init__(self, document: Document, units: Callable[[str], int]) -> None:
         self.units = units
-        self.raw = text
-        self.current = Document(str(path), text, import_loader(path))
-        self.last_parsed = self.current
+        self.raw = ""
+        self.current = self.last_parsed = document
 
-    def change(self, path: Path, text: str) -> None:
-        """Replace the document's text."""
-        self.raw = text
-        self.current = Document(str(path), text, import_loader(path))
+    def change(self, document: Document, text: str) -> None:
+        """Replace the document. ``text`` is as the editor has it."""
+        self.raw, self.current = text, document
         if self.current.index is not None:
             self.last_parsed = self.current
 
@@ -129,7 +129,7 @@ class _OpenDocument:
 
 
 def _path(uri: str) -> Path:
-    return Path(to_fs_path(uri) or unquote(urlparse(uri).path))
+    return Path(to_fs_path(uri) or unquote(urlparse(uri).path)).resolve()
 
 
 class Server(LanguageServer):
@@ -139,16 +139,53 @@ class Server(LanguageServer):
         # pygls applies incremental changes with `str.splitlines`, which also ends a line at U+2028.
         super().__init__("raftoral", version, lsp.TextDocumentSyncKind.Full)
         self.open: dict[str, _OpenDocument] = {}
+        self.uris: dict[Path, str] = {}
+        """The editor's name for each open file."""
+
+    def snapshot(self) -> Workspace:
+        """Return the files as they are now. An open one has the editor's text, saved or not."""
+
+        def read(file: Path) -> str | None:
+            if file in self.uris:
+                return self.workspace.get_text_document(self.uris[file]).source
+            source = import_loader(file)(file.name)
+            return None if source is None else source.text
+
+        return Workspace(cache(read))
+
+    def files(self) -> dict[Path, str]:
+        """Return the URI of each `.rwf` file of the workspace. Without one, the folders of the open files count."""
+        uris = [*self.workspace.folders] or filter(None, [self.workspace.root_uri])
+        roots = [Path(path) for uri in uris if (path := to_fs_path(uri))]
+        found = [file for root in roots for file in rwf_files(root)]
+        for folder in {file.parent for file in self.uris}:
+            if not any(folder.is_relative_to(root.resolve()) for root in roots):
+                found += folder.glob("*.rwf")
+        return {file.resolve(): file.as_uri() for file in found} | self.uris
+
+    def view(self, workspace: Workspace, file: Path) -> _OpenDocument:
+        """Return any file as a document that converts positions."""
+        return _OpenDocument(
+            workspace.document(file), self.workspace.position_codec.client_num_units
+        )
+
+    def symbol_at(self, params: Any) -> tuple[Workspace, Path, Symbol | None]:
+        """Return a snapshot, and the file and the symbol that a request refers to."""
+        workspace, file = self.snapshot(), _path(params.text_document.uri)
+        index = workspace.document(file).index
+        return workspace, file, index.at(self.at(params)[1]) if index else None
 
     def refresh(self, uri: str) -> None:
-        """Reparse a document and send its diagnostics to the editor."""
+        """Check a document that was opened, changed or closed, and the open ones that import it."""
+        workspace, changed = self.snapshot(), _path(uri)
+        for file, other in sorted(self.uris.items(), key=lambda each: each[0] != changed):
+            if file == changed or workspace.depends_on(file, changed):
+                self._publish(workspace, file, other)
+
+    def _publish(self, workspace: Workspace, file: Path, uri: str) -> None:
         document = self.workspace.get_text_document(uri)
-        if uri in self.open:
-            self.open[uri].change(_path(uri), document.source)
-        else:
-            units = document.position_codec.client_num_units
-            self.open[uri] = _OpenDocument(_path(uri), document.source, units)
-        text = self.open[uri]
+        text = self.open.setdefault(uri, self.view(workspace, file))
+        text.change(workspace.document(file), document.source)
         diagnostics = [
             _to_lsp_diagnostic(diagnostic, text, uri)
             for diagnostic in text.current.read.diagnostics.all()
@@ -204,10 +241,12 @@ def _register_sync(server: Server) -> None:
 
     @server.feature(lsp.TEXT_DOCUMENT_DID_OPEN)
     def opened(params: lsp.DidOpenTextDocumentParams) -> None:
+        server.uris[_path(params.text_document.uri)] = params.text_document.uri
         server.refresh(params.text_document.uri)
 
     @server.feature(lsp.TEXT_DOCUMENT_DID_CHANGE)
     def changed(params: lsp.DidChangeTextDocumentParams) -> None:
+        server.uris[_path(params.text_document.uri)] = params.text_document.uri
         server.refresh(params.text_document.uri)
 
     @server.feature(lsp.TEXT_DOCUMENT_DID_CLOSE)
@@ -215,6 +254,9 @@ def _register_sync(server: Server) -> None:
         uri = params.text_document.uri
         server.open.pop(uri, None)
         server.text_document_publish_diagnostics(lsp.PublishDiagnosticsParams(uri, []))
+        if server.uris.get(_path(uri)) == uri:
+            del server.uris[_path(uri)]
+        server.refresh(uri)
 
 
 def _register_navigation(server: Server) -> None:
@@ -262,18 +304,25 @@ def _register_navigation(server: Server) -> None:
 
     @server.feature(lsp.TEXT_DOCUMENT_DEFINITION)
     def definition(params: lsp.DefinitionParams) -> lsp.Location | None:
-        text, offset = server.at(params)
-        symbol = text.current.index and text.current.index.at(offset)
-        return lsp.Location(params.text_document.uri, text.range(symbol.span)) if symbol else None
+        workspace, file, symbol = server.symbol_at(params)
+        if symbol is None:
+            return None
+        home = home_of(file, symbol)
+        return lsp.Location(
+            server.uris.get(home) or home.as_uri(), server.view(workspace, home).range(symbol.span)
+        )
 
     @server.feature(lsp.TEXT_DOCUMENT_REFERENCES)
     def references(params: lsp.ReferenceParams) -> list[lsp.Location]:
-        text, offset = server.at(params)
-        symbol = text.current.index and text.current.index.at(offset)
-        uses = sorted(set(symbol.uses)) if symbol else []
-        if symbol and not params.context.include_declaration:
-            uses.remove(symbol.span)
-        return [lsp.Location(params.text_document.uri, text.range(use)) for use in uses]
+        (workspace, file, symbol), files = server.symbol_at(params), server.files()
+        return [
+            lsp.Location(
+                files.get(other) or other.as_uri(), server.view(workspace, other).range(use)
+            )
+            for other, own in (workspace.occurrences(file, symbol, files) if symbol else ())
+            for use in sorted(set(own.uses))
+            if params.context.include_declaration or own.path or use != own.span
+        ]
 
     @server.feature(lsp.TEXT_DOCUMENT_DOCUMENT_SYMBOL)
     def symbols(params: lsp.DocumentSymbolParams) -> list[lsp.DocumentSymbol]:
@@ -311,15 +360,20 @@ def _register_decorations(server: Server) -> None:
 def _register_edits(server: Server) -> None:
     @server.feature(lsp.TEXT_DOCUMENT_RENAME)
     def rename(params: lsp.RenameParams) -> lsp.WorkspaceEdit | None:
-        text, offset = server.at(params)
-        symbol = text.current.index and text.current.index.at(offset)
-        if not symbol:
+        (workspace, file, symbol), files = server.symbol_at(params), server.files()
+        if symbol is None:
             return None
-        assert text.current.index is not None
-        changes = text.current.index.rename_edits(symbol, params.new_name)
-        fix = Fix("rename", tuple(Edit(*each) for each in changes.items()))
-        _check_rename(text, fix, params.new_name)
-        return lsp.WorkspaceEdit({params.text_document.uri: text.edits(fix)})
+        try:
+            fixes = workspace.rename(file, symbol, params.new_name, files)
+        except UsageError as error:
+            raise JsonRpcInvalidParams(f"cannot rename to `{params.new_name}`: {error}") from None
+        return lsp.WorkspaceEdit(
+            {
+                files[other]: server.view(workspace, other).edits(fix)
+                for other, fix in fixes.items()
+                if fix.edits
+            }
+        )
 
     @server.feature(lsp.TEXT_DOCUMENT_FORMATTING)
     def formatting(params: lsp.DocumentFormattingParams) -> list[lsp.TextEdit]:
@@ -351,17 +405,6 @@ def _register_edits(server: Server) -> None:
             if diagnostic.span.start <= end and start <= diagnostic.span.end
             for fix in diagnostic.fixes
         ]
-
-
-def _check_rename(text: _OpenDocument, fix: Fix, name: str) -> None:
-    """Reject a rename that would increase the number of errors in the document."""
-    new, _ = apply_fixes(text.current.source.text, [fix])
-    path = Path(text.current.source.path)
-    diagnostics = read(Source(str(path), new).clean(), import_loader(path)).diagnostics.all()
-    before = sum(d.severity == "error" for d in text.current.read.diagnostics.all())
-    errors = [d for d in diagnostics if d.severity == "error"]
-    if len(errors) > before:
-        raise JsonRpcInvalidParams(f"cannot rename to `{name}`: {errors[0].message}")
 
 
 def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
