@@ -68,7 +68,7 @@ class RwfLexer(RegexLexer):
             (CONTEXTUAL_EFFECTS, t.Keyword.Reserved),
             (
                 CONTEXTUAL_TESTING,
-                bygroups(
+                bygroups(  # type: ignore[no-untyped-call]
                     t.Keyword.Namespace, t.Whitespace, t.Name, t.Whitespace, t.Keyword.Namespace
                 ),
             ),

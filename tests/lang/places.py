@@ -51,7 +51,8 @@ FORMS = {
     "string": """
         "a b/é"; "{TWO} {Event.Seen(n: 1)}"; <string> + <string>; <string>[1:]; text(<int>); text(<event>);
         <cart>.Id; lower(<string>); upper(<string>); trim(<string>); replace(<string>, "a", "b");
-        join(keys(<map>), ","); split(<string>, " ")[0]; hash(<cart>); encode_json(<cart>); format_json({a: <map>, b: 1});
+        join(keys(<map>), ","); split(<string>, " ")[0]; hash(<cart>); encode_json(<cart>);
+        format_json({a: <map>, b: 1});
         url_encode(<string>); Refused(Code: 1, message: <string>).message;
         first([Gone(Code: 1)])?.name; text(Gone(Code: <int>))
     """,

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError
 from raftoral.lang.check.nodes import const
+from raftoral.lang.check.type_tables import types_of
 from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
 from raftoral.lang.ir import decode_value
 from raftoral.lang.types import UNKNOWN, show
@@ -122,8 +123,6 @@ def evaluate(
 
 def _decoded_types(checker: Expressions) -> tuple[Node, Node]:
     """Return the records and enums that a constant expression decodes to."""
-    from raftoral.lang.check.type_tables import types_of  # It evaluates their defaults.
-
     if not checker.decoded:
         return [], []
     if checker.definitions.diagnostics.has_errors:  # One of their fields may have no type.

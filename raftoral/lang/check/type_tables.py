@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.lang.check import constants
 from raftoral.lang.ir import encode_value
 from raftoral.lang.types import (
     JSON,
@@ -54,7 +53,7 @@ class TypeTables:
     def _default(self, field: Field) -> Node:
         if field.default is None:
             return []
-        return [encode_value(constants.evaluate_default(self.checker, field))]
+        return [encode_value(self.checker.default_value(field))]
 
     def types(self) -> tuple[Node, Node]:
         """Return the IR of the records and enums that are reachable from the unit's types."""
