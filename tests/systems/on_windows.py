@@ -7,6 +7,7 @@ import shutil
 import sys
 from contextlib import redirect_stderr, redirect_stdout
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,8 @@ def imports():
     """Import every module. Those of Django need a project."""
     for package in map(import_module, ("raftoral", "raftoral_repl")):
         for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            if each.name == "raftoral.storage.rocks" and not find_spec("rocksdict"):
+                continue
             if not each.name.startswith("raftoral.django.") and "__main__" not in each.name:
                 import_module(each.name)
 
