@@ -260,7 +260,7 @@ def _later(name, options, parts, version):
 
     The code ``refuses`` instead, ``forgets`` to respond, or responds in its ``cleanup``.
     """
-    update = yield from Update("l", str, respond).later()
+    update = yield from Update("l", str, respond, read_only=True).later()
     kept = yield from _taken(name, update.value)
 
     def conclude():
