@@ -79,6 +79,7 @@ SOME = Some()
         (
             lambda c: c.resolve("r", "a/pay", "done", result=[1]),
             ("resolve", ("r", "a/pay", "done"), {"result": [1], "request": SOME}),
+            None,
         ),
         (
             lambda c: c.skip("r", "undo/pay", reason="by hand"),
