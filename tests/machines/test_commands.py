@@ -25,6 +25,12 @@ EVERY: list[Command] = [
     commands.Signal(RunId("r-1"), "approve", "s-1", b"\xc0"),
     commands.Cancel(RunId("r-1"), "because", "q-1"),
     commands.Terminate(RunId("r-1"), ""),
+    commands.ResolveStep(
+        RunId("r-1"), "pay", "done", 5, b"d", "ann", "paid", "q-1", [1, 0, 3], b"1"
+    ),
+    commands.MarkHeld(RunId("r-1"), 1, 3, ["r-1"]),
+    commands.ChildHeld(RunId("r-1"), "child", 7, 1, "r-1/0/child"),
+    commands.SuspendPermit("session"),
     commands.SkipStep(RunId("r-1"), "undo/pay", "refunded by hand", "q-1"),
     commands.Pause(RunId("r-1"), "because", "q-1"),
     commands.Park(RunId("r-1"), Epoch(9), "KeyError: 5"),

@@ -106,4 +106,4 @@ def test_a_name_is_free_again_as_all_nodes_of_the_cluster_see_it() -> None:
 def test_an_event_with_a_new_field_is_not_taken_for_damage() -> None:
     """It says which event of a newer release it is."""
     with pytest.raises(ReleaseTooOld, match="event `fired`"):
-        history.decode_untrusted(pack(["fired", "nap", "a new field"]))
+        history.decode_untrusted(pack(["fired", "nap", False, "a new field"]))

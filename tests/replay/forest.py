@@ -400,7 +400,7 @@ class Gambler:
     def attempt(self, wait: ComputeWait) -> Event:
         """Run an activity as its owner does."""
         if wait.cancelling and self.chooser.random() < 0.5:
-            return cancelled_event(wait)
+            return cancelled_event(wait, 0)
         call = wait.effect.call
         assert call.function is not None
         if call.function is balky and self.chooser.random() < 0.7:

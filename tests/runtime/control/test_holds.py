@@ -74,7 +74,7 @@ async def test_a_fault_and_its_end(how, fault, during, afterwards):
 
 
 @virtual
-async def test_a_day_of_retries_warns_and_ends_in_a_hold():
+async def test_a_day_of_retries_warns_and_ends_in_a_hold(caplog):
     """The history stays short, and a verdict grants another day."""
     async with serving(card="down") as node:
 
@@ -89,6 +89,7 @@ async def test_a_day_of_retries_warns_and_ends_in_a_hold():
         await node.advance_clock("1h")
         assert await state(node) == "held"
         assert (await node.show("r")).events < 15 < len(CALLS)
+        assert caplog.text.count("Traceback") == 1
         assert await warnings() & {"runs_held", "steps_retrying"} == {"runs_held"}
         assert 'raftoral_held_runs{workflow="pay"} 1' in await node.metrics()
         await node.resolve("r", "card", "again")
