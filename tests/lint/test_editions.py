@@ -5,6 +5,7 @@ import pytest
 from raftoral.lint.check import check_paths
 
 CODE = """
+import httpx
 from raftoral import *
 
 @activity("plain")
@@ -46,6 +47,7 @@ RACE = 'yield from Saga(Race(None, a={}, b=Sleep("1s")))'
         (TRY.format('Compute("s", name)'), "", ""),
         (TRY.format('Compute("s", plain).deadline("1m")'), "", ""),
         (TRY.format('Compute("s", plain).raises("No")'), "RPY35", ""),
+        (TRY.format('Compute("s", plain).raises(httpx.HTTPStatusError)'), "RPY35", ""),
         (TRY.format('CallWorkflow("c", "other")'), "", ""),
     ],
 )

@@ -6,6 +6,7 @@ import pytest
 
 from raftoral import InvalidInput, Queue, RunConflict, RunHeld, UsageError
 from raftoral.replay.history import StepResolved, decode
+from raftoral.runtime.explanations import resolve_commands
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.player import _key_ring
 from tests.runtime.control.hold_flows import (
@@ -293,7 +294,7 @@ async def test_a_bad_night_stops_no_schedule(flow, arguments):
 @virtual
 async def test_a_canary_whose_runs_are_held_is_rolled_back():
     """The comparison names the error."""
-    source = 'activity work(what: string) timeout 1m\nworkflow w version %d edition 2 () { compute work("%s") }'
+    source = 'activity work(what: string) -> json timeout 1m\nworkflow w version %d edition 2 () { compute work("%s") }'
     async with serving(bad="bug") as node:
         await node.deploy(source % (1, "good"))
         await node.deploy(source % (2, "bad"), percent=50, max_failed=10, min_runs=5)
@@ -372,3 +373,18 @@ def test_an_encrypted_hold_outlasts_crashes():
 
     assert stage.run(story()) == []
     assert CALLS == ["card", "ship"]
+
+
+@virtual
+async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
+    """The run is cancelled during an outage."""
+    async with serving(card="lost") as node:
+        await node.start(pay, "undo", id="r")
+        await state(node)
+        FAULTS["card"] = "down"
+        await node.cancel("r")
+        await state(node)
+        assert resolve_commands(await node.show("r"))[0].startswith("do not undo step card")
+        FAULTS.clear()
+        assert await state(node, after=10) == "cancelled"
+        assert ([*DONE.values()], await causes(node)) == (["card", "revert card"], [])
