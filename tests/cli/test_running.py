@@ -240,6 +240,8 @@ def test_what_went_wrong_is_in_the_exit_code(
         errors.RunConflict: 4,
         errors.RunEnded: 4,
         errors.RunParked: 4,
+        errors.RunHeld: 4,
+        errors.UpdateHeld: 4,
         errors.CallbackOver: 4,
         errors.ScheduleConflict: 4,
         errors.DefinitionRefused: 4,

@@ -15,9 +15,10 @@ from raftoral.machines import commands
 from raftoral.replay import history
 from raftoral.replay.history import CallbackOpened, Event, RunStarted, encode
 from raftoral.runtime.views import HistoryView
-from raftoral.testing import World, rwf
+from raftoral.testing import InTurn, World, rwf
 from raftoral.values import Money
 from tests.golden import flows
+from tests.runtime.virtual_node import compiled
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -162,6 +163,30 @@ def _updated(world: World) -> None:
         world.update("run", "add", number)
 
 
+HELD: Final = """
+activity pay() -> int timeout 5s
+workflow held version 1 edition 2 () {
+  signal go()
+  compute first = pay()
+  await go timeout 1m else { log "{first}" }
+  compute second = pay() at_most_once
+  log "{second}"
+}
+"""
+
+
+def _held():
+    """Return the history of a run that gets each verdict."""
+
+    def plan(world):
+        world.at("1h", partial(world.resolve, "run", "first", "again"))
+        world.at("2h", partial(world.resolve, "run", "first", "done", result=7))
+        world.at("3h", partial(world.resolve, "run", "second", "fail"))
+
+    mocks = {"pay": InTurn(ConnectionRefusedError(), KeyError(), ConnectionResetError())}
+    return recorded("held", [], definition=compiled(HELD)[0], mocks=mocks, plan=plan)
+
+
 SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "values": partial(recorded, "golden.values", [1, ITEM, AT]),
     "types": partial(recorded, "golden.types", [JOURNEY, [ID]]),
@@ -180,6 +205,7 @@ SCENARIOS: Final[dict[str, Callable[[], HistoryView]]] = {
     "leaving": partial(recorded, "golden.leaving", ["x"]),
     "remembering": partial(recorded, "golden.remembering", ["x"]),
     "responding": partial(recorded, "golden.responding", [], plan=_updated),
+    "rwf-held": _held,
     "rwf-order": partial(
         _file,
         "order",
