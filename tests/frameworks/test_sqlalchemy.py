@@ -201,7 +201,8 @@ def test_the_orm_is_flushed_and_its_hooks_see_the_commit(local):
         seen.extend(local.query("select item from items"))
         raise RuntimeError("hook")
 
-    assert str(inspect.signature(Shop().write)) == "(item: str) -> str"
+    # Since Python 3.14, the annotations are strings.
+    assert str(inspect.signature(Shop().write)).replace("'", "") == "(item: str) -> str"
     assert step(Shop().write).result == "added"
     assert seen == [("x",)]
 
