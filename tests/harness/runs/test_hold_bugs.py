@@ -40,6 +40,7 @@ STORIES = {
         "bug bug", {"do": "resolve", "again": True, "late": True, "who": 1}
     ),
     "keep the record of a step that has ended": story("bug", {"do": "look"}, deadline=0.5),
+    "ignore the outcome that a saga finds": story("lost bug", {"do": "cancel"}, kind="book"),
     "mark no run": story("bug", {"do": "look"}),
 }
 

@@ -29,6 +29,14 @@ def _is_listed(record, step):
     )
 
 
+def _is_purged_hold(record, step):
+    """Return whether a step was held in a run that was deleted or has expired, and whose id a new run has taken."""
+    run = step.calls[0].run
+    may_be_purged = "retention" in record.story or record.inherited(run, "delete")
+    is_replaced = step.histories[-1].times[-1] < record.views[run].started_at
+    return may_be_purged and is_replaced and any(each.held for each in step.of(h.AttemptFailed))
+
+
 def _is_terminated_unheld(step):
     """Return whether `terminate` has ended a run while the step was being attempted or retried."""
     path = step.calls[0].path
@@ -58,6 +66,9 @@ def lasting_work_is_known(record):
             <= is_known
             and any(map(record.services.is_hidden, lasting)),
             stopped_and_listed=len(lasting) == 1 and not is_raised and _is_listed(record, step),
+            listed_until_purged=len(lasting) == 1
+            and not is_raised
+            and _is_purged_hold(record, step),
             terminated_while_attempted=_is_terminated_unheld(step),
             compensation_skipped=any(
                 each.name.removesuffix("#outcome") == f"undo/{first.path}"
@@ -66,6 +77,19 @@ def lasting_work_is_known(record):
         ):
             what = "is done under two keys" if len(lasting) > 1 else "is hidden"
             yield f"accounting/lasting work {what}", f"{sorted(lasting)} {ends}"
+
+
+def listed_steps_are_in_doubt(record):
+    """A step that was held is no longer listed once it has a result, or is known to have had no effect."""
+    for step in steps_of(record):
+        run, path = step.calls[0].run, step.calls[0].path
+        ends = step._replace(histories=step.histories[-1:]).of(h.ActivityEnded)
+        is_known = ends and (ends[-1].ok or ends[-1].outcome == "no_effect")
+        is_current = step.histories[-1] is record.histories[run][-1]
+        if is_known and is_current and any(each.held for each in step.of(h.AttemptFailed)):
+            record.tally.judges()
+            if any(subject_of(each.path) == path for each in record.views[run].holds):
+                yield "agreement/a step with a known outcome stays listed", f"{run} {path}"
 
 
 def only_repeatable_work_is_repeated(record):
@@ -184,4 +208,9 @@ async def stored_holds(player, listed):
         yield "agreement/attention miscounts the held runs", counts
 
 
-LAWS = (lasting_work_is_known, only_repeatable_work_is_repeated, verdicts_count_once)
+LAWS = (
+    lasting_work_is_known,
+    listed_steps_are_in_doubt,
+    only_repeatable_work_is_repeated,
+    verdicts_count_once,
+)
