@@ -26,10 +26,10 @@ SEEDS = [
     *range(220),
     *(COORDINATED + n for n in (*range(30), 33, 39, 109)),
     *range(WITH_HAZARDS, WITH_HAZARDS + 125),
-    *range(ONLY_HOLDS, ONLY_HOLDS + 60),
+    *range(ONLY_HOLDS, ONLY_HOLDS + 70),
 ]
 MORE_SEEDS = [
-    seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 60 + n)
+    seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 70 + n)
 ]
 """Played only while a rare option or law is still unused, since any change of the generator changes all stories."""
 

@@ -84,9 +84,13 @@ def _disturbances(record, step, call, slack):
     ]
     delay = DELAY_MS.get(call.behavior, DELAY_MAX_MS) * ("tries" in options)
     is_cut = call.behavior != "hang" and until < call.started + call.seconds * 1000
+    # A new owner cannot know that the lost one made no attempt after a verdict.
+    previous = max((each.started for each in step.calls if each.index < call.index), default=0)
+    verdicts = [at for at, e in step.events if isinstance(e, h.StepResolved) and at >= previous]
+    since = min([call.started, *verdicts])
     return {
         "outage": call.attempt != step.calls.index(call) + 1
-        or any(start <= until and call.started <= end + slack for start, end in record.outages),
+        or any(start <= until and since <= end + slack for start, end in record.outages),
         "stopped": is_cut
         or step.stopped_at <= until
         or any(isinstance(each, h.StepSkipped) for each in events),
