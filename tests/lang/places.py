@@ -106,7 +106,7 @@ FORMS = {
         fail "no"; fail Refused(Code: <int>, cart: <cart>); require <bool> else Gone(Code: <int>);
         fail Cancelled(); n = decode(int, <json>); n = <ints>[<int>]; n = 1 // (n - n);
         while true max 1 { <do> }; n = checked(<int>);
-        n = (if <bool> then none else Gone(Code: <int>))?.Code
+        n = first([Gone(Code: x@) for x@ in <ints> if <bool>])?.Code
     """,
 }
 CHOICES = {kind: [form.strip() for form in forms.split(";")] for kind, forms in FORMS.items()}

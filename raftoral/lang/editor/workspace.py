@@ -45,8 +45,12 @@ class Workspace:
     def document(self, file: Path) -> Document:
         """Return a checked file."""
         if file not in self._documents:
-            self._documents[file] = Document(str(file), self._read(file) or "", self.loader(file))
+            self._documents[file] = self.check(file)
         return self._documents[file]
+
+    def check(self, file: Path) -> Document:
+        """Check a file without keeping the result."""
+        return Document(str(file), self._read(file) or "", self.loader(file))
 
     def depends_on(self, file: Path, other: Path) -> bool:
         """Return whether a file imports another one, directly or not. Neither has to parse."""
@@ -101,7 +105,7 @@ class Workspace:
         renamed = Workspace(lambda path: texts.get(path) or self._read(path))
         # Also a file without either name may import two types that now have the same one.
         for other in dict.fromkeys([home, *self._candidates(file, symbol, files, "")]):
-            errors = _errors(renamed.document(other))
+            errors = _errors(renamed.check(other))
             if errors and len(errors) > len(_errors(self.document(other))):
                 raise UsageError(errors[0].message + f" in {other.name}" * (other != file))
         return fixes
