@@ -53,7 +53,9 @@ def test_a_scrape_is_incomplete_while_nobody_counts_a_group(monkeypatch, leader,
     engine = SimpleNamespace(
         node=1,
         host=SimpleNamespace(groups={1: SimpleNamespace(leader=leader, is_active_leader=False)}),
-        services=SimpleNamespace(counts=SimpleNamespace(of_groups=no_rows)),
+        services=SimpleNamespace(
+            counts=SimpleNamespace(of_groups=no_rows), routing=SimpleNamespace(is_here=bool)
+        ),
     )
 
     async def story():
