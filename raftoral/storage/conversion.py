@@ -6,7 +6,6 @@ import logging
 from contextlib import closing, suppress
 from itertools import zip_longest
 from pathlib import Path
-from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import StorageFailed
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.node")
 
 BATCH_BYTES: Final = MIB
-LOG_EVERY_S: Final = 5.0
 SPACE_FACTORS: Final = {ROCKSDB: 1.2, SQLITE: 1.6}
 WORKING_BYTES: Final = 16 * MIB
 """A copy needs the size of the pairs times its engine's factor, and this much for logs."""
@@ -64,7 +62,6 @@ class _Progress:
         """The size of all pairs, once they have been read."""
         self._phase = f"it is converting its data folder to {engine}"
         self._report = report
-        self._logged_at = monotonic()
 
     def batches(self, disk: Disk, verb: str) -> Iterator[list[tuple[bytes, bytes]]]:
         pairs, done, reported = [], 0, 0
@@ -84,9 +81,6 @@ class _Progress:
         if self.total:
             text += f" of {format_size(self.total)}"
         self._report(f"{self._phase}: {text}")
-        if monotonic() - self._logged_at >= LOG_EVERY_S:
-            self._logged_at = monotonic()
-            log.info("converting the data folder: %s", text)
 
 
 def _build_draft(folder: Path, old: Disk, engine: str, progress: _Progress) -> None:

@@ -128,6 +128,7 @@ def test_a_data_folder_may_have_any_name(folders):
 
 
 @only_linux
+@pytest.mark.rocksdb
 def test_without_proc_such_a_name_is_refused_with_a_remedy(folders, monkeypatch):
     """The remedy works."""
     here, there = folders

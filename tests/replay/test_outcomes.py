@@ -291,7 +291,8 @@ def test_a_run_of_0_5_takes_a_conflict_for_a_refusal(monkeypatch):
 
     @activity("charge")
     def charge() -> None:
-        raise urllib.error.HTTPError("/charges", left.pop(0), "", None, None)
+        with urllib.error.HTTPError("/charges", left.pop(0), "", None, None) as error:
+            raise error
 
     @workflow("pay", version=1)
     def pay():
@@ -311,7 +312,8 @@ def test_a_saga_stops_asking_a_service_that_never_tells(since, error, cycle):
 
     @activity("charge")
     def charge() -> None:
-        raise urllib.error.HTTPError("/charges", left.pop(0), "", None, None)
+        with urllib.error.HTTPError("/charges", left.pop(0), "", None, None) as error:
+            raise error
 
     @workflow("pay", version=1, since=since)
     def pay():
