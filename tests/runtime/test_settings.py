@@ -47,6 +47,7 @@ VALUES: dict[Any, tuple[Any, ...]] = {
     SPAN: ("1d", "2d", '"3d"', "1d", "2d", "3d"),
 }
 TEXT = ("a", "b", '"c"', "a", "b", "c")
+ENGINE = ("sqlite", "rocksdb", '"sqlite"', "sqlite", "rocksdb", "sqlite")
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=[each.name for each in SETTINGS])
@@ -55,7 +56,9 @@ def test_an_argument_goes_before_the_environment_and_that_before_the_file(
 ) -> None:
     """Each setting can stand in all three places; the value says where it is from."""
     kind = TEXTS if setting.kind.read is TEXTS.read else setting.kind
-    argument, variable, line, *meant = VALUES.get(kind, TEXT)
+    argument, variable, line, *meant = VALUES.get(
+        kind, ENGINE if setting.name == "storage" else TEXT
+    )
     file = tmp_path / "raftoral.toml"
     file.write_text(f"{setting.name} = {line}\n")
     given = {"config": str(file), setting.name: argument}
