@@ -178,7 +178,8 @@ class Timeline:
         first = numbers[0] + 1 if numbers else total + 1
         last = total + 1 if is_pending else numbers[-1] + 1
         labels, summary = {}, ["in flight" if kind == "compute" else "waiting"] * is_pending
-        if is_pending and numbers and getattr(self._events[numbers[-1]], "held", ""):
+        newest = self._events[numbers[-1]] if numbers else None
+        if is_pending and isinstance(newest, h.AttemptFailed) and newest.held:
             summary = ["held"]
         if kind == "checkpoint":
             labels = {
