@@ -285,6 +285,7 @@ class Maker:
                 ast.Heartbeat(HERE, value),
                 ast.Key(HERE, value),
                 ast.AtMostOnce(HERE),
+                ast.BestEffort(HERE),
                 ast.Limit(HERE, "mails", self.maybe(lambda: value)),
             ]
         )
@@ -467,7 +468,7 @@ class Maker:
     def workflow(self) -> ast.WorkflowDef:
         return ast.WorkflowDef(
             HERE, self.dotted(), self.maybe(lambda: 2), self.some(self.param), self.maybe(self.type),
-            self.some(self.tname), self.some(self.name), self.maybe(self.block),
+            self.some(self.tname), self.some(self.name), self.maybe(self.block), edition=self.one([1, 2]),
         )  # fmt: skip
 
     def test(self) -> ast.TestDef:
@@ -654,6 +655,7 @@ def _compute(node: ast.ComputeStmt) -> str:
 
 def _workflow(node: ast.WorkflowDef) -> str:
     version = "" if node.version is None else f" version {node.version}"
+    version += " edition 2" * (node.edition == 2)
     raises = f" raises {_list(node.raises)}" if node.raises else ""
     search = f" search {_list(node.search)}" if node.search else ""
     return f"workflow {write(node.name)}{version} ({_list(node.params)}){_opt('->', node.result)}{raises}{search} {_block(node.block)}"
@@ -733,6 +735,7 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
         _group(n.base), *("" if end is None else write(end) for end in (n.start, n.end))
     ),
     ast.AtMostOnce: lambda n: "at_most_once",
+    ast.BestEffort: lambda n: "best_effort",
     ast.Limit: lambda n: f'limit "{n.queue}"' + (f" by {_group(n.by)}" if n.by else ""),
     ast.Compensate: lambda n: f"compensate {n.activity.text}{_args(n.args)}{_clauses(n.clauses)}",
     ast.ComputeStmt: _compute,
