@@ -31,6 +31,6 @@ def accept_batch() -> int:
     """Return how many connections one listener may accept per loop iteration.
 
     An excess connection is closed about four iterations after it was accepted, so that many batches are open at
-    once. They must stay a small part of the listener's share.
+    once. They must stay a small part of the listener's share. Newer Pythons accept one more than this.
     """
-    return max(1, min(ACCEPT_BATCH_MAX, connections_max() // 16))
+    return max(1, min(ACCEPT_BATCH_MAX, connections_max() // 16 - 1))
