@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftoral.replay import history as h
 from tests.harness.runs.checks.steps import steps_of
+from tests.harness.runs.reading import branches_of
 from tests.harness.runs.record import NEVER
 
 FAULTS = {
@@ -73,6 +74,34 @@ def _observed(step, call, slack):
     return "retry", None
 
 
+def _is_stopped_in_pause(step, until, slack):
+    """Return whether a call ended in a pause, which delayed the record of its step's cancellation."""
+    turns = [
+        pair
+        for pair in step.histories[0].timed()
+        if isinstance(pair[1], h.Paused | h.Resumed | h.RunEnded)
+    ]
+    is_paused = [type(event) for at, event in turns if at <= until][-1:] == [h.Paused]
+    end = next(((at, event) for at, event in turns if at > until), None)
+    return end and is_paused and step.stopped_at <= end[0] + slack
+
+
+def _may_be_cancelled(step):
+    """Return whether a cancellation or a sibling's result preceded a step's end, which keeps a declared error."""
+    path = step.calls[0].path
+    own = dict(branches_of(path))
+    for event in step.histories[0].of(
+        h.CancelRequested | h.StepEnd | h.TimerFired | h.MailReceived
+    ):
+        if isinstance(event, h.CancelRequested) or any(
+            own.get(group, n) != n for group, n in branches_of(event.path)
+        ):
+            return True
+        if event.path == path:
+            break
+    return False
+
+
 def _disturbances(record, step, call, slack):
     """Return what else may have decided about a step, up to the end of a failed call."""
     until, options = (call.ended or NEVER) + slack, call.options
@@ -94,6 +123,10 @@ def _disturbances(record, step, call, slack):
         "stopped": is_cut
         or step.stopped_at <= until
         or any(isinstance(each, h.StepSkipped) for each in events),
+        "stopped_in_pause": _is_stopped_in_pause(step, until, slack),
+        "retry_may_be_cancelled": "tries" in options
+        and step.ended_at <= until
+        and _may_be_cancelled(step),
         "run_retried": record.has_preceded(until, record.inherited(call.run, "retry")),
         "in_fork": call.run.startswith("f"),
         "deadline": any(call.started <= due <= until + delay for due in dues),
