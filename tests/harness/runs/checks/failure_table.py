@@ -111,7 +111,7 @@ def _disturbances(record, step, call, slack):
         for at, e in step.events
         if isinstance(e, h.TimerStarted) and at <= call.started + slack
     ]
-    delay = DELAY_MS.get(call.behavior, DELAY_MAX_MS) * ("tries" in options)
+    delay = DELAY_MS.get(call.behavior, DELAY_MAX_MS)
     is_cut = call.behavior != "hang" and until < call.started + call.seconds * 1000
     # A new owner cannot know that the lost one made no attempt after a verdict.
     previous = max((each.started for each in step.calls if each.index < call.index), default=0)
