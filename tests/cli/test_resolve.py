@@ -88,7 +88,7 @@ def test_other_paths_need_the_scope_of_retry(node):
     request, _ = proto.message_classes("Resolve")
     with grpc.insecure_channel(node.node.grpc_address, [("grpc.enable_http_proxy", 0)]) as channel:
         call = channel.unary_unary(f"/{proto.SERVICE}/Resolve")
-        message = request(run_id="lost", step="lost", verdict="fail")
+        message = request(run="lost", step="lost", verdict="fail")
         call(message.SerializeToString(), metadata=[*auth.items()])
     assert held(node) == {"once"}
 

@@ -57,7 +57,13 @@ def lasting_work_is_known(record):
         lasting = {call.key for call in worked} - record.services.released.keys()
         ends = [each for each in step.of(h.ActivityEnded) if each.path == first.path]
         is_known = any(each.ok for each in step.of(h.ActivityEnded))
-        is_raised = any(not (each.ok or is_cancellation(each)) for each in ends)
+        # A failure before a retry of the run hides none of the work that followed.
+        is_raised = any(
+            each in ends and not (each.ok or is_cancellation(each))
+            for history in step.histories
+            for at, each in history.timed()
+            if at >= worked[0].started - record.slack_ms
+        )
         if len(lasting) <= is_known and not (lasting and is_raised and not ends[-1].ok):
             record.tally.judges()
         elif record.tally.judges(
