@@ -78,7 +78,11 @@ SOME = Some()
         ),
         (
             lambda c: c.resolve("r", "a/pay", "done", result=[1]),
-            ("resolve", ("r", "a/pay", "done"), {"result": [1], "request": SOME}),
+            (
+                "resolve",
+                ("r", "a/pay", "done"),
+                {"result": [1], "held_since": None, "reason": "", "request": SOME},
+            ),
             None,
         ),
         (
