@@ -276,7 +276,8 @@ def _split_at_holds(record, calls):
     until = max(held_at, min(cancels, default=NEVER)) - record.slack_ms
     for call in calls:
         if call.started < until:
-            groups[bisect(waits, call.started)].append(call)
+            # A call in the millisecond of a request for a permit may be on either side of it.
+            groups[bisect(waits, call.started - 2), bisect(waits, call.started)].append(call)
     return groups.values()
 
 
