@@ -379,6 +379,8 @@ class RandomAgent:
             request, parts = plan(messages, info)
             for chunk in chunks_of(parts):
                 yield chunk
+            if (context := attempt_context.get(None)) and context.memory.is_ending:
+                raise Cancelled  # The node has crashed, so this stream is still in flight.
             self.ledger.point()
             self.ledger.requests[request] += 1
 

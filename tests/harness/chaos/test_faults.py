@@ -38,7 +38,8 @@ def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(
     """Whichever write, sync or rename a kill -9 hits, the node starts again with all it answered."""
     points = [("fdatasync", 1), ("fdatasync", 23), ("write", 14), ("pwrite64", 2), ("rename", 2)]
     if each_engine == "sqlite":
-        points = [("pwrite64", k) for k in (5, 20, 150, 301)]
+        # The start makes about 75 of these calls, and the script as many again.
+        points = [("pwrite64", k) for k in (5, 20, 85, 110)]
     came = 0
     for call, k in points:
         folder = tmp_path / f"{call}-{k}"
