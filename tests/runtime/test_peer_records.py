@@ -20,6 +20,7 @@ from raftoral import (
     Queue,
     Registry,
     Update,
+    UsageError,
     WorkflowFailed,
     activity,
     emit,
@@ -154,6 +155,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.family": _ROWS,
     "node.compact": _row(),
     "run.answer": _row(),
+    "run.check_verdict": _row(),
     "run.count": _ROWS,
     "run.causes": _each(_row(_row(), None, _ROWS)),
     "run.waits": _each(_row(_row(), None, _ROWS)),
@@ -185,7 +187,7 @@ WITHOUT_FIELDS = """
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
-    group.lost_period
+    group.lost_period run.uncompensated
     run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
@@ -285,6 +287,8 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             assert (failed.error.name, failed.owners[0].position) == ("Busy", 0)
             assert retrying.standing[0].name == retrying.attempts[0].activity == "busy"
             assert retrying.actions[0].by == "ann"
+            with pytest.raises(UsageError, match="held"):
+                await outsider.resolve("retrying", "other", "done")
             others = [f"other-{number}" for number in range(30)]  # Each member owns some.
             for run_id in others:
                 await outsider.start("echo", id=run_id)

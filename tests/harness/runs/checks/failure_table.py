@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 from raftoral.replay import history as h
 from tests.harness.runs.checks.steps import steps_of
 from tests.harness.runs.reading import branches_of
@@ -102,6 +104,20 @@ def _may_be_cancelled(step):
     return False
 
 
+def _was_queued_in_outage(record, step, slack):
+    """Return whether a step started after a wait in a queue or a pause, during which its owner was lost."""
+    turns = [
+        pair for pair in step.histories[0].timed() if isinstance(pair[1], h.Paused | h.Resumed)
+    ]
+    return any(
+        start <= until + slack and since <= end + slack
+        for (since, event), (until, _) in pairwise(turns)
+        if isinstance(event, h.Paused)
+        and any(abs(each.started - until) <= slack for each in step.calls)
+        for start, end in record.outages
+    )
+
+
 def _disturbances(record, step, call, slack):
     """Return what else may have decided about a step, up to the end of a failed call."""
     until, options = (call.ended or NEVER) + slack, call.options
@@ -120,6 +136,7 @@ def _disturbances(record, step, call, slack):
     return {
         "outage": call.attempt != step.calls.index(call) + 1
         or any(start <= until and since <= end + slack for start, end in record.outages),
+        "queued_in_outage": _was_queued_in_outage(record, step, slack),
         "stopped": is_cut
         or step.stopped_at <= until
         or any(isinstance(each, h.StepSkipped) for each in events),
