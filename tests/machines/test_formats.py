@@ -55,6 +55,7 @@ def test_every_feature_that_the_source_asks_for_is_in_a_table() -> None:
     asked |= {
         f"rwf:{form}" for form in (*verify._NEW_STATEMENTS.values(), *verify._REQUESTS.values())
     }
+    asked |= {f"rwf:{form}" for form in verify._NEW_PRIMITIVES.values()}
     assert FEATURES.keys() <= asked <= FEATURES.keys() | NEEDS.keys()
     assert not FEATURES.keys() & NEEDS.keys()
     assert [supports(number, "idle_frames") for number in (2, 3, NEWEST)] == [False, True, True]
