@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import sqlite3
 import threading
 from contextlib import suppress
@@ -15,7 +14,7 @@ from raftoral.errors import CorruptionError, StorageFailed
 from raftoral.storage.engine import SQLITE_FILE
 from raftoral.storage.records import corruption_error
 from raftoral.switch_interval import short_switches
-from raftoral.system import IS_UNIX
+from raftoral.system import around_fork
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -130,5 +129,4 @@ def _in_fork() -> None:
     _after_fork()
 
 
-if IS_UNIX:
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_fork)
+around_fork(_before_fork, _after_fork, _in_fork)
