@@ -41,8 +41,8 @@ METHODS["SignalWithStart"] = METHODS["Signal"]
 METHODS["UpdateWithOptions"] = METHODS["Update"]
 _OMITTED: Final = {
     "Retry": ("version", "other_undo", "dry_run"),
-    "Signal": ("start", "input", "version", "queue", "key", "priority"),
-    "Update": ("wait", "start", "input", "version", "queue", "key", "priority"),
+    "Signal": ("start", "input", "version", "queue", "key", "priority", "labels"),
+    "Update": ("wait", "start", "input", "version", "queue", "key", "priority", "labels"),
 }
 """Fields that only another method has. An earlier release would ignore them and act, but lacks that method."""
 

@@ -22,6 +22,8 @@ from raftoral.cli.options import (
     refuse,
     report_success,
 )
+from raftoral.cli.start_options import Labels, read_labels
+from raftoral.labels import encode_labels
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -127,6 +129,7 @@ def put(
             help="Skip missed runs that are older than this. Default: 7d.",
         ),
     ] = None,
+    label: Labels = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
@@ -153,6 +156,7 @@ def put(
             start=parse_optional_time(start, "--start", http),
             end=parse_optional_time(end, "--end", http),
             catch_up=catch_up,
+            labels=read_labels(label),
         )
     if view.warning:
         print(f"warning: {view.warning}", file=sys.stderr)
@@ -191,6 +195,8 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
             lines.append((label, _format_timestamp(at)))
     if spec.catch_up_ms:
         lines.append(("catch up", format_span(span_of(spec.catch_up_ms))))
+    if spec.labels:
+        lines.append(("labels", encode_labels(spec.labels)))
     if view.current:
         lines.append(("current", view.current))
     if view.missed:

@@ -21,11 +21,13 @@ from raftoral.cli.options import (
 )
 from raftoral.cli.start_options import (
     InputOption,
+    Labels,
     Priority,
     QueueKey,
     StartQueue,
     StartVersion,
     read_input,
+    read_labels,
 )
 
 Payload = Annotated[
@@ -56,6 +58,7 @@ def signal(
     queue: StartQueue = None,
     key: QueueKey = "",
     priority: Priority = 5,
+    label: Labels = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
@@ -64,7 +67,7 @@ def signal(
     With --start, the run also starts again if it completes without receiving the signal. The options after --start
     are those of `run`.
     """
-    message = _read_message(payload, start, input_, version, queue, key, priority)
+    message = _read_message(payload, start, input_, version, queue, key, priority, label)
     with client(node) as http:
         http.signal(run_id, name, id=signal_id, **message)
     if as_json:
@@ -79,13 +82,14 @@ def _read_message(
     queue: str | None,
     key: str,
     priority: int,
+    label: list[str] | None,
 ) -> dict[str, Any]:
     """Return the arguments that `Client.signal` and `Client.update` share."""
     if [payload, input_].count("-") > 1:
         refuse("read either --payload or --input from standard input, not both")
     value, arguments = read_json(payload, "--payload"), read_input(input_)
-    if start is None and (arguments or version or queue or key or priority != 5):
-        refuse("--input, --version, --queue, --key and --priority need --start WORKFLOW")
+    if start is None and (arguments or version or label or queue or key or priority != 5):
+        refuse("--input, --version, --label, --queue, --key and --priority need --start WORKFLOW")
     return {
         "payload": value,
         "start": start,
@@ -94,6 +98,7 @@ def _read_message(
         "queue": queue,
         "key": key,
         "priority": priority,
+        "labels": read_labels(label),
     }
 
 
@@ -123,6 +128,7 @@ def update(
     queue: StartQueue = None,
     key: QueueKey = "",
     priority: Priority = 5,
+    label: Labels = None,
     node: Url = DEFAULT_URL,
 ) -> None:
     """Send an update to a run and print its result.
@@ -133,7 +139,7 @@ def update(
     from raftoral.cli import render
     from raftoral.runtime.operations.runs import ResponseHidden
 
-    message = _read_message(payload, start, input_, version, queue, key, priority)
+    message = _read_message(payload, start, input_, version, queue, key, priority, label)
     message["wait"] = wait  # The client validates it.
     with client(node) as http:
         try:

@@ -30,6 +30,22 @@ Priority = Annotated[
     int,
     typer.Option("--priority", min=1, max=9, help="The priority in the queue; 1 is highest."),
 ]
+Labels = Annotated[
+    list[str] | None,
+    typer.Option("--label", metavar="NAME=VALUE", help="A label that filters find (repeatable)."),
+]
+
+
+def read_labels(options: list[str] | None) -> dict[str, str]:
+    """Return the labels in the values of ``--label``."""
+    labels: dict[str, str] = {}
+    for option in options or ():
+        name, equals, value = option.partition("=")
+        if not equals:
+            refuse(f"--label must be NAME=VALUE, such as tenant=acme, not {option!r:.60}")
+        if labels.setdefault(name, value) != value:
+            refuse(f"--label {name!r:.60} has two values; give it one")
+    return labels
 
 
 def read_input(text: str) -> Any:

@@ -52,8 +52,8 @@ class Begin:
 
     ``version`` 0 means the newest. ``input`` is a packed list (positional) or map (by name). A start that is
     rejected permanently is reported to ``parent`` (`children.start_rejected`). ``then`` is what to do once the run is
-    known to have started: nothing, `CANCEL` or `TERMINATE`. ``policy`` and ``restored`` are as in `StartRun`.
-    ``queue``, ``key``, ``priority`` and ``limits`` are as in `history.ChildRequested`.
+    known to have started: nothing, `CANCEL` or `TERMINATE`. ``policy``, ``restored`` and ``labels`` are as in
+    `StartRun`. ``queue``, ``key``, ``priority`` and ``limits`` are as in `history.ChildRequested`.
     """
 
     run_id: RunId
@@ -68,6 +68,7 @@ class Begin:
     key: str = ""
     priority: int = 0
     limits: str = ""
+    labels: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +108,10 @@ def encode(message: Message) -> bytes:
     match message:
         case Begin(run_id, parent, name, version, run_input, then, policy, restored):
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
+            place = message.queue, message.key, message.priority, message.limits
+            if message.labels:
+                return pack_record([*fields, restored, *place, message.labels])
             if message.queue:
-                place = message.queue, message.key, message.priority, message.limits
                 return pack_record([*fields, restored, *place])
             # Release 0.3 lacks the last.
             return pack_record([*fields, restored] if restored else fields)

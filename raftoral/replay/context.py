@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftoral.codec import VALUE_DEPTH_MAX, pack, pack_value, unpack
 from raftoral.errors import InvalidInput, LimitExceeded, UsageError
+from raftoral.labels import decode_labels
 from raftoral.replay.history import PARTS_TO_REDO
 from raftoral.replay.remembered import Memory
 from raftoral.replay.rules import CURRENT, Rules
@@ -162,6 +163,12 @@ class ActivityContext:
     part: str = ""
     memory: Memory = field(default_factory=Memory, repr=False, compare=False)
     rules: Rules = field(default=CURRENT, repr=False, compare=False)
+    stored_labels: str = field(default="", repr=False)
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """Return a copy of the run's labels."""
+        return decode_labels(self.stored_labels)
 
     @property
     def idempotency_key(self) -> str:

@@ -137,6 +137,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
         search=tuple(command.search),
         source=source,
+        labels=command.labels,
         encrypted=bool(history.sealed_in(started.input)),
         retention=command.retention,
         id_retention=command.id_retention,

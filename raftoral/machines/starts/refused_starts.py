@@ -74,6 +74,7 @@ def command_for(
         str(cause),
         str(message)[:MESSAGE_LENGTH_MAX],
         keep,
+        labels=begin.labels,
     )
 
 
@@ -156,6 +157,7 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         ended_age=retention.age(context),
         encrypted=bool(history.sealed_in(given)),
         unstarted=True,
+        labels=command.labels,
         clock_offset=context.offset,
     )
     run = runs.append(context.txn, run, events, context.now)

@@ -15,6 +15,7 @@ from raftoral.runtime.operations.arguments import (
     CalendarTime,
     Duration,
     Input,
+    Labels,
     Name,
     NewId,
     RequestId,
@@ -32,7 +33,7 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     """Create or replace a schedule.
 
     Times and durations are strings; see `raftoral.Node.put_schedule`. `catch_up` is `7d` by default. Without a
-    `version` each run uses the newest one.
+    `version` each run uses the newest one. Each run gets the `labels`.
     """
 
     id: NewId
@@ -45,6 +46,7 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     start: CalendarTime | None = None
     end: Time | None = None
     catch_up: Duration | None = None
+    labels: Labels = {}
 
 
 class ShowSchedule(Operation[ScheduleView], route="GET /v1/schedules/{id}", scope="read"):

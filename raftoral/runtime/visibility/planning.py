@@ -1,7 +1,7 @@
 """Chooses the index ranges to scan for a filter.
 
 A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a
-matching run. A *facet* is one index of runs by start time: those with one status, workflow or checkpoint value.
+matching run. A *facet* is one index of runs by start time: those with one status, workflow, label or checkpoint value.
 
 A *checkpoint* (a *cell* in the code) is a replicated workflow variable. In an encrypted cluster, its index holds
 keyed digests of the values, which ``sealer`` computes.
@@ -20,7 +20,7 @@ from raftoral.machines import keyspace
 from raftoral.machines.records import runs, search
 from raftoral.machines.runs.listing import Range
 from raftoral.runtime.visibility.attributes import with_trailing_zeros
-from raftoral.runtime.visibility.filters import CELL, Condition, parse_instant
+from raftoral.runtime.visibility.filters import CELL, LABEL, Condition, parse_instant
 from raftoral.values import Money, instant_of, millis_of
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
 
 
 def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
-    """Return the facets to scan. Like `Filter.facet`, prefers a checkpoint, then rare statuses, then workflows."""
+    """Return the facets to scan. Prefers a checkpoint, then a label, then rare statuses, then workflows."""
     of_cells = [
         _cell_facets(field.removeprefix(CELL), values, sealer)
         for field, op, values in conditions
@@ -104,6 +104,9 @@ def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
         return min(usable, key=len)
     if Condition("held", "in", [True]) in conditions:
         return [keyspace.facet("held", "")]
+    for field, op, values in conditions:
+        if op == "in" and field.startswith(LABEL):
+            return [runs.label_facet(field.removeprefix(LABEL), each) for each in values]
     statuses = _allowed_values(conditions, "status")
     for field, op, values in conditions:
         if field == "error" or (field == "step" and op == "in" and all(values)):

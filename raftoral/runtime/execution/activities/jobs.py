@@ -49,6 +49,7 @@ class JobRequest(NamedTuple):
     progress: tuple[int, int]
     newest_part: str
     part_refusal: bytes
+    run_labels: str = ""
 
     @classmethod
     def of(
@@ -78,6 +79,7 @@ class JobRequest(NamedTuple):
             context.memory.progress,
             context.memory.newest,
             pack_error(context.memory.refusal),
+            context.stored_labels,
         )
 
     def labels(self) -> Attempting:
@@ -106,6 +108,7 @@ class JobRequest(NamedTuple):
             pulse,
             memory=memory,
             rules=rules if self.is_exact else for_language(rules),
+            stored_labels=self.run_labels,
         )
 
 

@@ -1,0 +1,25 @@
+"""The stored form of a run's labels: one line ``name=value`` for each, sorted by name.
+
+It is one string, so that records and commands carry labels without decoding them. Callers' labels are validated in
+`raftoral.runtime.operations.arguments`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+def encode_labels(labels: Mapping[str, str]) -> str:
+    """Return the stored form of validated labels. It is empty if there are none."""
+    return "\n".join(f"{name}={labels[name]}" for name in sorted(labels)) if labels else ""
+
+
+def decode_labels(stored: str) -> dict[str, str]:
+    """Reverse `encode_labels`. It accepts any string, since `apply` calls it."""
+    if not stored:
+        return {}
+    lines = (line.partition("=") for line in stored.split("\n"))
+    return {name: value for name, _, value in lines}
