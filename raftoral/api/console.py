@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.routing import Route
 
+    from raftoral.console.pages import Method
     from raftoral.runtime.node import Served
 
 HEADERS: Final = {
@@ -47,6 +48,7 @@ HEADERS: Final = {
 PAGES: Final = {
     "/": "runs",
     "/runs/{id}": "run",
+    "/runs/{id}/events": "events",
     "/workflows": "workflows",
     "/workflows/{id}": "workflows",
     "/schedules": "schedules",
@@ -146,7 +148,7 @@ class Console:
     async def _read(
         self,
         request: Request,
-        method: str,
+        method: Method,
         *args: Any,
         max_age_s: float = 0,
         cache_key: object = None,
@@ -178,14 +180,15 @@ class Console:
         except RaftoralError as error:
             raise caller.redacted_error(error) from None
 
-    async def _timed_call(self, method: str, args: Any, kwargs: Any) -> tuple[object, float]:
+    async def _timed_call(self, method: Method, args: Any, kwargs: Any) -> tuple[object, float]:
         """Call the node's ``method``, and return its result and duration in seconds."""
+        call = (
+            getattr(self._node, method) if isinstance(method, str) else partial(method, self._node)
+        )
         started = time.monotonic()
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                return await getattr(self._node, method)(
-                    *args, **kwargs
-                ), time.monotonic() - started
+                return await call(*args, **kwargs), time.monotonic() - started
         except TimeoutError:
             raise LimitExceeded("the query timed out; filter by workflow or status") from None
 

@@ -14,6 +14,7 @@ from urllib.parse import urlencode
 import jinja2
 
 from raftoral.console import actions, pages
+from raftoral.convert import to_json
 from raftoral.lang.lexer import pieces
 from raftoral.runtime import canary_views, explanations
 from raftoral.values import instant_of
@@ -64,6 +65,7 @@ def _environment() -> jinja2.Environment:
         "number": "{:,}".format,
         "percent": "{:.2%}".format,
         "instant": instant_of,
+        "json": lambda value: to_json(value).decode(),
     }
     environment.globals.update(
         words=explanations,

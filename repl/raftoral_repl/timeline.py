@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, defaultdict
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.errors import RaftoralError
+from raftoral.convert import to_json
 from raftoral.replay import history as h
 from raftoral.replay.agent_parts import without_digests
 from raftoral.replay.describe import (
@@ -31,12 +32,15 @@ from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.driver.step_counts import kind_of
 from raftoral.runtime.explanations import duration_text
 from raftoral.runtime.views import BranchView, LaneView, PartView, ReplayView, StopView
+from raftoral_repl.helpers import file_label
+from raftoral_repl.python import as_data
 from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator
 
     from raftoral.ids import RunId
+    from raftoral.lang.graph.python import Places
     from raftoral.replay.notation import Notation
     from raftoral.runtime.views import WorkflowView
     from raftoral_repl.code import Code
@@ -48,6 +52,7 @@ BRANCHES_MAX: Final = 12
 LABELS_MAX: Final = 30
 PARTS_MAX: Final = 100
 PART_WIDTH: Final = 2_000
+JSON_BYTES_MAX: Final = 512 * 1024
 TIMEOUT: Final = "timeout"
 """The name displayed for a timer that acts as a timeout."""
 
@@ -62,8 +67,10 @@ class Timeline:
         run_id: RunId,
         history: list[bytes],
         times: list[int],
+        places: Places | None = None,
     ) -> None:
-        """``code`` is a message if the code is unavailable."""
+        """``code`` is a message if the code is unavailable. ``places`` are those of a Python diagram."""
+        self._places = places
         self._workflow, self._run_id, self._times = workflow, run_id, times
         self._notation = PYTHON if isinstance(code, str) else code.notation
         self._lines = range(
@@ -124,8 +131,14 @@ class Timeline:
                 self._pending.append((trace.requested_at[path], until, at, path))
 
     def _source_location(self, trace: Trace, at: int) -> str:
-        """Return a stop's location in the workflow's own source. For a stop in a helper, return the call site."""
-        for stop in map(trace.stops.__getitem__, trace.stack(at) if at >= 0 else ()):
+        """Return a stop's place in the diagram. For a stop in a function that is not drawn, return the call site."""
+        stack = [trace.stops[each] for each in trace.stack(at)] if at >= 0 else []
+        if self._places is not None:
+            place = ""
+            for stop in reversed(stack):
+                place = self._places.get((place, stop.file, stop.line), place)
+            return place
+        for stop in stack:
             if stop.file == trace.code.file and stop.line in self._lines:
                 return f"{stop.line}:{stop.column}"
         return ""
@@ -272,6 +285,8 @@ class Timeline:
             _main_statement(trace, position),
             trace.stops[_main_statement(trace, position - 1)].variables,
         )
+        if position == self._reached.get("end"):
+            main = trace.stack(main)[-1]  # The last statement may have been in a helper.
         if not waits and position == len(self._events) and trace.cause is not None:
             waits = [(trace.stops[trace.cause].statement, "")]
         main_wait = next((each for each in waits if each[0] == main), None)
@@ -284,9 +299,7 @@ class Timeline:
         branches: list[BranchView] = []
         for at, path in waits:
             stop, full = trace.stops[at], texts.get(at)
-            visible: Mapping[str, str] = (
-                stop.variables if full is None or isinstance(full, RaftoralError) else full
-            )
+            visible, json = full if isinstance(full, tuple) else (stop.variables, {})
             values = {
                 k: v for k, v in visible.items() if not branches or branches[0].values.get(k) != v
             }
@@ -296,10 +309,12 @@ class Timeline:
                 else [k for k, v in stop.variables.items() if before.get(k) != v]
             )
             waiting_for = " ".join(self._steps[path][:2]) if path else ""
+            place = self._source_location(trace, at)
+            file, line = self._workflow.file, int(place.partition(":")[0] or 0)
+            if self._places is not None:
+                file, line = file_label(stop.file, trace.code.file), stop.line
             branches.append(
-                BranchView(
-                    stop.frame.name, self._source_location(trace, at), waiting_for, values, changed
-                )
+                BranchView(stop.frame.name, place, waiting_for, values, changed, file, line, json)
             )
         return branches
 
@@ -312,8 +327,14 @@ def _main_statement(trace: Trace, position: int) -> int:
     return thread.stops[count - 1] if count else 0
 
 
-def _full_values(trace: Trace, scope: Any) -> dict[str, str]:
-    return {name: trace.code.text(one) for name, one in trace.code.variables(scope).items()}
+def _full_values(trace: Trace, scope: Any) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the variables as text, and as JSON unless they contain themselves or are too large."""
+    variables, json = trace.code.variables(scope), {}
+    for name, one in variables.items():
+        with suppress(RecursionError, TypeError, ValueError):
+            if len(data := to_json(as_data(one.value))) <= JSON_BYTES_MAX:
+                json[name] = data.decode()
+    return {name: trace.code.text(one) for name, one in variables.items()}, json
 
 
 def _event_mark(event: h.Event) -> str:

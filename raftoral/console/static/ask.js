@@ -33,10 +33,10 @@ async function call(url, body) {
 
   function bodyOf(form) {
     const body = JSON.parse(form.dataset.body ?? "{}"), fields = $$("[data-name]", form);
-    function put(path, value) {
+    function put(path, value, into = body) {
       const [name, ...inner] = path.split(".");
-      if (!inner.length) body[name] = value;
-      else if (body[name]) body[name][inner.join(".")] = value;
+      if (inner.length && into[name]?.constructor === Object) put(inner.join("."), value, into[name]);
+      else if (!inner.length || into !== body) into[path] = value;
     }
     for (const field of fields) {
       if (field.value) put(field.dataset.name, "text" in field.dataset ? field.value : new Raw(field));
@@ -91,7 +91,7 @@ async function call(url, body) {
     await checkWait(form, earlier);
     const request = earlier ?? { values, id: once === "at" ? new Date().toISOString() : crypto.getRandomValues(new Uint32Array(3)).join("-") };
     pending.set(key, request);
-    const text = await call(form.action, json({ ...body, [once]: request.id })).catch(error => {
+    const text = await call(form.action, json({ [once]: request.id, ...body })).catch(error => {
       // A refusal of the caller says nothing about an earlier request.
       const isRefused = error.code && error.status < 500 && error.code !== "update_held";
       if (isRefused && !(earlier && [401, 403, 429].includes(error.status))) pending.delete(key);

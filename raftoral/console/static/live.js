@@ -74,7 +74,7 @@ const live = (() => {
     };
   }
 
-  if (document.body.dataset.page !== "problem") {
+  if (!["problem", "events"].includes(document.body.dataset.page)) {
     document.addEventListener("visibilitychange", listen);
     setInterval(show, 1000); // Apply deferred updates.
     listen();

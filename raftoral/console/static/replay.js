@@ -84,7 +84,9 @@
     for (const shape of steps) {
       // A failure records only the activity's name, which is ambiguous if several steps call that activity.
       const isUnique = nameOf(shape) && steps.filter(one => nameOf(one) === nameOf(shape)).length === 1;
-      const runs = sum("line", `${parseInt(shape.place)}`), failed = isUnique && sum("failed", nameOf(shape));
+      // Runs are counted by the workflow's own line, so those in a helper are shown at its call.
+      const line = parseInt(shape.place), isFirst = shape === steps.find(one => parseInt(one.place) === line);
+      const runs = isFirst && sum("line", `${line}`), failed = isUnique && sum("failed", nameOf(shape));
       shape.element.classList.toggle("here", runs > 0);
       badge(shape, [runs && [runs.toLocaleString("en"), "k"], failed && [`✕ ${failed.toLocaleString("en")}`, "b"]].filter(Boolean));
     }
@@ -102,12 +104,24 @@
   const room = innerHeight - $("#replay").offsetHeight - pane.getBoundingClientRect().top - scrollY;
   if (innerWidth > 700) pane.style.maxHeight = `${Math.max(room, 240)}px`;
 
+  // The whole of a value costs another replay, so it is fetched when it is unfolded.
+  function variable(stop, branch, name, text) {
+    if (text.length <= 200 && !/[)\]}]$/.test(text)) return text;
+    const folded = make("details", {}, make("summary", {}, text));
+    folded.ontoggle = () => call(`${url}?first=${stop.position}&whole=1`).then(response => {
+      const { json, values } = JSON.parse(response).stops[0].branches[branch], cell = folded.parentElement;
+      cell?.replaceChildren(json[name] ? make("json-tree", { "data-open": "" }, json[name]) : values[name]);
+      cell?.querySelector("summary")?.focus();
+    }, error => toast(error.message));
+    return folded;
+  }
+
   function showValues(stop) {
     $("#values").replaceChildren(...stop.branches.flatMap((branch, n) => [
       ...n && Object.keys(branch.values).length ? [make("dt", { class: "branch" }, `in ${branch.name}`)] : [],
       ...Object.entries(branch.values).flatMap(([name, text]) => [
         make("dt", {}, name),
-        make("dd", { class: branch.changed.includes(name) ? "new" : "" }, text, text.length > 200 && !stop.whole ? make("button", {}, "Show all") : ""),
+        make("dd", { class: branch.changed.includes(name) ? "new" : "" }, variable(stop, n, name, text)),
       ]),
     ]));
   }
@@ -117,7 +131,8 @@
     draw(stop, replay.reached, isLast && axis === events, isLast && $("#state").matches(".parked"));
     showValues(stop);
     $$("#source .cur").forEach(line => line.removeAttribute("class"));
-    for (const line of stop.branches.map(one => $(`#L${parseInt(one.place)}`)).filter(Boolean)) {
+    const ids = stop.branches.flatMap(one => [`L${parseInt(one.place)}`, one.file === replay.workflow.file ? `L${one.line}` : `${one.file}-L${one.line}`]);
+    for (const line of ids.map(id => document.getElementById(id)).filter(Boolean)) {
       line.className = stop.mark ? "cur b" : "cur";
       reveal($("#source"), line.offsetTop);
     }
@@ -174,12 +189,6 @@
     if (axis) go(Math.ceil((clientX - axis.left) / axis.width * $("#steps").dataset.axis));
     const reached = replay?.reached[target.closest("g.n")?.dataset.at.split(" ")[0]];
     if (reached) go(reached);
-    if (target.matches("#values button")) {
-      call(`${url}?first=${slider.value}&whole=1`).then(text => {
-        const [stop] = JSON.parse(text).stops;
-        if (stop.position === +slider.value) showValues({ ...stop, whole: true });
-      }, error => toast(error.message));
-    }
   });
   addEventListener("keydown", event => {
     const by = { ArrowLeft: -1, ArrowRight: 1 }[event.key];

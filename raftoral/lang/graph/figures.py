@@ -329,7 +329,7 @@ def _frame(frame: Frame) -> Figure:
         inner = _step(Step("let", "nothing"))
     loop = frame.kind == "loop"
     figure = _add_frame(inner, frame.text, frame.kind, back=loop and not inner.ends)
-    if frame.kind in ("loop", "fan"):
+    if frame.kind in ("loop", "fan", "helper"):
         figure = replace(figure, ends=False)
     if frame.kind == "finally":
         figure = replace(figure, always=True)

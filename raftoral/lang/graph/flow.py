@@ -81,9 +81,9 @@ class Choice(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Frame(Placed):
-    """A framed block: a loop, a saga, a `finally`, or a fan-out."""
+    """A framed block: a loop, a saga, a `finally`, a fan-out, or a Python helper."""
 
-    kind: Literal["loop", "fan", "saga", "finally"]
+    kind: Literal["loop", "fan", "saga", "finally", "helper"]
     text: str
     flow: Flow
 

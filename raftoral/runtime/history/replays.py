@@ -14,6 +14,7 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from raftoral import lang
 from raftoral.codec import record_reader, unpack_record
 from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable, UsageError
 from raftoral.ids import GroupId, RunId
@@ -68,7 +69,7 @@ class Replays:
         schemas = await self._schemas(definition)
         async with self._lock:
             response = await self._process_for(definition, schemas).request(
-                "describe", str(definition)
+                "describe", _name_of(definition)
             )
         return cast("WorkflowView", _WORKFLOW(response)[0])
 
@@ -87,8 +88,8 @@ class Replays:
             raise InvalidInput(
                 f"request 1 to {WINDOW_MAX} events, counted from 1, not {first} to {last}"
             )
-        definition = await self._definitions.show(run.name, run.version)
-        key = [str(definition), run.id, run.generation, run.started_at]
+        definition = await self._definitions.show(run.name, run.version, run.meaning_hash)
+        key = [_name_of(definition), run.id, run.generation, run.started_at]
         schemas = await self._schemas(definition)
         async with self._lock:
             process = self._process_for(definition, schemas)
@@ -123,7 +124,7 @@ class Replays:
         """Return a process with ``definition`` loaded. Changed code needs a new process, as modules import once."""
         if self._closed:
             raise NodeStopped("this node is stopping; use another node")
-        name, process = str(definition), self._process
+        name, process = _name_of(definition), self._process
         if process is not None and (
             process.has_exited or process.definitions.get(name, definition) != definition
         ):
@@ -142,7 +143,12 @@ class Replays:
                     function.__qualname__,
                     code.co_firstlineno,
                 ]
-            process.send_later("define", definition.encode(), schemas._asdict(), *location)
+            queries = [*workflow.queries] if workflow else []
+            if definition.kind == "rwf":
+                queries = [*lang.compile.interface(definition.ir).queries]
+            process.send_later(
+                "define", name, definition.encode(), schemas._asdict(), queries, *location
+            )
             process.definitions[name] = definition
         return process
 
@@ -151,6 +157,11 @@ class Replays:
         self._closed = True
         if self._process is not None:
             self._process.close()
+
+
+def _name_of(definition: Definition) -> str:
+    """Return a definition's name in the process, which can hold several revisions of a `.rwf` version."""
+    return f"{definition} {definition.meaning_hash if definition.kind == 'rwf' else ''}"
 
 
 class _Process:

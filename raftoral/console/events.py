@@ -1,0 +1,105 @@
+"""The rows of a run's table of events. They come from pages of its history, so they need no replay."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import unpack
+from raftoral.convert import to_json
+from raftoral.errors import CorruptionError
+from raftoral.replay import history
+from raftoral.replay.describe import step_name
+from raftoral.replay.failures import as_error
+from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - redaction reads the annotations
+from raftoral.runtime.views import ErrorView
+
+if TYPE_CHECKING:
+    from raftoral.runtime.views import Steps
+
+_SHOWN: Final = (
+    "input",
+    "value",
+    "error",
+    "answer",
+    "text",
+    "reason",
+    "verdict",
+    "by",
+    "part",
+    "target",
+    "id",
+)
+"""The fields of events that the table shows. `raftoral history --json` has the others."""
+_WITH_RESULT: Final = (
+    history.ActivityEnded,
+    history.ChildEnded,
+    history.CallbackEnded,
+    history.UpdateResponded,
+    history.RunEnded,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class EventRow:
+    """One event. ``number`` counts from 1, as the slider does, and ``values`` holds JSON by name."""
+
+    number: Public[int]
+    at: Public[int]
+    kind: Public[str]
+    path: Public[str]
+    name: Public[str]
+    outcome: Public[str]
+    values: Secret[dict[str, str]]
+
+    def matches(self, words: list[str]) -> bool:
+        """Return whether the row shows all the case-folded ``words``. Redact it first, or this reveals values."""
+        text = " ".join(
+            [self.kind, self.path, self.name, self.outcome, *self.values.values()]
+        ).casefold()
+        return all(word in text for word in words)
+
+
+async def read_rows(node: Any, run_id: str, generation: int, position: int) -> list[EventRow]:
+    """Return some rows from ``position`` on; none if the generation has no more. At a live run's end, this waits."""
+    async with aclosing(node.follow(run_id, generation=generation, position=position)) as pages:
+        steps = await anext(pages)
+    return await asyncio.to_thread(_rows, steps) if steps.generation == generation else []
+
+
+def _rows(steps: Steps) -> list[EventRow]:
+    timed = enumerate(zip(steps.times, steps.events, strict=True), steps.position + 1)
+    return [_row(number, at, history.decode(data)) for number, (at, data) in timed]
+
+
+def _row(number: int, at: int, event: history.Event) -> EventRow:
+    fields = event._asdict()
+    values = {key: fields[key] for key in _SHOWN if key in fields}
+    name, outcome = fields.get("name", ""), fields.get("status", "")
+    if "error" in fields or fields.get("ok") is False:
+        outcome = "failed"
+    if isinstance(event, _WITH_RESULT):
+        values = {"result" if outcome in ("", "completed") else "error": event.value}
+    if "error" in values:
+        values["error"] = ErrorView.of(as_error(values["error"]))
+    if type(event) is history.ActivityEnded:
+        name, values = step_name(event), _arguments(event.call) | values
+    texts = {key: to_json(each).decode() for key, each in values.items()}
+    return EventRow(number, at, type(event).__name__, fields.get("path", ""), name, outcome, texts)
+
+
+def _arguments(call: bytes) -> dict[str, Any]:
+    """Return what a history has of a call's arguments. Of long ones, it has only a digest."""
+    with suppress(CorruptionError):
+        match unpack(call):
+            case [_, list(args), dict(kwargs)]:
+                return {
+                    key: each for key, each in (("arguments", args), ("by name", kwargs)) if each
+                }
+            case [_, str(), int(size)]:
+                return {"arguments not stored": {"bytes": size}}
+            case _:
+                pass
+    return {}

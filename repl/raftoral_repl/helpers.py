@@ -1,0 +1,50 @@
+"""Finds the generator functions that a Python workflow calls by name, for its diagram."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from functools import partial, reduce
+from pathlib import Path
+from typing import Any
+
+from raftoral.lang.graph.python import Function
+from raftoral.replay.frames import is_installed_with, is_library
+
+
+def find_helper(caller: Any, name: str) -> Function | None:
+    """Return the application's generator function that has a dotted ``name`` in the module of ``caller``."""
+    first, *attributes = name.split(".")
+    if first in caller.__code__.co_varnames:
+        return None
+    try:
+        function = inspect.unwrap(
+            reduce(inspect.getattr_static, attributes, caller.__globals__[first])
+        )
+        if not (inspect.isgeneratorfunction(function) and _is_own(function, caller)):
+            return None
+        lines, first_line = inspect.getsourcelines(function)
+    except (KeyError, AttributeError, OSError):
+        return None
+    source = textwrap.dedent("".join(lines))
+    return Function(
+        function.__code__.co_filename, first_line, source, partial(find_helper, function)
+    )
+
+
+def file_label(file: str, workflow_file: str) -> str:
+    """Return the name of a file for display, with its folder if that is not the workflow's."""
+    path = Path(file)
+    return (
+        path.name
+        if path.parent == Path(workflow_file).parent
+        else f"{path.parent.name}/{path.name}"
+    )
+
+
+def _is_own(function: Any, caller: Any) -> bool:
+    package, own = (each.__module__.partition(".")[0] for each in (function, caller))
+    file = function.__code__.co_filename
+    return package != "raftoral" and (
+        package == own or not is_library(package, file) or is_installed_with(own, file)
+    )
