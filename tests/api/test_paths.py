@@ -33,6 +33,7 @@ UPDATE_DEFAULTS = {
     "queue": None,
     "key": "",
     "priority": 5,
+    "labels": {},
 }
 CHILD = "p/0/k[1]/b"
 
@@ -138,6 +139,7 @@ SOME = Some()
                     "zone": "Europe/Berlin",
                     "version": None,
                     "overlap": "buffer_one",
+                    "labels": {},
                     "start": NINE,
                     "end": None,
                     "catch_up": timedelta(hours=1),

@@ -1,7 +1,7 @@
 """What costs more with 200,000 stored runs than with 20,000: `python -m tests.harness.bench stored`, some minutes.
 
 A real node with default settings makes the runs, so RocksDB has the levels and tombstones that it would have. Each
-sets two searched cells and ends. Both folders are measured in turn, by new processes, in CPU time.
+has a label, sets two searched cells and ends. Both folders are measured in turn, by new processes, in CPU time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,16 @@ from tests.harness.bench.processes import free_port
 
 FEW = int(os.environ.get("STORED_RUNS", "20000"))
 ROUNDS = 3
-UNITS = {"step": "us", "first_page": "ms", "filter": "ms", "restart": "ms", "memory": "MB"}
+MATCHES = 20
+"""The runs of each tenant."""
+UNITS = {
+    "step": "us",
+    "first_page": "ms",
+    "filter": "ms",
+    "label": "ms",
+    "restart": "ms",
+    "memory": "MB",
+}
 
 
 @workflow("bench.order", version=1, search=("customer", "number"))
@@ -76,8 +85,13 @@ async def _main(data: str, listen: str, *to_fill: str) -> dict[str, float]:
     began = time.process_time()
     registry = Registry(workflows=[ten, order], activities=[step])
     async with Node(registry, data=data, listen=listen) as node:
+
+        async def fill(k: int) -> None:
+            labels = {"tenant": f"t{k // FEW}-{k % (FEW // MATCHES)}"}
+            await (await node.start_run(order, [k], id=f"o{k}", labels=labels)).result()
+
         if to_fill:
-            await _in_flight(lambda k: node.run(order, k, id=f"o{k}"), range(*map(int, to_fill)))
+            await _in_flight(fill, range(*map(int, to_fill)))
             return {}
         await node.run(ten, 0)
         figures = {"restart": (time.process_time() - began) * 1000}
@@ -87,6 +101,11 @@ async def _main(data: str, listen: str, *to_fill: str) -> dict[str, float]:
             assert [run.id for run in await node.list(where=where)] == [f"o{k}"]
 
         figures["filter"] = median([await _cpu_ms(find(k)) for k in range(1, 10)])
+
+        async def find_tenant(k: int) -> None:
+            assert len(await node.list(where=f'labels.tenant == "t0-{k}"')) == MATCHES
+
+        figures["label"] = median([await _cpu_ms(find_tenant(k)) for k in range(25)])
         # A thousand runs have 10,000 steps.
         figures["step"] = await _cpu_ms(_in_flight(lambda _: node.run(ten, 0), range(1000))) / 10
         figures["first_page"] = median([await _cpu_ms(node.list()) for _ in range(9)])

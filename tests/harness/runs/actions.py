@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from raftoral import WorkflowFailed
 from tests.harness.runs import verdicts
-from tests.harness.runs.checks import accounting, advice, agreement, deletion, restarts
+from tests.harness.runs.checks import accounting, advice, agreement, deletion, labels, restarts
 from tests.harness.runs.flows import FLOW, V1, V1_AMENDED
 from tests.harness.runs.record import is_within
 from tests.harness.runs.services import SECRET
@@ -68,7 +68,12 @@ async def signal(player, action, run):
 
 def _start_of(player, run):
     number = int(run[1:]) if run[0] == "r" and run[1:].isdecimal() else 0
-    return {"start": FLOW, "input": player.input(number), **player.place(number)}
+    return {
+        "start": FLOW,
+        "input": player.input(number),
+        "labels": labels.repeated(run),
+        **player.place(number),
+    }
 
 
 @performs("signal_with_start", on=lambda view: "/" not in view.id)

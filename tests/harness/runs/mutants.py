@@ -31,7 +31,7 @@ from raftoral.owner import capacity, decisions, endings, updates
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
-from raftoral.replay import failures
+from raftoral.replay import context, failures
 from raftoral.replay.effects.sagas import Undo
 from raftoral.replay.history import AttemptOutcome, TimerFired, decode
 from raftoral.replay.joins import Join
@@ -410,7 +410,14 @@ MUTANTS = (
     _bug("accounting/an unread signal is not shown", "delete unread signals at the end",
          settling, "mark_ended", _delete_the_mail),
     _handling("accounting/a completed run refuses a signal with start", "send a signal without its start",
-              runs.Signal, _with(start=None, input={}, version=None, queue=None, key="", priority=5), "with_start"),
+              runs.Signal, _with(start=None, input={}, version=None, queue=None, key="", priority=5, labels={}),
+              "with_start"),
+    _bug("agreement/a run has other labels than its origin", "give a child no labels",
+         starting, "_labels_of", lambda right: lambda start, old: "" if start.parent else right(start, old), "child"),
+    _bug("agreement/a run has other labels than its origin", "take the labels of a repeated start",
+         starting, "_labels_of", lambda _: lambda start, _old: start.labels, "retry_failed"),
+    _bug("agreement/an attempt has other labels than its run", "give an attempt no labels",
+         context, "decode_labels", _returning({})),
     _bug("accounting/a signal with start is left unread", "restart no run at its end",
          signal_starts, "restart_if_signalled", _restart_nothing, "with_start"),
     _bug("accounting/a run restarts without a signal", "restart a run whose signals are all received",

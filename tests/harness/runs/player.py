@@ -29,7 +29,7 @@ from raftoral.security.keys import KeyRing, create_ring
 from tests.harness.runs import actions, checks
 from tests.harness.runs.archive import Archive
 from tests.harness.runs.calm import calm
-from tests.harness.runs.checks import agreement, errors
+from tests.harness.runs.checks import agreement, errors, labels
 from tests.harness.runs.flows import FLOW, V1, V2, in_edition
 from tests.harness.runs.reading import first_generation
 from tests.harness.runs.record import EXPIRED, NEVER, History, Record, Request, Violation
@@ -149,7 +149,9 @@ class Player:
     async def _start_runs(self):
         runs = self.story["runs"]
         for number in sorted(range(len(runs)), key=lambda n: "early" not in runs[n]):
-            await self.ask("start", f"r{number}", self.start_run(number))
+            await self.ask(
+                "start", f"r{number}", self.start_run(number, labels=labels.first(f"r{number}"))
+            )
 
     async def _act(self, action):
         perform, can_take = actions.ACTIONS[action["do"]]
@@ -296,7 +298,7 @@ class Player:
 
     def start_run(self, number, **options):
         """Start one of the story's runs."""
-        options |= self.place(number)
+        options = {"labels": labels.repeated(f"r{number}"), **options, **self.place(number)}
         return self.node.start_run(FLOW, self.input(number), id=f"r{number}", **options)
 
     def put_schedule(self):
@@ -306,7 +308,9 @@ class Player:
             options["start"] = self.now() + timedelta(seconds=options["start"])
             options["end"] = options["start"] + timedelta(days=1)
         when = "* * * * *" if "zone" in options else "every 3s"
-        return self.node.put_schedule("s", FLOW, self.input(), when=when, **options)
+        return self.node.put_schedule(
+            "s", FLOW, self.input(), when=when, labels=labels.OF_SCHEDULE, **options
+        )
 
     # -------------------------------------------------------------- the node
     def in_edition(self, workflow):

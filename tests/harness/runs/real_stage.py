@@ -34,7 +34,7 @@ def work_in_process(options: Any, booking: Any = None) -> Any:
 
     def send(step):
         attempt = current_attempt()
-        fields = ("run_id", "generation", "path", "idempotency_key", "attempt")
+        fields = ("run_id", "generation", "path", "idempotency_key", "attempt", "labels")
         line.send((step, {name: getattr(attempt, name) for name in fields}, options))
         if isinstance(response := line.recv(), Exception):
             raise response

@@ -88,6 +88,7 @@ class Call:
     """Its position among all calls."""
     generation: int = 0
     """The generation in its idempotency key, which a retry may keep."""
+    labels: dict | None = None
     booking: Any = None
     """The result of the step that it has compensated."""
 
@@ -222,6 +223,7 @@ class Services:
             service, run, path, key, attempt.attempt, options, number, behavior, self._now()
         )
         call.index, call.generation = len(self.calls), attempt.generation
+        call.labels = attempt.labels
         self.calls.append(call)
         try:
             yield call
