@@ -109,8 +109,8 @@
     if (text.length <= 200 && !/[)\]}]$/.test(text)) return text;
     const folded = make("details", {}, make("summary", {}, text));
     folded.ontoggle = () => call(`${url}?first=${stop.position}&whole=1`).then(response => {
-      const { json, values } = JSON.parse(response).stops[0].branches[branch], cell = folded.parentElement;
-      cell?.replaceChildren(json[name] ? make("json-tree", { "data-open": "" }, json[name]) : values[name]);
+      const { trees, values } = JSON.parse(response).stops[0].branches[branch], cell = folded.parentElement;
+      cell?.replaceChildren(trees[name] ? make("json-tree", { "data-open": "" }, trees[name]) : values[name]);
       cell?.querySelector("summary")?.focus();
     }, error => toast(error.message));
     return folded;
