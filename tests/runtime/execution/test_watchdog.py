@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import sys
 import time
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT, StepTooLong, Watchdog
+from tests.runtime.execution import aborts
 from tests.runtime.executors import ByHand
 
 if TYPE_CHECKING:
@@ -176,3 +178,67 @@ def test_a_stop_just_before_it_sleeps_ends_it() -> None:
     watchdog.start()
     watchdog._thread.join(5)
     assert not watchdog._thread.is_alive()
+
+
+# ------------------------------------------------------------------ locks and log records
+@pytest.mark.parametrize("name", aborts.CALLS)
+def test_an_aborted_loop_leaves_no_lock_taken(name):
+    """Wherever the abort falls, another thread can make the same call."""
+    aborts.abort_loops(aborts.CALLS[name], 15)
+
+
+@pytest.mark.parametrize("name", ["print", "acquire", "with"])
+def test_an_abort_during_the_wait_for_a_lock_leaves_it_free(name):
+    """Python would raise it between the wait and the block that releases the lock."""
+    aborts.abort_wait(aborts.CALLS[name])
+
+
+def logger_with(*emitters):
+    """Return a logger with a handler for each function."""
+    log = logging.Logger("shop")
+    for emit in emitters:
+        log.addHandler(logging.Handler())
+        log.handlers[-1].emit = emit
+    return log
+
+
+def test_a_loop_that_logs_is_aborted_between_records(by_hand):
+    """Each record reaches all handlers, in order."""
+    first, last = [], []
+    log = logger_with(first.append, lambda _: by_hand.check(), last.append)
+    with pytest.raises(StepTooLong), by_hand:
+        list(map(log.warning, range(100)))
+    assert [each.msg for each in last] == [*range(CHECKS_PER_LIMIT + 1)]
+    assert first == last
+    log.warning("outside a step")
+
+
+def test_the_wait_of_a_log_handler_is_not_the_steps_time(by_hand):
+    """The step goes on to its next line."""
+    records, by_hand._cpu_time, by_hand.checks_allowed = [], lambda: 0.0, 6
+    log = logger_with(lambda _: seen(by_hand, 100), records.append)
+    with by_hand:
+        log.warning("first")
+        log.warning("second")
+    assert len(records) == 2
+
+
+def test_a_loop_in_a_log_handler_or_a_context_manager_is_aborted():
+    """An argument's `__str__` runs in the handler."""
+
+    class Endless:
+        def __enter__(self):
+            while True:
+                time.sleep(0.001)
+
+        def __exit__(self, *_): ...
+
+        def __str__(self):
+            while True:
+                pass
+
+    with aborts.watching() as watchdog:
+        with pytest.raises(StepTooLong), watchdog:
+            logger_with(logging.LogRecord.getMessage).warning("%s", Endless())
+        with pytest.raises(StepTooLong), watchdog, Endless():
+            pass

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import dis
 import os
 import sys
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from types import FrameType
+    from types import CodeType, FrameType
 
 _PACKAGE: Final = f"{Path(__file__).parents[3]}{os.sep}"
 _STANDARD_LIBRARY: Final = f"{Path(os.__file__).parent}{os.sep}"
+_LOCK_METHODS: Final = frozenset(
+    {"__enter__", "__exit__", "acquire", "release", "_acquireLock", "_releaseLock"}
+)
+
+IMPORT: Final = "_find_and_load"
+LOG_HANDLERS: Final = "Logger.handle"
+BOUNDARIES: Final = frozenset({"Watchdog.__enter__", "Watchdog.__exit__"})
+"""An exception in these would leave the block open, and a later abort would hit the node's own code."""
 
 
 def frames_of(thread: int) -> list[FrameType]:
@@ -23,9 +33,34 @@ def frames_of(thread: int) -> list[FrameType]:
     return frames
 
 
-def is_importing(frames: list[FrameType]) -> bool:
-    """Return whether a stack is importing a module."""
-    return any(frame.f_code.co_name == "_find_and_load" for frame in frames)
+def protected_calls(frames: list[FrameType]) -> set[str]:
+    """Return the functions in a stack for which an abort waits."""
+    return {frame.f_code.co_qualname for frame in frames} & {IMPORT, LOG_HANDLERS, *BOUNDARIES}
+
+
+def may_keep_lock(frames: list[FrameType], *, in_methods: bool) -> bool:
+    """Return whether an exception could fall outside the block that releases a lock.
+
+    That is so on a line that takes a lock, and ``in_methods`` that wrap one. The jump of a loop counts as safe, so
+    that every loop can be aborted.
+    """
+    code = frames[0].f_code
+    if "JUMP" in dis.opname[code.co_code[frames[0].f_lasti]]:
+        return False
+    # In a generator under `contextmanager`, the method is the second frame.
+    if in_methods and any(frame.f_code.co_name in _LOCK_METHODS for frame in frames[:2]):
+        return True
+    return frames[0].f_lineno in _locking_lines(code)
+
+
+@lru_cache(256)
+def _locking_lines(code: CodeType) -> set[int | None]:
+    return {
+        each.positions.lineno
+        for each in dis.get_instructions(code)
+        if each.positions
+        and (each.opname in ("BEFORE_WITH", "LOAD_SPECIAL") or "acquire" in each.argrepr)
+    }
 
 
 def application_line(frames: list[FrameType]) -> str:

@@ -6,17 +6,22 @@ call into C that never returns.
 Elapsed time is counted in checks by that thread, so it omits the time for which the process was suspended. The code
 must also have used the limit in CPU time, unless it is blocked for much longer: waiting for a processor or for the GIL
 is not computing.
+
+An abort must leave no lock taken. So it is raised only while the thread is suspended at a safe instruction, and code
+that is in a log handler is aborted before its next record.
 """
 
 from __future__ import annotations
 
 import ctypes
+import sys
 import threading
 import time
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from raftoral.replay.muting import mute_replays, record_hooks
 from raftoral.runtime.execution.replays import stacks
 
 if TYPE_CHECKING:
@@ -31,6 +36,12 @@ CHECKS_PER_LIMIT: Final = 8
 
 IMPORT_S: Final = 10.0
 """The extra time for an import, which an exception could leave broken for good."""
+
+ABORT_TRIES: Final = 20
+"""How often one abort looks for a safe instruction."""
+
+CAREFUL_ABORTS: Final = 10
+"""After so many aborts of one block, a method such as ``__enter__`` is taken to be the slow code itself."""
 
 
 class StepTooLong(BaseException):
@@ -71,7 +82,10 @@ class Watchdog:
         self._checks: int | None = None
         """The number of checks that have seen the current step. None between steps."""
         self._cpu_time: Callable[[], float] = time.process_time
-        self._cpu_at_first_check = 0.0
+        self._cpu_at_first_check = self._cpu_at_last_check = 0.0
+        self._has_seen_record = False
+        """Whether the last check saw log handlers, and no record was created since."""
+        self._aborts_at_record = False
         self._watched = 0
         self._step_started = threading.Event()
         """Set when a step starts, so that the watchdog thread can sleep while the node is idle."""
@@ -83,6 +97,8 @@ class Watchdog:
         self._watched = threading.get_ident()
         if hasattr(time, "pthread_getcpuclockid"):
             self._cpu_time = partial(time.clock_gettime, time.pthread_getcpuclockid(self._watched))
+        mute_replays()
+        record_hooks.append(self._before_record)
         self._thread.start()
 
     def stop(self) -> None:
@@ -91,6 +107,8 @@ class Watchdog:
         self._step_started.set()
         if self._thread.is_alive():
             self._thread.join()
+        if self._before_record in record_hooks:
+            record_hooks.remove(self._before_record)
 
     def may_enter(self) -> bool:
         """Return whether the caller is the watched thread, outside of any block."""
@@ -138,7 +156,9 @@ class Watchdog:
         # Clearing a pending exception leaves a flag set in CPython 3.11. That slows every call, and under a
         # debugger the first call never returns. So replace the exception with another one, and catch that here.
         try:
-            _raise_in(self._watched, _Withdrawn)
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(
+                ctypes.c_ulong(self._watched), ctypes.py_object(_Withdrawn)
+            )
             while True:
                 pass
         except _Withdrawn:
@@ -171,27 +191,70 @@ class Watchdog:
         with self._lock:
             if self._checks is None:
                 return False
+            self._aborts_at_record = False
+            earlier_cpu, self._cpu_at_last_check = self._cpu_at_last_check, self._cpu_time()
+            frames = stacks.frames_of(self._watched) if self._checks or self.is_cancelled else []
+            calls = stacks.protected_calls(frames)
+            is_logging = stacks.LOG_HANDLERS in calls
+            is_same_record, self._has_seen_record = is_logging and self._has_seen_record, is_logging
+            if is_same_record and self._cpu_at_last_check - earlier_cpu < self.interval_s / 10:
+                return True  # A handler waits for its reader, which is not the step's fault.
             checks = self._checks = self._checks + 1
             if checks == 1:
-                self._cpu_at_first_check = self._cpu_time()
+                self._cpu_at_first_check = self._cpu_at_last_check
             else:
                 self.long_s += self.interval_s
-            if (checks > 1 or self.is_cancelled) and self._must_abort(checks):
-                # Restart the count: the step's exception handlers may also compute for too long.
-                self._checks = 0
-                self.aborts += 1
-                _raise_in(self._watched, StepTooLong)
+            if frames and not self.aborts:
+                self.line = stacks.application_line(frames)
+            if frames and self._must_abort(checks, calls):
+                is_new_record = is_logging and not is_same_record
+                self._aborts_at_record = is_new_record or not self._abort(calls)
             return True
 
-    def _must_abort(self, checks: int) -> bool:
-        """Note the line of a step that has lasted so many checks, and return whether to abort it."""
+    def _before_record(self) -> None:
+        if self._watched == threading.get_ident():
+            self._has_seen_record = False
+            if self._aborts_at_record and (self._checks or self.aborts):
+                self._count_abort()
+                raise StepTooLong
+
+    def _count_abort(self) -> None:
+        # Restart the count: the step's exception handlers may also compute for too long.
+        self._checks, self._aborts_at_record = 0, False
+        self.aborts += 1
+
+    def _abort(self, calls: set[str]) -> bool:
+        """Raise `StepTooLong` at a safe instruction. Return False if that is left to a later check or `__exit__`."""
+        self._count_abort()
+        if self._watched == threading.get_ident():  # In virtual time.
+            raise StepTooLong
+        for _ in range(ABORT_TRIES):
+            if self._raise_if_safe(calls):
+                return True
+            time.sleep(self.interval_s / ABORT_TRIES)
+        return False
+
+    def _raise_if_safe(self, calls: set[str]) -> bool:
+        set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
+        thread, error = ctypes.c_ulong(self._watched), ctypes.py_object(StepTooLong)
         frames = stacks.frames_of(self._watched)
-        if not self.aborts:
-            self.line = stacks.application_line(frames)
-        overtime_s = (checks - 0.5) * self.interval_s - self.limit_s
-        if any(frame.f_code in _BOUNDARIES for frame in frames):
+        frame, instruction = frames[0], frames[0].f_lasti
+        if stacks.protected_calls(frames) - calls or stacks.may_keep_lock(
+            frames, in_methods=self.aborts <= CAREFUL_ABORTS
+        ):
             return False
-        if stacks.is_importing(frames):
+        # The thread may have run meanwhile. It cannot get the GIL between the last comparison and the call.
+        if sys._current_frames()[self._watched] is not frame or frame.f_lasti != instruction:  # noqa: SLF001
+            return False
+        set_exception(thread, error)
+        return True
+
+    def _must_abort(self, checks: int, calls: set[str]) -> bool:
+        """Return whether to abort a step that has lasted so many checks, and is in these protected calls."""
+        overtime_s = (checks - 0.5) * self.interval_s - self.limit_s
+        if calls & stacks.BOUNDARIES:
+            return False
+        if stacks.IMPORT in calls:
             return overtime_s > IMPORT_S
         if self.aborts or self.is_cancelled:
             return True
@@ -201,12 +264,3 @@ class Watchdog:
 
     def _has_used_limit(self) -> bool:
         return self._cpu_time() - self._cpu_at_first_check >= self.limit_s
-
-
-_BOUNDARIES: Final = (Watchdog.__enter__.__code__, Watchdog.__exit__.__code__)
-"""An exception in these would leave the block open, and a later abort would hit the node's own code."""
-
-
-def _raise_in(thread: int, error: type[BaseException]) -> None:
-    """Make the interpreter raise ``error`` asynchronously in the thread with the id ``thread``."""
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(error))
