@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import httpx
 
+from raftoral import __version__
 from raftoral.client.wire import DEFAULT_URL, Proxy, parse_address, without_password
 from raftoral.errors import UsageError
 
@@ -49,7 +50,7 @@ def resolve(
     nodes = [parse_address(each) for each in ([url] if isinstance(url, str) else url)]
     if not nodes:
         raise UsageError(f"a client needs the URL of a node; an example is {DEFAULT_URL}")
-    extra = _resolve_headers(headers)
+    extra = {"user-agent": f"raftoral/{__version__}", **_resolve_headers(headers)}
     if token := _resolve_token(token):
         if "authorization" in extra:
             raise UsageError(

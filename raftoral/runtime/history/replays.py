@@ -10,7 +10,6 @@ import asyncio
 import inspect
 import socket
 import subprocess
-import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -22,7 +21,7 @@ from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.processes import LENGTH, encode_frame
 from raftoral.runtime.execution.replays.guard import CONVERSION_S, SCHEMA, Guard, TooSlow
 from raftoral.runtime.views import ReplayView, WorkflowView
-from raftoral.system import import_paths
+from raftoral.system import import_paths, python_command
 
 if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
@@ -169,12 +168,13 @@ class _Process:
 
     def __init__(self, working_folder: str) -> None:
         self._loop = asyncio.get_running_loop()
+        command = python_command("raftoral_repl.serving", "-P")
         self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
         with child_socket:
             child_socket.setblocking(True)  # Whatever `socket.setdefaulttimeout` says.
             self._process = subprocess.Popen(  # noqa: S603 - runs our own module with this interpreter
-                [sys.executable, "-P", "-m", "raftoral_repl.serving", str(child_socket.fileno())],
+                [*command, str(child_socket.fileno())],
                 pass_fds=(child_socket.fileno(),),
                 stdin=subprocess.DEVNULL,
                 env=django_support.environment(),

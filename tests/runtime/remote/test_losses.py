@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftoral import Queue, activity, current_attempt, remember
+from raftoral import Queue, UsageError, activity, current_attempt, remember
 from raftoral.owner import interruptions
 from raftoral.replay.history import ActivityEnded, AttemptClaimed
 from tests.harness.runs.virtual_stage import LockstepThreads
@@ -286,3 +286,25 @@ async def test_a_lease_never_outlasts_its_permit(tmp_path):
         await eventually(lambda: "v" not in site.running, 3.1)
         await eventually(lambda: "w" in site.running, 10)
         assert site.most == 1
+
+
+@in_virtual_time
+async def test_one_request_that_is_always_refused_does_not_stop_a_worker(tmp_path, caplog):
+    """Its session ends with the cause in the log, although the waits succeed."""
+
+    @activity("large")
+    async def large() -> str:
+        return "x" * 10_000
+
+    async def firewall(owner, kind, data, wait_s):
+        if len(data) > 8192:
+            raise UsageError("HTTP 403")
+        return await worker._call(owner, kind, data, wait_s)
+
+    async with cluster(tmp_path) as site:
+        worker = await site.worker(site.work("w"), large)
+        worker.taker.call = firewall
+        await site.client.start("one", "large", [])
+        await asyncio.sleep(1)
+        assert await site.client.run("one", "work", [], timeout=20) == "w"
+    assert "Check the limits of proxies and firewalls. The last error: HTTP 403" in caplog.text

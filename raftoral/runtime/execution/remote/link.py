@@ -1,7 +1,8 @@
 """A taker's side of one session.
 
 The lease counts from the sending of the last request that got a response, so it ends before the owner's does. A broken
-connection ends nothing: a request is repeated for as long as the lease lasts.
+connection ends nothing: a request is repeated for as long as the lease lasts. A request that keeps failing for the
+length of a lease ends the session, even if other requests renew that lease.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from raftoral.errors import (
     RaftoralError,
     SessionEnded,
     Unauthenticated,
+    Unavailable,
+    UsageError,
 )
 from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution.remote import contract_checks, protocol
@@ -74,6 +77,8 @@ class Link:
         self._used_at = self.loop.time()
         self._until = clock() + OPEN_S
         self._exchanging_since = math.inf
+        self._last_error: RaftoralError | None = None
+        """Why the last request has failed, unless one has succeeded since."""
         self._tasks: list[asyncio.Task[None]] = []
         self._spawn(self._run())
         self._spawn(self._watch())
@@ -85,7 +90,8 @@ class Link:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None and not self.is_closed:
-            is_routine = isinstance(error, SessionEnded) and not self.jobs
+            is_refused = isinstance(self._last_error, UsageError)  # By a proxy.
+            is_routine = isinstance(error, SessionEnded) and not (self.jobs or is_refused)
             log.log(
                 logging.DEBUG if is_routine else logging.WARNING,
                 "the session with node %d has ended, and %d steps are abandoned: %s",
@@ -173,16 +179,17 @@ class Link:
 
     def _check_lease(self) -> None:
         if self.clock() >= self._until:
+            last = f". The last error: {self._last_error}" if self._last_error else ""
             raise SessionEnded(
                 "it has not responded within the lease. If an activity here holds the GIL, declare it with "
-                "process=True; otherwise check that node and the network"
+                f"process=True; otherwise check that node and the network{last}"
             )
 
     async def _call(
         self, kind: str, request: Sequence[Any], wait_s: float = 0.0
     ) -> tuple[bytes, float]:
         """Repeat a request until it has a response. Return that, and when the request was last sent."""
-        data = pack_record(request)
+        data, failing_since = pack_record(request), math.inf
         while True:
             sent_at = self.clock()
             try:
@@ -191,10 +198,18 @@ class Link:
                 raise
             except RaftoralError as error:
                 log.debug("node %d: %s", self.owner, error)
+                self._last_error, failing_since = error, min(failing_since, self.clock())
+                self._check_lease()
+                if self.session and self.clock() - failing_since > self._lease_s:
+                    raise Unavailable(
+                        f"a request of {len(data):,} bytes has failed for {self._lease_s:g} s, although others "
+                        f"succeed. Check the limits of proxies and firewalls. The last error: {error}"
+                    ) from None
                 wait_s = 0.0  # The lost response may have had news.
                 await asyncio.sleep(RETRY_S if self.session else TICK_S)
             else:
                 self._check_lease()
+                self._last_error = None
                 return response, sent_at
 
     def _receive(self, response: bytes, sent_at: float) -> bool:

@@ -1,0 +1,72 @@
+"""Any response that is not a node's leads to the next URL."""
+
+import asyncio
+
+import httpx
+import pytest
+
+from raftoral import AsyncClient, Unavailable, UnknownRun, UsageError, __version__
+from raftoral.client.wire import TransportWire, parse_address
+from raftoral.client.work_calls import WorkCalls
+
+URLS = ["http://127.0.0.1:1", "http://127.0.0.1:2"]
+OF_NODE = {"status_code": 404, "json": {"error": {"code": UnknownRun.code, "message": "no run"}}}
+OF_PROXIES = [
+    *({"status_code": each, "html": "<p>no"} for each in (200, 302, 403, 404, 413, 500, 520)),
+    {"status_code": 404, "json": {"error": {"code": "NoBackend", "message": "none"}}},
+]
+CALLS = {
+    "signal": lambda client, _: client.signal("r", "go"),
+    "start": lambda client, _: client.start("order"),
+    "watch": lambda client, _: anext(client.watch("r")),
+    "backup": lambda client, folder: client.backup(folder / "backup"),
+}
+
+
+def servers(requests, *responses):
+    """Return a transport with one response for each URL."""
+
+    def respond(request):
+        requests.append(request)
+        return httpx.Response(**responses[request.url.port - 1])
+
+    return httpx.MockTransport(respond)
+
+
+def requests_until(error, call, folder, *responses):
+    """Return the requests of a call that raises an error."""
+    requests = []
+
+    async def run():
+        async with AsyncClient(URLS, transport=servers(requests, *responses)) as client:
+            with pytest.raises(error):
+                await CALLS[call](client, folder)
+
+    asyncio.run(run())
+    return requests
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_the_same_request_goes_to_the_next_url(call, tmp_path):
+    """It has the same ids, and names the library."""
+    for response in OF_PROXIES:
+        first, second = requests_until(UnknownRun, call, tmp_path, response, OF_NODE)
+        assert (first.content, first.url.raw_path) == (second.content, second.url.raw_path)
+        assert first.headers["user-agent"] == f"raftoral/{__version__}"
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_each_url_is_tried_once_and_a_nodes_error_is_final(call, tmp_path):
+    """Wrong URLs are still a usage error."""
+    assert len(requests_until(UsageError, call, tmp_path, *OF_PROXIES[2:4])) == 2
+    assert len(requests_until(UnknownRun, call, tmp_path, OF_NODE, OF_NODE)) == 1
+
+
+def test_a_worker_leaves_a_server_that_accepts_everything():
+    """A default backend may respond with any JSON."""
+    requests = []
+    wire = TransportWire(servers(requests, {"status_code": 200, "json": {}}, OF_NODE))
+    calls = WorkCalls([*map(parse_address, URLS)], wire, 3, {})
+    for error in (Unavailable, UnknownRun):
+        with pytest.raises(error):
+            asyncio.run(calls(0, "nodes", b"", 0))
