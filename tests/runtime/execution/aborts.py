@@ -112,10 +112,37 @@ def abort_wait(call):
         assert not lock.locked()
 
 
+def _spin():
+    while True:
+        pass
+
+
+def _recurse(depth=100):
+    return depth and _recurse(depth - 1) + _recurse(depth - 1)
+
+
+def _spin_in_blocks():
+    while True:
+        with lock:
+            pass
+
+
+ENDLESS = [_spin, _recurse, _spin_in_blocks, lambda: any(iter(lambda: 0, 1))]
+
+
+def abort_endless(call):
+    """Abort a call that never returns."""
+    with watching() as watchdog, suppress(StepTooLong), watchdog:
+        call()
+    assert not lock.locked()
+
+
 if __name__ == "__main__":
     for name, each in CALLS.items():
         print(name, end=", ", flush=True)
         abort_loops(each, int(sys.argv[1]))
     for name in ("print", "acquire", "with"):
         abort_wait(CALLS[name])
+    for each in ENDLESS:
+        abort_endless(each)
     print("no lock is taken")

@@ -193,6 +193,12 @@ def test_an_abort_during_the_wait_for_a_lock_leaves_it_free(name):
     aborts.abort_wait(aborts.CALLS[name])
 
 
+@pytest.mark.parametrize("call", aborts.ENDLESS)
+def test_each_kind_of_endless_code_has_a_safe_instruction(call):
+    """It may have no call, or no loop."""
+    aborts.abort_endless(call)
+
+
 def logger_with(*emitters):
     """Return a logger with a handler for each function."""
     log = logging.Logger("shop")

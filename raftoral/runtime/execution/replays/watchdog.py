@@ -7,8 +7,8 @@ Elapsed time is counted in checks by that thread, so it omits the time for which
 must also have used the limit in CPU time, unless it is blocked for much longer: waiting for a processor or for the GIL
 is not computing.
 
-An abort must leave no lock taken. So it is raised only while the thread is suspended at a safe instruction, and code
-that is in a log handler is aborted before its next record.
+An abort must leave no lock taken. So it is raised only at a safe instruction, and code that is in a log handler is
+aborted before its next record.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftoral.replay.muting import mute_replays, record_hooks
-from raftoral.runtime.execution.replays import stacks
+from raftoral.runtime.execution.replays import stacks, traps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
+    from types import FrameType
 
     from raftoral.runtime.execution.replays.replay_crashes import ReplayCrashes
 
@@ -153,6 +154,7 @@ class Watchdog:
 
     def _withdraw(self) -> None:
         """Cancel a `StepTooLong` that was requested but has not been raised yet."""
+        traps.remove_trap(self._watched)
         # Clearing a pending exception leaves a flag set in CPython 3.11. That slows every call, and under a
         # debugger the first call never returns. So replace the exception with another one, and catch that here.
         try:
@@ -228,20 +230,26 @@ class Watchdog:
         self._count_abort()
         if self._watched == threading.get_ident():  # In virtual time.
             raise StepTooLong
+        if traps.set_trap(self._watched, StepTooLong, partial(self._is_safe, calls)):
+            return True
         for _ in range(ABORT_TRIES):
             if self._raise_if_safe(calls):
                 return True
             time.sleep(self.interval_s / ABORT_TRIES)
         return False
 
+    def _is_safe(self, calls: set[str], frames: list[FrameType]) -> bool:
+        """Return whether a stack can be aborted, if it may be in these protected calls."""
+        keeps_lock = stacks.may_keep_lock(frames, in_methods=self.aborts <= CAREFUL_ABORTS)
+        return not keeps_lock and stacks.protected_calls(frames) <= calls
+
     def _raise_if_safe(self, calls: set[str]) -> bool:
+        """Up to Python 3.12, a thread receives an asynchronous exception at the instruction where it is suspended."""
         set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
         thread, error = ctypes.c_ulong(self._watched), ctypes.py_object(StepTooLong)
         frames = stacks.frames_of(self._watched)
         frame, instruction = frames[0], frames[0].f_lasti
-        if stacks.protected_calls(frames) - calls or stacks.may_keep_lock(
-            frames, in_methods=self.aborts <= CAREFUL_ABORTS
-        ):
+        if not self._is_safe(calls, frames):
             return False
         # The thread may have run meanwhile. It cannot get the GIL between the last comparison and the call.
         if sys._current_frames()[self._watched] is not frame or frame.f_lasti != instruction:  # noqa: SLF001

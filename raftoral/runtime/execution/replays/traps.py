@@ -1,0 +1,67 @@
+"""Makes another thread raise an exception at a place that it chooses itself, through `sys.monitoring`.
+
+Since Python 3.13, a thread may run on before it receives an asynchronous exception, and take a lock meanwhile. A *trap*
+is checked at the loops and entries of some functions, which run at full speed again once it is removed.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from contextlib import suppress
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from raftoral.runtime.execution.replays import stacks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import CodeType, FrameType
+
+    IsSafe = Callable[[list[FrameType]], bool]
+
+_monitoring: Any = vars(sys).get("monitoring")
+_traps: dict[int, tuple[type[BaseException], IsSafe]] = {}
+_functions: dict[int, list[CodeType]] = {}
+
+
+def set_trap(thread: int, error: type[BaseException], is_safe: IsSafe) -> bool:
+    """Raise ``error`` once, in a function that a thread is running now. Return False if this Python has no traps."""
+    if not _tool():
+        return False
+    _traps[thread] = error, is_safe
+    for frame in stacks.frames_of(thread):
+        _functions.setdefault(thread, []).append(frame.f_code)
+        _monitoring.set_local_events(_tool(), frame.f_code, sum(_events()))
+    return True
+
+
+def remove_trap(thread: int) -> None:
+    """Remove a thread's trap. Another thread in the same functions needs a new one."""
+    _traps.pop(thread, None)
+    for code in _functions.pop(thread, ()):
+        _monitoring.set_local_events(_tool(), code, 0)
+
+
+def _events() -> tuple[int, ...]:
+    return _monitoring.events.JUMP, _monitoring.events.PY_START, _monitoring.events.PY_RESUME
+
+
+@cache
+def _tool() -> int:
+    """Claim one of the tool ids that Python does not reserve. Return 0 if there is none."""
+    for tool in (4, 3) if sys.version_info >= (3, 13) else ():
+        with suppress(ValueError):
+            _monitoring.use_tool_id(tool, "raftoral")
+            for event in _events():
+                _monitoring.register_callback(tool, event, _on_event)
+            return tool
+    return 0
+
+
+def _on_event(_code: CodeType, offset: int, jumps_to: int = 0) -> None:
+    if jumps_to <= offset and (thread := threading.get_ident()) in _traps:
+        error, is_safe = _traps[thread]
+        if is_safe(stacks.frames_of(thread)[2:]):  # Without this function and `frames_of`.
+            del _traps[thread]
+            raise error
