@@ -130,6 +130,7 @@ class HttpTransport:
             extra_s=extra_s,
             exact=op.exact,
             headers={**self._headers, **{k: str(v) for k, v in request.header.items()}},
+            is_idempotent=not (isinstance(op, runs.Retry) and op.generation is None),
         )
 
     async def stream(self, op: Stream[R]) -> AsyncGenerator[R]:

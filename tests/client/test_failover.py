@@ -16,10 +16,10 @@ OF_PROXIES = [
     {"status_code": 404, "json": {"error": {"code": "NoBackend", "message": "none"}}},
 ]
 CALLS = {
-    "signal": lambda client, _: client.signal("r", "go"),
-    "start": lambda client, _: client.start("order"),
-    "watch": lambda client, _: anext(client.watch("r")),
-    "backup": lambda client, folder: client.backup(folder / "backup"),
+    "signal": lambda client: client.signal("r", "go"),
+    "start": lambda client: client.start("order"),
+    "watch": lambda client: anext(client.watch("r")),
+    "backup": lambda client: anext(client.backup()),
 }
 
 
@@ -33,33 +33,33 @@ def servers(requests, *responses):
     return httpx.MockTransport(respond)
 
 
-def requests_until(error, call, folder, *responses):
+def requests_until(error, call, *responses):
     """Return the requests of a call that raises an error."""
     requests = []
 
     async def run():
         async with AsyncClient(URLS, transport=servers(requests, *responses)) as client:
             with pytest.raises(error):
-                await CALLS[call](client, folder)
+                await CALLS[call](client)
 
     asyncio.run(run())
     return requests
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_the_same_request_goes_to_the_next_url(call, tmp_path):
+def test_the_same_request_goes_to_the_next_url(call):
     """It has the same ids, and names the library."""
     for response in OF_PROXIES:
-        first, second = requests_until(UnknownRun, call, tmp_path, response, OF_NODE)
+        first, second = requests_until(UnknownRun, call, response, OF_NODE)
         assert (first.content, first.url.raw_path) == (second.content, second.url.raw_path)
         assert first.headers["user-agent"] == f"raftoral/{__version__}"
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_each_url_is_tried_once_and_a_nodes_error_is_final(call, tmp_path):
+def test_each_url_is_tried_once_and_a_nodes_error_is_final(call):
     """Wrong URLs are still a usage error."""
-    assert len(requests_until(UsageError, call, tmp_path, *OF_PROXIES[2:4])) == 2
-    assert len(requests_until(UnknownRun, call, tmp_path, OF_NODE, OF_NODE)) == 1
+    assert len(requests_until(UsageError, call, *OF_PROXIES[2:4])) == 2
+    assert len(requests_until(UnknownRun, call, OF_NODE, OF_NODE)) == 1
 
 
 def test_a_worker_leaves_a_server_that_accepts_everything():
@@ -70,3 +70,19 @@ def test_a_worker_leaves_a_server_that_accepts_everything():
     for error in (Unavailable, UnknownRun):
         with pytest.raises(error):
             asyncio.run(calls(0, "nodes", b"", 0))
+
+
+def test_a_retry_without_a_generation_is_not_resent():
+    """The token cannot read the generation, and the node may have got the request."""
+    posts = []
+
+    def respond(request):
+        if request.method == "GET":
+            return httpx.Response(403, json={"error": {"code": "forbidden", "message": "no read"}})
+        posts.append(request)
+        return httpx.Response(500)
+
+    client = AsyncClient(URLS, transport=httpx.MockTransport(respond))
+    with pytest.raises(UsageError, match="HTTP 500"):
+        asyncio.run(client.retry("r"))
+    assert len(posts) == 1

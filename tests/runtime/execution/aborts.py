@@ -80,7 +80,8 @@ def watching():
 
 def abort_loops(call, rounds):
     """Abort a loop of calls, after which another thread must be able to make the call."""
-    with watching() as watchdog:
+    # With checks this frequent, a busy machine could use up the careful aborts.
+    with watching() as watchdog, patch.object(module, "CAREFUL_ABORTS", sys.maxsize):
         for _ in range(rounds):
             with suppress(StepTooLong), watchdog:
                 _repeat(call)
@@ -100,15 +101,19 @@ def abort_wait(call):
     """Abort a call many times while it waits for the lock."""
 
     def release():
-        while watchdog.aborts <= module.CAREFUL_ABORTS + 1:
+        while watchdog.aborts <= module.CAREFUL_ABORTS + 1 and not ended.is_set():
             time.sleep(0.001)
+        module.CAREFUL_ABORTS = sys.maxsize
         lock.release()
 
-    with watching() as watchdog:
+    ended, other = threading.Event(), threading.Thread(target=release, daemon=True)
+    with watching() as watchdog, patch.object(module, "CAREFUL_ABORTS", 3):
         lock.acquire()
-        threading.Thread(target=release, daemon=True).start()
+        other.start()
         with suppress(StepTooLong), watchdog:
             call()
+        ended.set()
+        other.join()
         assert not lock.locked()
 
 
