@@ -1,0 +1,46 @@
+"""Times the garbage collections of this process, so that the code which they interrupt is not taken for slow.
+
+The callback consists only of C functions. Python would run signal handlers inside a Python function, and the collector
+discards what its callbacks raise, such as the `KeyboardInterrupt` of the host application.
+"""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections import deque
+from functools import partial
+from itertools import pairwise, repeat
+from typing import Final
+
+_recent: Final[deque[tuple[str, float]]] = deque(maxlen=64)
+"""The latest phases of collections, each with its monotonic time."""
+
+
+def _recording(phase: str) -> property:
+    """Return a property that appends to `_recent` whenever it is read."""
+    records = zip(repeat(phase), iter(time.monotonic, None))
+    return property(partial(next, map(_recent.append, records)))
+
+
+class _Phases:
+    start = _recording("start")
+    stop = _recording("stop")
+
+
+_callback: Final = partial(getattr, _Phases())
+
+
+def watch() -> None:
+    """Start timing the collections, unless that has been done."""
+    if _callback not in gc.callbacks:
+        gc.callbacks.append(_callback)
+
+
+def seconds_since(since: float) -> float:
+    """Return the duration of the collections that have started after a monotonic time."""
+    return sum(
+        end - start
+        for (phase, start), (_, end) in pairwise([*_recent])
+        if phase == "start" and start >= since
+    )
