@@ -23,18 +23,19 @@ from tests.harness.bench.values import step_costs
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+CLUSTER_SHAPES = ("tiny", "list_json", "list_model")
+"""The shapes that are also measured on several nodes, where each takes twice as long."""
+
 FIGURES = {
     "steps_per_s": "steps/s, 100 in flight",
     "median_ms": "ms, one after the other",
     "memory_mb": "MB of memory",
     "idle_ms_per_s": "ms of CPU a second, idle",
     **{shape: f"us of CPU a step, {shape}" for shape in SHAPES},
+    **{f"entries {shape}": f"log entries a step, {shape}" for shape in CLUSTER_SHAPES},
 }
 RAW = Path("build/against/figures.json")
 """The figures of each round so far, by number of nodes."""
-
-CLUSTER_SHAPES = ("tiny", "list_json", "list_model")
-"""The shapes that are also measured on several nodes, where each takes twice as long."""
 
 SLICE_S = {"median_ms": 0.15, "steps_per_s": 0.5}
 IDLE_S = 10
@@ -85,8 +86,10 @@ def one_round(pythons: Sequence[Path], nodes: int, seconds: float) -> dict[str, 
         in_turn(programs, "steps_per_s tiny 0.5", 0)  # The warm-up.
         for name, slice_s in SLICE_S.items():
             figures[name] = [*map(median, in_turn(programs, f"{name} tiny {slice_s}", seconds))]
+        for name in (f"entries {shape}" for shape in CLUSTER_SHAPES):
+            figures[name] = [each.ask(f"{name} {seconds}") for each in programs]
         shapes = SHAPES if nodes == 1 else CLUSTER_SHAPES
-        return figures | {shape: step_costs(programs, shape, seconds / 2) for shape in shapes}
+        return figures | {shape: step_costs(programs, shape, seconds) for shape in shapes}
 
 
 def main() -> None:
@@ -94,9 +97,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("revision")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument(
-        "--seconds", type=float, default=1.6, help="for each figure and side; half for CPU times"
-    )
+    parser.add_argument("--seconds", type=float, default=1.6, help="for each figure and side")
     parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3])
     args = parser.parse_args()
     pythons = installed(args.revision), this_tree()
@@ -113,7 +114,7 @@ def main() -> None:
             ratios = [ours / theirs for theirs, ours in zip(old, new, strict=True)]
             label = f"{nodes} node{'s' * (nodes > 1)}, {FIGURES[name]}"
             print(
-                f"{label:40}{median(old):10,.1f}{median(new):11,.1f}  {median(ratios):.2f} "
+                f"{label:40}{median(old):10,.2f}{median(new):11,.2f}  {median(ratios):.2f} "
                 f"({min(ratios):.2f} to {max(ratios):.2f})",
                 flush=True,
             )

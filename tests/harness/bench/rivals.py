@@ -39,6 +39,9 @@ MARK = "<!-- make bench RIVALS=1 -->\n"
 SYSTEMS = {1: ("Raftoral", "Restate", "DBOS"), 3: ("Raftoral", "Restate")}
 """The systems that take turns, by number of nodes."""
 
+WORKERS = (1, 2, 8)
+"""The numbers of hypercorn workers. Each has its own Restate, and each figure is that of the best one."""
+
 SHAPES = {"tiny": "tiny values", "list_json": "5 KB of JSON", "list_model": "5 KB as models"}
 FIGURES = {
     "steps_per_s": ("steps a second, 100 runs in flight", ",.0f"),
@@ -53,7 +56,9 @@ ROUNDS = 5
 """The fewest rounds whose figures are written into the documentation."""
 
 Round = dict[str, Any]
-"""``nodes``, ``seconds``, and for each system its ``version`` and its figures by ``FIGURE SHAPE``."""
+"""``nodes``, ``seconds``, and for each system its ``version`` and its figures by ``FIGURE SHAPE``.
+
+Until `with_best_restate`, Restate has a key for each number of workers."""
 
 
 def restate_server() -> Path:
@@ -108,18 +113,37 @@ def started(system: str, nodes: int, python: Path) -> Iterator[Program]:
         env = {}
         if system == "Raftoral":
             python = Path(sys.executable)
-        elif system == "Restate":
+        elif system.startswith("Restate"):
+            system, env["WORKERS"] = system.split()
             env["RESTATE_SERVER"] = str(restate_server())
         else:
             env["DATABASE_URL"] = stack.enter_context(postgres(postgres_programs()))
         yield stack.enter_context(running(python, system.lower(), nodes, **env))
 
 
+def variants(nodes: int) -> list[str]:
+    """Return the programs that take turns."""
+    others = [each for each in SYSTEMS[nodes] if each != "Restate"]
+    return others + [f"Restate {workers}" for workers in WORKERS]
+
+
+def with_best_restate(seen: list[Round]) -> list[Round]:
+    """Give Restate, for each size and figure, the rounds of the number of workers whose median is best."""
+    seen = [each | {"Restate": {"version": each["Restate 1"]["version"]}} for each in seen]
+    for nodes, figure, shape in product(SYSTEMS, FIGURES, SHAPES):
+        rounds, name = of_size(seen, nodes), f"{figure} {shape}"
+        columns = [[each[f"Restate {workers}"][name] for each in rounds] for workers in WORKERS]
+        best = (max if figure == "steps_per_s" else min)(columns, key=median)
+        for each, value in zip(rounds, best, strict=True):
+            each["Restate"][name] = value
+    return seen
+
+
 def measure(nodes: int, rounds: range, seconds: float, python: Path) -> Iterator[Round]:
     """Start the systems of one size, and yield the rounds in which they take the load in turn."""
     with ExitStack() as stack:
         programs, versions = {}, {}
-        for system in SYSTEMS[nodes]:
+        for system in variants(nodes):
             programs[system] = stack.enter_context(started(system, nodes, python))
             versions[system] = programs[system].read()
             for shape in SHAPES:  # The warm-up.
@@ -196,6 +220,8 @@ def tables(seen: list[Round], hardware: str) -> str:
         f"A turn starts runs for {seconds:g} s, or for {seconds * LATENCY_SHARE:g} s one after the other, "
         "and lasts until they have ended.\n"
         "So the ranges do not show how one start of a cluster differs from another.\n"
+        "Raftoral's workflows have `since` and edition 2, as in a new project.\n"
+        "Restate runs with 1, 2 and 8 hypercorn workers, and each figure is that of the best median.\n"
     )
     return "\n".join([*parts, method])
 
@@ -245,6 +271,7 @@ def main() -> None:
                 seen.append(figures)
                 RAW.write_text(json.dumps(seen, indent=1))
                 print(f"{size(nodes)}: round {len(of_size(seen, nodes))} is in {RAW}", flush=True)
+    seen = with_best_restate(seen)
     texts = {PAGE: tables(seen, machine()), README: headline(seen, machine())}
     print("", *texts.values(), sep="\n")
     if not args.no_write:

@@ -35,6 +35,22 @@ def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
         assert rivals.with_figures(written, figures) == written
 
 
+def test_restate_gets_the_number_of_workers_with_the_best_median():
+    """The best of each round would reward noise. For a latency, the lowest is best."""
+    seen = [
+        {"nodes": nodes}
+        | {
+            f"Restate {workers}": figures_of(rate) | {"median_ms tiny": rate}
+            for workers, rate in zip(rivals.WORKERS, rates, strict=True)
+        }
+        for nodes in rivals.SYSTEMS
+        for rates in ((9, 5, 1), (3, 6, 2), (3, 7, 8))
+    ]
+    best = [each["Restate"] for each in rivals.with_best_restate(seen)[:3]]
+    assert [each["steps_per_s list_json"] for each in best] == [5, 6, 7]
+    assert [each["median_ms tiny"] for each in best] == [1, 2, 8]
+
+
 def test_each_shape_has_the_size_that_the_pages_name():
     """5 KB, as JSON without spaces."""
     sizes = [len(each.model_dump_json()) for each in (shapes.ORDER, shapes.CLAIM, shapes.CHAT)]

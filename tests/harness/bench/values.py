@@ -53,7 +53,11 @@ def main() -> None:
         for shape in args.shapes:
             ours, *others = step_costs(programs, shape, args.seconds)
             compared = "".join(f", {ours / each:.2f} of {each:,.0f}" for each in others)
-            print(f"{shape:12}{ours:7,.0f} us of CPU a step{compared}", flush=True)
+            entries = programs[0].ask(f"entries {shape} 0")
+            print(
+                f"{shape:12}{ours:7,.0f} us of CPU a step{compared}; {entries:.2f} log entries",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -5,7 +5,8 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from inspect import signature
 from pathlib import Path
 
 import load
@@ -14,41 +15,48 @@ from shapes import Chat, Claim, Order
 
 from raftoral import Compute, Flow, Node, Registry, __version__, activity, workflow
 
-CPU_IN_FLIGHT = 20
-"""The runs in flight while the CPU time of a step is measured. More would make a slice take many seconds."""
+
+def known_to(function: Callable[..., object], **options: object) -> dict[str, object]:
+    """Return those of the options that the installed release has."""
+    return {name: options[name] for name in signature(function).parameters if name in options}
 
 
-@activity("step")
+# As in the projects of `raftoral init`.
+WORKFLOW = known_to(workflow, since=1, edition=2)
+ACTIVITY = known_to(activity, idempotent=True)
+
+
+@activity("step", **ACTIVITY)
 async def step(run: str, number: int, total: int) -> dict:
     """Return a small record."""
     return load.output(run, number, total)
 
 
-@activity("json_step")
+@activity("json_step", **ACTIVITY)
 async def json_step(shape: str, number: int, last: dict | None) -> dict:
     """Pass on JSON."""
     return shapes.edit_json(last or shapes.JSON[shape], number)
 
 
-@activity("order_step")
+@activity("order_step", **ACTIVITY)
 async def order_step(number: int, last: Order | None) -> Order:
     """Pass on the list as models."""
     return shapes.edit_model(last or shapes.ORDER, number)
 
 
-@activity("claim_step")
+@activity("claim_step", **ACTIVITY)
 async def claim_step(number: int, last: Claim | None) -> Claim:
     """Pass on the wide object as models."""
     return shapes.edit_model(last or shapes.CLAIM, number)
 
 
-@activity("chat_step")
+@activity("chat_step", **ACTIVITY)
 async def chat_step(number: int, last: Chat | None) -> Chat:
     """Pass on the chat as models."""
     return shapes.edit_model(last or shapes.CHAT, number)
 
 
-@workflow("ten", version=1)
+@workflow("ten", version=1, **WORKFLOW)
 def ten(run: str, steps: int) -> Flow[int]:
     """Run tiny steps one after the other."""
     last = {"total": 0}
@@ -57,7 +65,7 @@ def ten(run: str, steps: int) -> Flow[int]:
     return last["total"]
 
 
-@workflow("ten_json", version=1)
+@workflow("ten_json", version=1, **WORKFLOW)
 def ten_json(shape: str, steps: int) -> Flow[int]:
     """Give each step the JSON that the previous one returned."""
     last = None
@@ -66,7 +74,7 @@ def ten_json(shape: str, steps: int) -> Flow[int]:
     return last["total"]
 
 
-@workflow("ten_models", version=1)
+@workflow("ten_models", version=1, **WORKFLOW)
 def ten_models(shape: str, steps: int) -> Flow[int]:
     """Give each step the model that the previous one returned."""
     edit = {"list_model": order_step, "wide_model": claim_step, "chat_model": chat_step}[shape]
@@ -79,6 +87,7 @@ def ten_models(shape: str, steps: int) -> Flow[int]:
 registry = Registry(
     workflows=[ten, ten_json, ten_models],
     activities=[step, json_step, order_step, claim_step, chat_step],
+    **known_to(Registry, arguments="converted"),
 )
 
 
@@ -122,8 +131,19 @@ def memory_mb(pids: list[int]) -> float:
 async def cpu_us(runs: load.Load, pids: list[int], shape: str, seconds: float) -> float:
     """Return the CPU time of a step, on all nodes and in the caller."""
     before = cpu_ms(pids)
-    steps = await runs.steps(shape, seconds, CPU_IN_FLIGHT)
+    steps = await runs.steps(shape, seconds, load.IN_FLIGHT)
     return 1000 * (cpu_ms(pids) - before) / steps
+
+
+async def entries(runs: load.Load, node: Node, shape: str, seconds: float) -> float:
+    """Return the log entries of a step, with its share of the run's start and end."""
+
+    async def committed() -> int:
+        return sum(each.commit for each in (await node.status()).groups)
+
+    before = await committed()
+    steps = await runs.steps(shape, seconds, load.IN_FLIGHT)
+    return (await committed() - before) / steps
 
 
 async def main(size: int) -> None:
@@ -148,6 +168,7 @@ async def main(size: int) -> None:
             runs,
             __version__,
             cpu_us=lambda shape, seconds: cpu_us(runs, pids, shape, seconds),
+            entries=lambda shape, seconds: entries(runs, node, shape, seconds),
             idle_ms_per_s=lambda _, seconds: idle_ms_per_s(pids, seconds),
             memory_mb=lambda *_: asyncio.to_thread(memory_mb, pids),
         )

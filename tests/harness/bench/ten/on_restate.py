@@ -1,7 +1,7 @@
 """Ten steps on Restate with its defaults, which sync its log; of three nodes, two store each record.
 
-``RESTATE_SERVER`` names its program. The service runs on hypercorn, and the client is aiohttp, which calls all nodes
-in turn.
+``RESTATE_SERVER`` names its program. The service runs on hypercorn with ``WORKERS`` processes, and the client is
+aiohttp, which calls all nodes in turn.
 """
 
 import asyncio
@@ -83,9 +83,8 @@ HYPERCORN = """
 h2_max_concurrent_streams = 2147483647
 keep_alive_max_requests = 2147483647
 keep_alive_timeout = 2147483647
-workers = 8
 """
-"""The settings for production from https://docs.restate.dev/develop/python/serving."""
+"""The settings for production from https://docs.restate.dev/develop/python/serving, except for the workers."""
 
 STABLE_S = 5
 """How long no partition may have moved before the load starts."""
@@ -110,7 +109,7 @@ def start(size: int) -> tuple[str, str, str, list[str], list[str]]:
             )
         )
         subprocess.Popen([server, "--no-logo", "--config-file", config], stdout=sys.stderr)
-    Path("hypercorn.toml").write_text(HYPERCORN)
+    Path("hypercorn.toml").write_text(f"{HYPERCORN}workers = {os.environ['WORKERS']}\n")
     command = [sys.executable, "-m", "hypercorn", "-c", "hypercorn.toml", "-b", service]
     subprocess.Popen([*command, f"{__file__}:app"], stdout=sys.stderr)
     version = subprocess.check_output([server, "--version"], text=True).split()[1]
