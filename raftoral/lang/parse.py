@@ -85,11 +85,12 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
         )
     if controls:
         return None
+    parser = _parser() if rule == "start" else _expression_parser()
 
     def parse_interpolation(start: int, end: int) -> ast.Expr:
         try:
             piece = TextSlice(source.text, start, end)
-            return cast("ast.Expr", _parser().parse(piece, start="single_expr"))
+            return cast("ast.Expr", parser.parse(piece, start="single_expr"))
         except UnexpectedInput:
             help_ = (
                 "interpolation has no format specifiers: use `{round(x, 2)}`; write `\\{` for a literal brace",
@@ -104,7 +105,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
 
     token = reading.set(Reading(source.text, diagnostics, parse_interpolation))
     try:
-        return _parser().parse(make_parseable(source).text, start=rule)
+        return parser.parse(make_parseable(source).text, start=rule)
     except UnexpectedInput as error:
         if rule != "start":
             at = getattr(error, "pos_in_stream", None) or 0
@@ -141,6 +142,11 @@ def check_limits(source: Source, diagnostics: Diagnostics) -> bool:
             diagnostics.error("RWF0403", message, at, "move a part into a `let`")
             return False
     return True
+
+
+@functools.cache
+def _expression_parser() -> Lark:
+    return grammar.build_for_expressions(Definitions(visit_tokens=False))
 
 
 @functools.cache

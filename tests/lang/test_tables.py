@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
+import subprocess
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
+from lark.load_grammar import load_grammar
 
 from raftoral._assets import asset
 from raftoral.cli.cache import FolderCache
@@ -79,6 +83,36 @@ def test_every_flipped_byte_is_noticed(shelf: Shelf) -> None:
         damaged = good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :]
         assert tables.decode(damaged, key) is None
     assert tables.decode(good, "another") is None
+
+
+def test_the_part_for_expressions_has_exactly_their_rules():
+    """Lark finds the same rules and terminals in the whole grammar."""
+    part, whole = (
+        load_grammar(text, "", [], False)[0].compile(["single_expr"], ())
+        for text in (grammar._part_for("single_expr"), grammar_text())
+    )
+
+    def described(terminals, rules, _ignored):
+        # Lark numbers its own rules, and names each after the first rule that needs it.
+        texts = (re.sub(r"__\w+_(star|plus)_\d+", "", f"{each} {each.alias}") for each in rules)
+        return sorted(map(repr, terminals)), sorted(texts)
+
+    assert described(*part) == described(*whole)
+
+
+@pytest.mark.long
+def test_a_process_loads_only_what_it_uses():
+    """Importing `Node` loads no engine, and a filter builds no parser for files."""
+    program = """
+import sys
+from raftoral import Node
+from raftoral.lang import grammar
+from raftoral.runtime.visibility.filters import where_of
+assert where_of('status in ["failed"] and not (age > 2h or checkpoints.total < 9.99EUR)').cells == {"total"}
+assert not grammar._tables.cache_info().currsize
+assert "raftoral.runtime.engine" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_another_grammar_has_its_own_tables() -> None:
