@@ -22,6 +22,7 @@ from tests.harness.runs.rwf_printer import activity_of, declarations
 from tests.harness.runs.story import dumps, trees
 from tests.harness.runs.worker_stage import WorkerPlayer, WorkerStage
 from tests.harness.runs.world_stage import WorldPlayer, WorldStage
+from tests.harness.skipped_replays import relying_on_digests
 
 LATENESS = ("limits/a timer is late", "outlasts its")
 """Laws that a busy machine breaks on a real clock. The places in virtual time check them."""
@@ -58,6 +59,12 @@ def in_slices(story):
     with random_pauses(crc32(dumps(story).encode()), rest_max_s=0.001):
         record = play(story)
     return _agreed(record)
+
+
+def with_marks(story):
+    """Play a story on one node on which each wake-up depends on the digest of an idle mark."""
+    with relying_on_digests():
+        return play(story)
 
 
 def with_edits(story):
@@ -133,6 +140,7 @@ PLACES = {
     "cluster": on_cluster,
     "workers": on_workers,
     "slices": in_slices,
+    "marks": with_marks,
     "edits": with_edits,
     "rolling": with_rolling_edits,
     "grown": play_growing,

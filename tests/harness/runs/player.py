@@ -26,6 +26,7 @@ from raftoral.owner import capacity
 from raftoral.registry.definition import python_definition
 from raftoral.replay.history import decode
 from raftoral.security.keys import KeyRing, create_ring
+from tests.harness import skipped_replays
 from tests.harness.runs import actions, checks
 from tests.harness.runs.archive import Archive
 from tests.harness.runs.calm import calm
@@ -52,10 +53,12 @@ def play(story, stage=None, player_class=None):
     long_after = story.get("long_after", NEVER)
     with (
         errors.logged(player.report),
+        skipped_replays.audited(lambda why: player.report(skipped_replays.LAW, why)) as skipped,
         patch.object(capacity, "FAILURE_EVENTS_MAX", failures),
         patch.object(capacity, "is_short", lambda length, _size: length <= long_after),
     ):
         escaped = stage.run(player.main())
+    player.record.skipped_replays = skipped
     for error in escaped:
         player.record.violations.append(Violation("errors/an error escapes to the loop", error))
     return player.record

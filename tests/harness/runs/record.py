@@ -126,6 +126,8 @@ class Record:
     """The generations that were exported, with the ids of their runs. A later run may have taken such an id."""
     comparisons: Counter[str] = field(default_factory=Counter)
     """How the comparisons of its runs with another place have ended; see `tests.harness.runs.comparison`."""
+    skipped_replays: Counter[str] = field(default_factory=Counter)
+    """The checked skips, by the kinds of their runs' steps; see `tests.harness.skipped_replays`."""
     tally: Tally = field(default_factory=Tally)
 
     @property

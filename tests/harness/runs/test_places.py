@@ -13,7 +13,10 @@ from raftoral.lang import ast
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.parse import parse
 from raftoral.lang.source import Source
+from raftoral.owner.idleness import WATCHED_KEYS
+from raftoral.replay.waits import AskWait, SignalWait, UpdateWait
 from raftoral.testing import world
+from tests.harness import skipped_replays
 from tests.harness.runs import rwf_printer
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.comparison import DIFFER
@@ -82,6 +85,24 @@ def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
         releases = {(each.run, each.options.get("wording")) for each in calls}
         mixed += len(releases) > len(dict(releases))
     assert mixed
+
+
+@pytest.mark.long
+def test_no_wake_up_is_lost_if_each_depends_on_a_digest():
+    """Runs are skipped at most kinds of step, so the audit has something to judge."""
+    skipped = Counter()
+    for seed in range(ONLY_HOLDS, ONLY_HOLDS + 12):
+        check(record := PLACES["marks"](generate(seed)))
+        skipped += record.skipped_replays
+    assert {*skipped} >= {"sleep", "signal", "update", "ask", "call", "compute"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("wait", "seed"), [(SignalWait, 22), (UpdateWait, 1), (AskWait, 1)])
+def test_a_digest_that_omits_the_keys_of_a_wait_is_found(wait, seed, monkeypatch):
+    """The replay of the skipped run has work."""
+    monkeypatch.setitem(WATCHED_KEYS, wait, b"")
+    assert skipped_replays.LAW in PLACES["marks"](generate(ONLY_HOLDS + seed)).laws
 
 
 @pytest.mark.long

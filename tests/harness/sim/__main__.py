@@ -14,7 +14,7 @@ from tests.harness.sim.mutants import MUTANTS
 from tests.harness.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
 from tests.harness.sim.stack.growing import GROWTH, GROWTH_MUTANTS
 from tests.harness.sim.stack.incidents import HEALTH, HEALTH_MUTANTS
-from tests.harness.sim.stack.layer import GROUPS, ROUTINE, SLICES, WORKFLOWS
+from tests.harness.sim.stack.layer import GROUPS, MARKS, ROUTINE, SLICES, WORKFLOWS
 from tests.harness.sim.stack.links import LINKS
 from tests.harness.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
 from tests.harness.sim.stack.operating import OPERATION_MUTANTS, OPERATIONS
@@ -36,6 +36,7 @@ LAYERS = {
         LINKS,
         STREAMS,
         SLICES,
+        MARKS,
         ZONES,
         GROWTH,
         WORKER_LAYER,

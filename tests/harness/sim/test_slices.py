@@ -1,10 +1,10 @@
-"""Whole nodes in the simulator, whose replays pause and rest at random points."""
+"""Whole nodes in the simulator, whose replays pause and rest at random points, or are skipped."""
 
 import pytest
 
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.soak import quiet
-from tests.harness.sim.stack.layer import PausingCluster
+from tests.harness.sim.stack.layer import MarkingCluster, PausingCluster
 
 
 @pytest.mark.long
@@ -16,3 +16,12 @@ def test_pauses_break_no_promise_and_a_seed_repeats():
     assert report.violation is None
     assert first.pauses["rests"]
     assert (report.count, first.pauses) == (again.count, second.pauses)
+
+
+@pytest.mark.long
+def test_skipped_replays_break_no_promise():
+    """Each wake-up depends on the digest of an idle mark."""
+    cluster = MarkingCluster(0, Options(seconds=5.0))
+    with quiet():
+        assert cluster.run().violation is None
+    assert cluster.skipped_replays

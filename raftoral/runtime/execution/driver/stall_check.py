@@ -90,7 +90,10 @@ class StallCheck:
 
     def _next_evicted(self) -> list[RunId]:
         """Return the next evicted run in turn, or nothing if none is evicted."""
-        self._unchecked_evicted = self._unchecked_evicted or [*self._evicted]
+        if self._evicted and not self._unchecked_evicted:
+            # Start anywhere, or a node that restarts often would always sample the same runs.
+            ids, first = [*self._evicted], int(self._loaded_at * 1e6) % len(self._evicted)
+            self._unchecked_evicted = ids[first:] + ids[:first]
         while self._unchecked_evicted:
             if (run_id := self._unchecked_evicted.pop()) in self._evicted:
                 return [run_id]

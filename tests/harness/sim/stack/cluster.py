@@ -18,6 +18,7 @@ from tests.harness.sim.stack.callers import Caller, Founder
 from tests.harness.sim.stack.flows import Journal, registry
 from tests.harness.sim.stack.process import StackProcess
 from tests.harness.sim.stack.promises import NO_DIVERGENCE, Promises
+from tests.harness.skipped_replays import LAW, audited
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
@@ -67,6 +68,11 @@ class StackCluster(Cluster):
         self._made = 0
         self._found()
         self.events.after(0.0, Founder(self).go_on)
+
+    def run(self, *args, **kwargs):
+        """Run the seed, and check each replay that an owner skips."""
+        with audited(lambda why: self.checkers.fail(LAW, why)) as self.skipped_replays:
+            return super().run(*args, **kwargs)
 
     def management_members(self) -> ConfState:
         """Return the first members of group 0."""

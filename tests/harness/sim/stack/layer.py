@@ -9,6 +9,7 @@ from tests.harness.sim.soak import Layer
 from tests.harness.sim.stack.cluster import StackCluster
 from tests.harness.sim.stack.resizing import ResizingCluster
 from tests.harness.sim.stack.routine import RoutineCluster
+from tests.harness.skipped_replays import relying_on_digests
 
 RARE: Final = (
     "asked to cancel",
@@ -73,8 +74,18 @@ class PausingCluster(StackCluster):
             return super().run(*args, **kwargs)
 
 
+class MarkingCluster(StackCluster):
+    """Whole nodes on which each wake-up depends on the digest of an idle mark."""
+
+    def run(self, *args, **kwargs):
+        """Run the seed."""
+        with relying_on_digests():
+            return super().run(*args, **kwargs)
+
+
 WORKFLOWS: Final = Layer("workflows", StackCluster, RARE)
 SLICES: Final = Layer("slices", PausingCluster, RARE)
+MARKS: Final = Layer("marks", MarkingCluster, RARE)
 GROUPS: Final = Layer(
     "groups",
     ResizingCluster,
