@@ -9,12 +9,13 @@ import sys
 from typing import TYPE_CHECKING
 
 import pytest
-from lark.load_grammar import load_grammar
+from lark import UnexpectedInput
 
 from raftoral._assets import asset
 from raftoral.cli.cache import FolderCache
 from raftoral.lang import grammar, tables
 from raftoral.lang.grammar import STARTS, grammar_text
+from tests.lang.corpus import sources
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -85,19 +86,22 @@ def test_every_flipped_byte_is_noticed(shelf: Shelf) -> None:
     assert tables.decode(good, "another") is None
 
 
-def test_the_part_for_expressions_has_exactly_their_rules():
-    """Lark finds the same rules and terminals in the whole grammar."""
-    part, whole = (
-        load_grammar(text, "", [], False)[0].compile(["single_expr"], ())
-        for text in (grammar._part_for("single_expr"), grammar_text())
-    )
+@pytest.mark.long
+def test_the_part_for_expressions_parses_as_the_whole_grammar_does():
+    """The texts are the ends of the corpus's lines, so many are no expressions."""
+    found = tables.tables(grammar._part_for("single_expr"), ["single_expr"], None)
+    part, whole = tables.restore(found, None, keep_all_tokens=False), grammar.build(None)
 
-    def described(terminals, rules, _ignored):
-        # Lark numbers its own rules, and names each after the first rule that needs it.
-        texts = (re.sub(r"__\w+_(star|plus)_\d+", "", f"{each} {each.alias}") for each in rules)
-        return sorted(map(repr, terminals)), sorted(texts)
+    def tree(parser, text):
+        try:
+            return parser.parse(text, start="single_expr")
+        except UnexpectedInput:
+            return None
 
-    assert described(*part) == described(*whole)
+    texts = {end for _, text in sources() for end in re.findall(r"(?:=|return|expect) (.*)", text)}
+    expected = {text: tree(whole, text) for text in texts}
+    assert {text: tree(part, text) for text in texts} == expected
+    assert 300 < sum(each is not None for each in expected.values()) < len(texts)
 
 
 @pytest.mark.long

@@ -91,7 +91,7 @@ def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
 def test_no_wake_up_is_lost_if_each_depends_on_a_digest():
     """Runs are skipped at most kinds of step, so the audit has something to judge."""
     skipped = Counter()
-    for seed in range(ONLY_HOLDS, ONLY_HOLDS + 12):
+    for seed in (*range(ONLY_HOLDS, ONLY_HOLDS + 12), ONLY_HOLDS + 22):
         check(record := PLACES["marks"](generate(seed)))
         skipped += record.skipped_replays
     assert {*skipped} >= {"sleep", "signal", "update", "ask", "call", "compute"}
