@@ -988,7 +988,7 @@ class PerKind(Loader):
     """The real loader for `.rwf`, another one for Python."""
 
     def __init__(self, other: Loader) -> None:
-        super().__init__(registry())
+        super().__init__(other.registry)
         self.other = other
 
     def start(self, definition: Definition) -> Begin:
