@@ -10,6 +10,7 @@ import typer
 
 from raftoral.cli.compatibility import LIVE_STATUSES, iter_runs
 from raftoral.cli.deletion import Match, compact_nodes, count_of, select_families
+from raftoral.cli.loop_moves import AsNew, LoopMoves
 from raftoral.cli.options import (
     DEFAULT_URL,
     AllowChangedCompensations,
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.runtime.views import HoldView, RunView
 
-R = TypeVar("R", bound="RunView | Match")
+R = TypeVar("R", bound="RunView | Match | str")
 Action: TypeAlias = "Callable[[Client, RunView], object]"
 
 app = typer.Typer(
@@ -258,6 +259,7 @@ def migrate(
         int, typer.Option("--to", min=1, metavar="VERSION", help="The version to migrate to.")
     ],
     other_undo: AllowChangedCompensations = False,
+    as_new: AsNew = False,
     yes: Yes = False,
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
@@ -265,6 +267,14 @@ def migrate(
     """Migrate live runs to another version, if their histories replay on it. Safe to repeat."""
     from raftoral.cli.move_warnings import warn_before_migration
 
+    def move(http: Client, run: RunView) -> None:
+        LoopMoves(version, dry_run=dry_run).move(http, run.id)
+
+    if as_new:
+        _apply_to_matching(
+            "migrate", where, LIVE_STATUSES, yes, dry_run, node, move, check=move, version=version
+        )
+        return
     _apply_to_matching(
         "migrate",
         where,
@@ -311,7 +321,7 @@ def delete(
             return
         if not (dry_run or yes):
             typer.confirm("This cannot be undone. Continue?", abort=True, err=True)
-        failures = _apply_to_each(http, families, action, "check" if dry_run else "delete")
+        failures = apply_to_each(http, families, action, "check" if dry_run else "delete")
         for failure in failures:
             (render.line if dry_run else print_error)(failure)
         outcome = "would be deleted" if dry_run else "deleted"
@@ -373,14 +383,14 @@ def _apply_to_matching(
         if warn is not None:
             warn(http, runs)
         if dry_run and check is not None and runs:
-            refusals = _apply_to_each(http, runs, check, "check")
+            refusals = apply_to_each(http, runs, check, "check")
             for refusal in refusals:
                 render.line(refusal)
             print(f"{len(runs) - len(refusals):,} would be accepted, {len(refusals):,} refused")
         if dry_run or not runs or not (yes or typer.confirm("Continue?", abort=True, err=True)):
             return
         failures = [
-            line for batch in batches(runs) for line in _apply_to_each(http, batch, action, verb)
+            line for batch in batches(runs) for line in apply_to_each(http, batch, action, verb)
         ]
     for failure in failures:
         print_error(failure)
@@ -388,7 +398,7 @@ def _apply_to_matching(
     raise typer.Exit(1 if failures else 0)
 
 
-def _apply_to_each(
+def apply_to_each(
     http: Client, runs: list[R], action: Callable[[Client, R], object], label: str
 ) -> list[str]:
     """Apply an action to the runs concurrently, and return a line for each one that it failed for."""
@@ -403,7 +413,7 @@ def _apply_to_each(
         except (Forbidden, Unauthenticated):
             raise
         except RaftoralError as error:
-            return f"{run.id}: {error}"
+            return f"{getattr(run, 'id', run)}: {error}"
         return ""
 
     pool = ThreadPoolExecutor(CONCURRENCY)

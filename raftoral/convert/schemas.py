@@ -12,6 +12,9 @@ import msgspec
 
 from raftoral.convert.classes import conversion_of
 from raftoral.convert.constraints import result_schema_generator
+from raftoral.convert.field_marks import has_marks
+from raftoral.convert.hints import parts_of
+from raftoral.convert.layouts import declared_types, layout_of
 from raftoral.values import Money
 
 Schema: TypeAlias = dict[str, Any]
@@ -80,7 +83,22 @@ def schema_of(kind: Any, ref_template: str, *, is_result: bool = False) -> tuple
         return collect(schemas[0], named)
 
     components: dict[str, Schema] = {}
-    return add_components(components, build(kind), referenced, ref_template), components
+    schema = build(kind)
+    _use_stored_names(kind, referenced)
+    return add_components(components, schema, referenced, ref_template), components
+
+
+def _use_stored_names(kind: Any, referenced: dict[str, Schema]) -> None:
+    """Rename the properties of renamed fields in place, since results have the stored names."""
+    marked = filter(has_marks, parts_of(kind, declared_types))
+    layouts = [*filter(None, map(layout_of, marked))]
+    for name, schema in referenced.items() if layouts else ():
+        properties = schema.get("properties", {})
+        titles = name.partition(_SCOPE)[0], schema.get("title", "").partition("[")[0]
+        own = (each for each in layouts if each.name in titles)
+        if names := next((each.renamed for each in own if each.renamed.keys() & properties), None):
+            schema["properties"] = {names.get(key, key): item for key, item in properties.items()}
+            schema["required"] = [names.get(key, key) for key in schema.get("required", ())]
 
 
 def add_components(

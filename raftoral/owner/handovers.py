@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from raftoral.machines.records import runs
 from raftoral.owner.attempts import Attempts
 from raftoral.owner.protocol import (
+    NOTHING,
     Ready,
 )
 from raftoral.replay.waits import (
@@ -29,6 +30,18 @@ class Handovers(Attempts):
         self.stuck = self.stuck or ("" if self.missing else why)
         self.leaving = True
         return Ready(hand_over=why)
+
+    def _leave_for_field(self, replay: Replay) -> Ready:
+        """Settle the attempts in flight, start nothing, and then hand the run over."""
+        # What the code has yielded since may lack the field.
+        if replay.yielded == self._in_flight.yielded:
+            if self._unsent and (settle := self._build_settlement(replay)):
+                return Ready(settle, self._in_flight.round)
+            is_stopping = any(wait.cancelling or wait.due for wait in self._attempts.values())
+            if self._answers or (self._attempts and not (self._parts or is_stopping)):
+                return NOTHING
+        self.leaving = True
+        return Ready(hand_over=self.lacks_field)
 
     def _drop_ended_unrunnable(self, replay: Replay) -> None:
         """Forget the unrunnable steps that have ended. If none remains, continue the steps that waited for them."""

@@ -61,11 +61,14 @@ SIGN = 'text += yield from Compute(f"sign-{step}", send, "!")'
 ROWS = {
     "an activity's body": Row({"return text": "return text.upper()"}, {}, "abC", "ABC"),
     "a retry policy or a timeout": Row({"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"),
+    "a timeout or a deadline, by adding or removing one": Row(
+        {'.timeout("14d")': ""}, {}, "abc", "abc"
+    ),
     "the `limit` of a `ForEach`": Row({"limit=2": "limit=1"}, {}, "abc", "abc"),
     "a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
     "the name of a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
     "the name of an activity's function": Row(
-        {"send": "post"}, {"@activity": '@activity("send")'}, "abc", "abc"
+        {"send": "post"}, {"@activity\n": '@activity("send")\n'}, "abc", "abc"
     ),
     "the name of a step or a scope": Row(
         {'"second"': '"next"'},
@@ -116,6 +119,7 @@ ROWS = {
         "abz",
         "abz",
     ),
+    "the edition, to 2": Row({**VERSION_2, "since=1": "since=1, edition=2"}, {}, "abc", "abc"),
 }
 SINCE_ROW = "`since`, to delete an old path"
 
@@ -126,7 +130,7 @@ def test_each_row_of_the_table_is_tested():
     advice = dict(re.findall(r"(?m)^\| (.*?) \| (.*?) \|", table))
     assert list(advice) == [*ROWS, SINCE_ROW, RWF_ROW]
     for change, row in ROWS.items():
-        assert (advice[change] == "nothing") == (not row.remedy)
+        assert (advice[change] == "nothing") == (not row.remedy and "version=1" not in row.edit)
 
 
 class Project:

@@ -157,6 +157,8 @@ def _remove(context: CommandContext, run_id: RunId, generation: int, limit: int)
     run = runs.find(context.txn, run_id)
     assert run is not None, "an index refers to a missing run"
     if run.generation != generation:
+        if context.txn.get(code := keyspace.final_code_key(run_id, generation)) is not None:
+            context.txn.delete(code)
         return 1 + _delete_prefix(
             context.txn, keyspace.history_prefix(run_id, generation), limit - 1
         )

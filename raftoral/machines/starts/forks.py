@@ -80,7 +80,7 @@ def _check_digest(digest: bytes) -> None:
 def check_size(events: list[bytes], *, is_staged: bool) -> None:
     """Raise `LimitExceeded` if a fork cannot copy ``events``."""
     limit = history.HISTORY_BYTES_MAX if is_staged else FORK_BYTES_MAX
-    if sum(map(len, events)) > limit:
+    if sum(map(history.counted_size if is_staged else len, events)) > limit:
         raise LimitExceeded(
             f"the first {len(events):,} events take more than {limit:,} bytes, the "
             "limit for a fork; fork at an earlier position"

@@ -113,6 +113,10 @@ class Sealer:
 
     async def seal_event(self, data: bytes, searched: Collection[str]) -> bytes:
         """Encrypt an event for storage. ``searched`` holds the run's searchable checkpoints."""
+        data, digests = history.split_fields(data)
+        if digests:
+            digests = pack(await self._seal_packed(digests))
+            return history.with_fields(await self.seal_event(data, searched), digests)
         if (parts := history.split_result(data)) is not None:
             # Fast path for the most common event: seal its call and result without decoding them.
             step, call, value, attempts = parts
@@ -203,7 +207,7 @@ def mask_value(value: Any) -> Any:
 
 def mask_event(data: bytes) -> bytes:
     """Replace the sealed values in an event with placeholders, for readers without the key."""
-    event = history.decode(data)
+    event = history.decode(history.split_fields(data)[0])
     attempted = getattr(event, "attempted", b"")  # A claim has no other encrypted field.
     if not any(map(sealed_in, (*event, attempted and unpack_trusted(attempted)))):
         return data

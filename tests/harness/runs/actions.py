@@ -319,7 +319,9 @@ async def launch(player, action):
 async def migrate(player, action, run):
     """Move a run to a ``version``, by default 2."""
     action, before = {"version": 2, **action, "id": None}, await player.show(run)
-    call = player.node.migrate(run, action["version"], **_options(action, "other_undo"))
+    call = player.node.migrate(
+        run, action["version"], **_options(action, "other_undo", "as_new", "dry_run")
+    )
     request = await player.ask("migrate", run, call, action=action, before=before)
     accounting.check_effect(player, request, await player.show(run))
     return request

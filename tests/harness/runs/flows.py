@@ -551,6 +551,10 @@ def _generation(generations, kept, version):
     (_, name, options, *parts), *later = generations
     if options.get("cell"):
         yield from Checkpoint("tag", "t")
+    while options.get("loops") and parts:
+        if (yield from HistoryIsLong(f"loop{len(parts)}")):
+            yield from ContinueAsNew([["generation", name, options, *parts], *later], kept)
+        kept = kept + (yield from _steps(name, options, [parts.pop(0)], version))
     kept = kept + (yield from Saga(_steps(name, options, parts, version)))
     if later:
         named = options.get("named")

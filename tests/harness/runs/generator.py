@@ -14,6 +14,7 @@ from raftoral.runtime.views import Overlap, Policy
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards
 from tests.harness.runs.holds import with_holds
+from tests.harness.runs.loops import looping_story
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
 
@@ -123,6 +124,8 @@ WITH_HAZARDS = 3_000_000_000
 """From this seed on, stories may have `tests.harness.runs.hazards`."""
 WITH_HOLDS, ONLY_HOLDS = 5_000_000_000, 7_000_000_000
 """From these seeds on, every second story and every story is in edition 2; see `tests.harness.runs.holds`."""
+WITH_LOOPS = 9_000_000_000
+"""From this seed on, every story is one of `tests.harness.runs.loops`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -130,6 +133,8 @@ GROUPS_UNTIL = 10
 
 def generate(seed, without=()):
     """Return the story of a seed. ``without`` names features that a place cannot play."""
+    if seed >= WITH_LOOPS:
+        return looping_story(Random(f"loops {seed}"))
     story = _Generator(Random(f"story {seed}"), {*without}).story()
     _add_expiring_child(story, Random(f"expiry {seed}"))
     _add_failing_sagas(story, Random(f"sagas {seed}"))

@@ -22,11 +22,12 @@ class EvictedRun(NamedTuple):
     progress: tuple[Progress, ...]
     is_failing: bool
     """Whether its code with ``since`` is failing. The release check cannot see that in the history."""
+    missing_fields: tuple[str, ...] = ()
 
     @staticmethod
     def unpacked(owner: NodeId, fields: tuple[Any, ...]) -> EvictedRun:
         """Return the summary whose other ``fields`` were stored as plain tuples."""
-        waiting_for, steps, attempts, progress, is_failing = fields
+        waiting_for, steps, attempts, progress, is_failing, missing_fields = fields
         return evicted_run(
             owner,
             waiting_for,
@@ -34,6 +35,7 @@ class EvictedRun(NamedTuple):
             tuple(map(AttemptState._make, attempts)),
             tuple(map(Progress._make, progress)),
             is_failing,
+            missing_fields,
         )
 
     def with_owner(self, owner: NodeId) -> EvictedRun:
@@ -49,6 +51,7 @@ def evicted_run(
     attempts: tuple[AttemptState, ...] = (),
     progress: tuple[Progress, ...] = (),
     failing: bool = False,
+    missing_fields: tuple[str, ...] = (),
 ) -> EvictedRun:
     """Return an `EvictedRun`, shared between all runs with the same summary."""
     return EvictedRun(
@@ -58,6 +61,7 @@ def evicted_run(
         _shared_attempts(attempts),
         progress,
         failing,
+        missing_fields,
     )
 
 

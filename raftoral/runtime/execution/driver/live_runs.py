@@ -62,6 +62,15 @@ def wait_reason(executor: Executor, run_id: RunId, path: str) -> str:
     return turn.backlog.wait_reason() if isinstance(turn, Turn) else ""
 
 
+def missing_fields(executor: Executor, run_id: RunId) -> list[str]:
+    """Return the stored fields that a run's code lacks, and does not declare as removed."""
+    if (evicted := executor.evicted.get(run_id)) is not None:
+        return [*evicted.missing_fields]
+    cached = executor.cached.get(run_id)
+    left_out = cached and cached.core.replay and cached.core.replay.left_out
+    return [*left_out.undeclared] if left_out else []
+
+
 def waiting_for(executor: Executor, run_id: RunId) -> str:
     """Describe what a run is waiting for. Return an empty string if it is not waiting or that is unknown."""
     if (cached := executor.cached.get(run_id)) is not None:

@@ -143,6 +143,16 @@ def long_histories_are_reported(record):
                 elif isinstance(event, h.ValueRecorded) and event.kind == "history_is_long":
                     if not record.tally.judges(copied=record.is_copied(run, event)):
                         continue
+                    if event.path.startswith("loop"):
+                        is_moved = any(
+                            each.do == "migrate" for each in record.requests if each.run == run
+                        )
+                        if event.value and not is_moved:
+                            yield (
+                                "limits/a short history is reported as long",
+                                f"{run} {event.path}",
+                            )
+                        continue
                     if event.value and position <= long_after:
                         yield "limits/a short history is reported as long", f"{run} {event.path}"
                     if not event.value and length_at_log[scope] > long_after:

@@ -1,0 +1,108 @@
+"""Reads and compares stored values that have fields which their classes lack, as after a rollback.
+
+A value that also lacks a field stays unreadable, since one field may have been renamed or moved to the other.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raftoral.errors import InvalidInput
+from raftoral.tagged import (
+    IMPLIED,
+    RECORD,
+    UNDECLARED,
+    is_equivalent,
+    omit_marked,
+    outer_tag,
+    tagged,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+
+class LeftOut:
+    """The filled fields that reads have left out. A field is named like ``Order.fax``."""
+
+    __slots__ = ("defaulted", "has_any", "may_leave_out", "undeclared")
+
+    def __init__(self, *, may_leave_out: bool = False) -> None:
+        self.has_any = False
+        self.undeclared: tuple[str, ...] = ()
+        """The fields that are not in ``__removed_fields__``."""
+        self.may_leave_out = may_leave_out
+        """Whether a reader may leave out an undeclared field. Only the second attempt of `read` may."""
+        self.defaulted = ""
+        """A field that a class has, and the value lacks."""
+
+    def add(self, field: str) -> None:
+        """Note that an undeclared field was left out."""
+        self.has_any = True
+        if field not in self.undeclared:
+            self.undeclared += (field,)
+
+    def read(self, read: Callable[..., T], *arguments: Any) -> T:
+        """Return ``read(*arguments)``, if necessary without the fields that the classes lack."""
+        token = current.set(self)
+        try:
+            try:
+                return read(*arguments)
+            except InvalidInput as error:
+                refusal = type(error)
+            current.set(second := LeftOut(may_leave_out=True))
+            value = read(*arguments)
+        finally:
+            current.reset(token)
+        if second.undeclared and second.defaulted:
+            raise refusal(_maybe_renamed(second.undeclared[0], second.defaulted))
+        for field in second.undeclared:
+            self.add(field)
+        return value
+
+
+current: Final = ContextVar[LeftOut | None]("left_out", default=None)
+"""Set during `LeftOut.read`, for the reader of records."""
+
+
+def _maybe_renamed(old: str, new: str) -> str:
+    was, now = old.partition(".")[2], new.partition(".")[2]
+    return (
+        f"the value has `{old}`, which the class lacks, and lacks `{new}`. If the field was renamed, write "
+        f'`__stored_names__ = {{"{now}": "{was}"}}` in the class; if it was removed, '
+        f'`__removed_fields__ = ("{was}",)`'
+    )
+
+
+def has_same_fields(one: Any, other: Any) -> bool:
+    """Like `is_equivalent`, but the records in one of the two stored values may have more fields."""
+    larger: set[int] = set()
+    return _agree(one, other, larger) and len(larger) < 2
+
+
+def _agree(one: Any, other: Any, larger: set[int]) -> bool:
+    """Compare the common fields, and add 0 or 1 to ``larger`` if ``one`` or ``other`` has a further filled field."""
+    is_one_class = outer_tag(one) == outer_tag(other) and outer_tag(one)[:1] == RECORD
+    if is_one_class:
+        one, other = _by_name(one), _by_name(other)
+    if isinstance(one, dict) and isinstance(other, dict):
+        for side, (own, rest) in enumerate([(one, other), (other, one)]):
+            if further := dict(omit_marked(own, IMPLIED)).keys() - rest.keys():
+                if not (is_one_class and further <= dict(omit_marked(own, UNDECLARED)).keys()):
+                    return False
+                larger.add(side)
+        filled = {key for each in (one, other) for key, _ in omit_marked(each, IMPLIED)}
+        return all(_agree(one[key], other[key], larger) for key in filled & {*one} & {*other})
+    if isinstance(one, list) and isinstance(other, list) and len(one) == len(other):
+        return all(_agree(a, b, larger) for a, b in zip(one, other, strict=True))
+    return is_equivalent(one, other)
+
+
+def _by_name(record: Any) -> Any:
+    if not isinstance(record, dict):
+        marks, *names = record.extra
+        return tagged(record.tag, dict(zip(names, record, strict=True)), marks)
+    return record

@@ -1,0 +1,134 @@
+"""Finds out whether a run can continue as new on another version now, later or never. This changes nothing."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RunConflict
+from raftoral.machines.children import children
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records import runs
+from raftoral.machines.runs import open_updates
+from raftoral.owner import stalls
+from raftoral.owner.settlements import SETTLE_BYTES_MAX
+from raftoral.replay import idle_loops
+from raftoral.replay.compatibility import Move
+from raftoral.replay.history import ContinuedAsNew, encode
+from raftoral.replay.waits import CallbackWait
+from raftoral.runtime.execution.replays import trial_inputs
+from raftoral.runtime.execution.replays.decryption import plain_history
+from raftoral.runtime.execution.replays.reused_steps import histories_to_reuse
+from raftoral.runtime.execution.replays.trials import CannotTell
+from raftoral.runtime.views import MoveView
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.kv import Reader
+    from raftoral.registry.definition import Definition
+    from raftoral.runtime.execution.driver.driver import CachedRun
+    from raftoral.runtime.execution.driver.port import Port
+    from raftoral.runtime.execution.replays.trials import Trials
+
+LISTED_MAX: Final = 200
+
+
+class Continuation:
+    """The trials for the move of one run to ``new``. ``reader`` returns the current state of its group."""
+
+    def __init__(
+        self,
+        port: Port,
+        trials: Trials,
+        reader: Callable[[], Reader],
+        cached: CachedRun,
+        new: Definition,
+    ) -> None:
+        self._port, self._trials, self._reader = port, trials, reader
+        self._cached, self._run, self._new = cached, cached.core.run, new
+        self._sealer = port.sealer() if self._run.encrypted else None
+        self._stays = f"run {self._run.id} stays on version {self._run.version}"
+
+    async def prepare(self) -> tuple[MoveView, list[bytes]]:
+        """Return what would happen, and `Migrate.events` if the run can move now. Raises `RunConflict` if never."""
+        run, own, new = self._run, self._cached.definition, self._new
+        if self._port.newest(run)[0] != new:
+            activate = f"raftoral versions activate {new.name}@{new.version}"
+            raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
+        if own is None or run.status == runs.PARKED or run.cancel_asked:
+            raise self._refusal(f"it is {'being cancelled' if run.cancel_asked else 'parked'}")
+        if missing := self._trials.loader.missing(new) or self._trials.loader.missing(own):
+            raise self._refusal(missing)
+        try:
+            history = plain_history(self._reader(), self._cached)
+            plan = await self._trials.plan_continuation(run.id, own, history)
+            if plan.refusal:
+                raise self._refusal(plan.refusal)
+            why_later, events = await self._first_events(plan, own)
+        except CannotTell as error:
+            raise RunConflict(self._stays).quoting(str(error)) from None
+        view = self._open_work(plan)
+        return replace(view, when="next", reason=why_later) if why_later else view, events
+
+    def _refusal(self, why: str) -> Exception:
+        return RunConflict(f"{self._stays}: {why}").quoting("")
+
+    async def _first_events(
+        self, plan: idle_loops.Plan, own: Definition
+    ) -> tuple[str, list[bytes]]:
+        """Return why the run can only move later, or else the events that move it."""
+        run, new = self._run, self._new
+        if plan.started is None:
+            return plan.why_later, []
+        start = [encode(plan.started, floats=True)]
+        unread = trial_inputs.unread_messages(self._sealer, self._reader, run)
+        verdict = await self._trials.check(
+            Move(run.id, start), new, own, replays_own=False, messages=unread, is_new_input=True
+        )
+        if not verdict.fits:
+            raise CannotTell(verdict.reason)
+        if why_later := plan.why_later or self._why_not_idle(plan):
+            return why_later, []
+        if verdict.warnings:  # Unlike a plain migration, this one never leaves a message unread.
+            raise self._refusal(verdict.warnings[0])
+        ahead = runs.clock_ahead(self._reader(), run)
+        first = await self._trials.inspect(
+            run.id, new, start, lambda replay: idle_loops.first_events(replay, plan.waits, ahead)
+        )
+        if first is None:
+            return (
+                "a timer has started, and the new code does not start with exactly one of that length",
+                [],
+            )
+        last = ContinuedAsNew(plan.started.input, migrated=True)
+        events = [encode(each, floats=True) for each in (last, *first)]
+        if self._sealer is not None:
+            searched = self._trials.loader.search(new)
+            events = [await self._sealer.seal_event(each, searched) for each in events]
+        if sum(map(len, events)) > SETTLE_BYTES_MAX:
+            return "its input and first checkpoints are too large for one log entry", []
+        return "", events
+
+    def _why_not_idle(self, plan: idle_loops.Plan) -> str:
+        """Return the reasons for a later move that the history does not show."""
+        reader, run, now = self._reader(), self._run, self._cached.core.now()
+        if queued_runs.lacks_permit(run):
+            return "it waits in its queue"
+        # The steps ahead of it must keep their idempotency keys.
+        is_retracing = run.retried and (
+            any(histories_to_reuse(reader, run))
+            or any(stalls.is_due(each, reader, run.id, now) for each in plan.waits)
+        )
+        return "it has yet to repeat what its retry has dropped" if is_retracing else ""
+
+    def _open_work(self, plan: idle_loops.Plan) -> MoveView:
+        reader, run_id = self._reader(), self._run.id
+        ended = (child for _, child in children.open_children(reader, run_id))
+        callbacks = (each for each in plan.waits if isinstance(each, CallbackWait))
+        return MoveView(
+            "now",
+            children=[str(each.id) for each in ended if each.close != "abandon"][:LISTED_MAX],
+            callbacks=[each.path for each in callbacks if not each.abandoned][:LISTED_MAX],
+            open_updates=open_updates.describe(reader, run_id)[:LISTED_MAX],
+        )

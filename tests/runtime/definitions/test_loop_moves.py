@@ -1,0 +1,174 @@
+"""`migrate --as-new`: when a looping run moves, what it keeps, and what refuses a move."""
+
+import pytest
+
+from raftoral import RunConflict, WorkflowFailed
+from raftoral.replay import idle_loops
+from raftoral.testing.histories import find_divergence
+from tests.harness.runs.generator import WITH_LOOPS, generate
+from tests.harness.runs.places import PLACES
+from tests.runtime.definitions.rollouts import GO, NOTE, Shop
+from tests.runtime.executors import run
+
+LOOP = """
+{before}
+while not (yield from HistoryIsLong()):
+    name = yield from ReceiveSignal("do", str).timeout({span})
+    yield from Compute(None, work, name, run_version())
+    order.id += 1
+{end}
+"""
+
+
+async def looping(shop, fields=("", ""), **parts):
+    """Start the run ``r`` on version 1, and release version 2."""
+    body = LOOP.format(
+        **{"before": "", "span": '"30d"', "end": "yield from ContinueAsNew(order)"} | parts
+    )
+    await shop.roll_out(shop.release(body, fields[0]))
+    await shop.order(**({"note": "gift"} if fields[0] else {}))
+    await shop.roll_out(second := shop.release(body, fields[1], version=2))
+    return second
+
+
+async def move(shop, version=2, **options):
+    """Move the run ``r``."""
+    return await shop.node().migrate("r", version, as_new=True, **options)
+
+
+@run
+async def test_an_idle_run_moves_there_and_back_with_its_timer(tmp_path):
+    """Each generation names its version, and replays."""
+    async with Shop(tmp_path) as shop:
+        code, node = await looping(shop), shop.node()
+        await node.signal("r", "do", "a")
+        due = (await shop.view()).standing[0].due
+        assert ((await move(shop, dry_run=True)).when, (await shop.view()).version) == ("now", 1)
+        with pytest.raises(RunConflict, match="can move with `--as-new`"):
+            await node.migrate("r", 2)
+        assert (await move(shop)).when == "now"
+        with pytest.raises(RunConflict, match="versions activate flow@1"):
+            await move(shop, 1)
+        await node.set_version("flow", 1, "active")
+        await node.pause("r")
+        assert (await move(shop, 1)).when == "now"
+        view = await shop.view()
+        assert (view.status, view.version, view.standing[0].due) == ("paused", 1, due)
+        for generation, version in enumerate((1, 2, 1)):
+            history = await node.history("r", generation=generation)
+            assert history.version == version
+            assert find_divergence(history, code.workflows["flow", 2]) is None
+
+
+@pytest.mark.parametrize(
+    ("parts", "signal", "reason"),
+    [
+        ({}, "slow", "in the middle of an iteration"),
+        ({"span": 'f"{run_version()}d"'}, "", "a timer has started"),
+        ({"end": "yield from Now()\nyield from ContinueAsNew(order)"}, "", "takes a step between"),
+    ],
+)
+@run
+async def test_any_other_run_moves_after_its_iteration(tmp_path, parts, signal, reason):
+    """The mark interrupts no attempt."""
+    async with Shop(tmp_path) as shop:
+        await looping(shop, **parts)
+        if signal:
+            await shop.node().signal("r", "do", signal)
+            await shop.view()
+        assert reason in (await move(shop)).reason
+        assert (await shop.view()).must_continue
+        await shop.node().signal("r", "do", "a")
+        view = await shop.view(after=25)
+        assert (view.version, view.generation, view.must_continue) == (2, 1, False)
+        assert shop.names() == [*filter(None, [signal, "a"])]
+
+
+KID = 'yield from StartWorkflow("kid", child, order).on_close("cancel")'
+
+
+@pytest.mark.parametrize(
+    ("parts", "reason"),
+    [
+        ({"end": "return"}, "would end it"),
+        ({"before": "assert run_version() < 2"}, "parked at once"),
+        ({"fields": (NOTE, "")}, "would lose the stored field `Order.note`"),
+        ({"before": KID}, "its child r/0/kid is held"),
+    ],
+)
+@run
+async def test_a_refused_move_changes_nothing(tmp_path, parts, reason):
+    """The run is not marked either."""
+    async with Shop(tmp_path) as shop:
+        shop.errors["child"] = KeyError()
+        await looping(shop, **parts)
+        with pytest.raises(RunConflict, match=reason):
+            await move(shop)
+        view = await shop.view()
+        assert (view.status, view.generation, view.must_continue) == ("running", 0, False)
+
+
+@run
+async def test_a_dry_run_names_what_the_move_ends(tmp_path):
+    """A removed field refuses nothing."""
+    before = f'{KID}\nyield from Callback("c", int)\nyield from Update("u", int).later()'
+    async with Shop(tmp_path) as shop:
+        await looping(
+            shop,
+            (NOTE, '__removed_fields__ = ("note",)'),
+            before=before,
+            end="yield from ContinueAsNew(order)",
+        )
+        await shop.node().update("r", "u", 1, id="u1", wait="accepted")
+        await shop.view()
+        view = await move(shop, dry_run=True)
+        assert (view.children, view.callbacks, view.open_updates) == (
+            ["r/0/kid"],
+            ["c"],
+            ["u (u1)"],
+        )
+        assert not (await shop.view()).must_continue
+
+
+@pytest.mark.parametrize("successor", ["retry", "signal", "start"])
+@run
+async def test_a_migrated_generation_keeps_its_version(tmp_path, successor):
+    """Whatever starts the next one."""
+    body = GO + 'yield from Compute("a", work, "a")'
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(shop.release(body))
+        await shop.order()
+        await shop.roll_out(shop.release(body, version=2))
+        await (node := shop.node()).migrate("r", 2)
+        shop.errors = {} if successor == "signal" else {"a": WorkflowFailed("No")}
+        await shop.go()
+        if successor == "retry":
+            await node.retry("r")
+        elif successor == "signal":
+            await node.signal("r", "go", start="flow", input=[{"id": 1}], version=1)
+        else:
+            await node.start_run("flow", [{"id": 1}], id="r", policy="retry_failed", version=1)
+        assert (await shop.view()).generation == 1
+        assert (await node.history("r", generation=0)).version == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("place", "count"), [("node", 12), ("cluster", 2)])
+def test_random_moves_keep_the_laws(place, count):
+    """The stories are those of `tests.harness.runs.loops`."""
+    for seed in range(WITH_LOOPS, WITH_LOOPS + count):
+        assert PLACES[place](generate(seed)).violations == [], seed
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("function", "wrong", "law"),
+    [
+        ("_why_busy", "", "accounting/a move drops a step"),
+        ("first_events", [], "limits/a move changes the end of a timer"),
+    ],
+)
+def test_the_laws_see_a_planted_bug(monkeypatch, function, wrong, law):
+    """Random stories reach it."""
+    monkeypatch.setattr(idle_loops, function, lambda *_: wrong)
+    assert any(law in PLACES["node"](generate(WITH_LOOPS + n)).laws for n in range(40))

@@ -1,0 +1,230 @@
+"""Rollbacks of fields and time limits where they meet other features, and runs that were broken before a release."""
+
+import asyncio
+
+import pytest
+
+from raftoral import Registry, WorkflowFailed
+from raftoral.machines.records import runs
+from raftoral.owner import capacity
+from raftoral.replay import history as h
+from raftoral.security.keys import create_ring
+from raftoral.testing.histories import find_divergence
+from tests.runtime.definitions.rollouts import GO, NOTE, Shop
+from tests.runtime.executors import run
+
+REMOVED = '__removed_fields__ = ("note",)'
+WORK = 'yield from Compute("{0}", work, "{0}", order)\n'.format
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+@run
+async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encrypted):
+    """The run is named by `show` and in the log, and its history replays on both releases."""
+    create_ring(tmp_path / "keys")
+    async with Shop(tmp_path, encryption=str(tmp_path / "keys") if encrypted else None) as shop:
+        saga = 'def saga():\n    yield from Compute("a", work, "a", order).compensate(work, "undo", order)\n'
+        body = f"{saga}    {WORK('b')}    {WORK('c')}yield from Saga(saga())\n{GO}"
+        old, new = shop.release(body, edition=1), shop.release(body, NOTE, edition=1)
+        await shop.roll_out(old, new)
+        shop.errors["c"] = WorkflowFailed("No")
+        assert (await shop.order(note="gift")).status == "failed"
+        await shop.roll_out(old)
+        shop.errors.clear()
+        await shop.node().retry("r")
+        assert (await shop.view(after=30)).missing_fields == ["Order.note"]
+        assert "run r continues without the stored field Order.note" in caplog.text
+        await shop.roll_out(old)
+        assert (await shop.view()).missing_fields == ["Order.note"]
+        await shop.roll_out(new)
+        assert (await shop.view()).missing_fields == []
+        assert (await shop.go()).status == "completed"
+        assert shop.names() == ["a", "b", "c", "undo", "a", "c"]
+        for each in (old, new):
+            assert (
+                find_divergence(await shop.node().history("r"), each.workflows["flow", 1]) is None
+            )
+
+
+@run
+async def test_messages_asks_and_children_continue_without_a_field(tmp_path):
+    """Among them is a signal that is still unread at the rollback."""
+    body = """
+    kid = yield from StartWorkflow("kid", child, order)
+    yield from RunRef(kid).update("swap", order, returns=Order)
+    yield from ReceiveSignal("go")
+    later = yield from ReceiveSignal("more", Order)
+    return later.id + (yield from RunRef(kid).result(Order)).id
+    """
+    async with Shop(tmp_path) as shop:
+        old = shop.release(body)
+        await shop.roll_out(old, shop.release(body, NOTE))
+        assert "go" in (await shop.order(note="gift")).waiting_for
+        await shop.node().signal("r", "more", {"id": 5, "note": "late"})
+        await shop.roll_out(old, shop.release(body + "pass"))
+        assert ((await shop.go()).result, shop.names()) == (6, ["child"])
+
+
+@pytest.mark.parametrize("mark", ["", ".allow_changed_arguments()"])
+@run
+async def test_a_field_that_is_left_out_changes_no_held_call(tmp_path, mark):
+    """The run parks, and a held run is checked although it is parked."""
+    async with Shop(tmp_path) as shop:
+        body = WORK("a").strip() + mark
+        old, new = shop.release(body), shop.release(body, NOTE)
+        await shop.roll_out(old, new)
+        shop.errors["a"] = KeyError()
+        assert (await shop.order(note="gift")).held
+        await shop.roll_out(old)
+        assert "lacks the stored field `Order.note`" in (await shop.view()).reason
+        assert "run r would not" in await shop.restart(
+            shop.release(WORK("a") + "pass", "" if mark else REMOVED)
+        )
+        await shop.roll_out(new)
+        shop.errors.clear()
+        await shop.node().resolve("r", "a", "again")
+        assert (await shop.view()).status == "completed"
+        assert shop.calls[0] == shop.calls[1]
+
+
+@run
+async def test_a_run_returns_if_the_last_member_cannot_run_it(tmp_path):
+    """The other members have no code at all."""
+    async with Shop(tmp_path) as shop:
+        old = shop.release(GO + WORK("a"))
+        await shop.roll_out(old, shop.release(GO + WORK("a"), NOTE))
+        await shop.add(1, 2, registry=Registry())
+        await shop.order(note="gift")
+        await shop.roll_out(old)
+        await shop.go()
+        assert (await shop.view()).status == "completed"
+
+
+@run
+async def test_digests_leave_the_size_of_a_history_as_it_was(tmp_path):
+    """So a history that fitted its limit without them still fits."""
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(shop.release(WORK("a") + GO))
+        await shop.order()
+        first, end = (await shop.node().history("r")).events
+        assert h.decode(end).fields
+        record = runs.find(shop.engines[0].services.routing.state(1), "r")
+        assert record.size == len(first + h.encode(h.decode(end)._replace(fields=b"")))
+
+
+LIMITED = {
+    "signal": ('if (yield from ReceiveSignal("paid", int){}) is None:', '.timeout("30s")'),
+    "step": (
+        'try:\n    yield from Compute("a", work, "a"){}\nexcept WorkflowFailed:',
+        '.deadline("30s")',
+    ),
+    "callback": (
+        'try:\n    yield from (yield from Callback("c", int){}).wait()\nexcept WorkflowFailed:',
+        '.timeout("30s")',
+    ),
+}
+
+
+@pytest.mark.parametrize("has_fired", [False, True])
+@pytest.mark.parametrize("kind", LIMITED)
+@run
+async def test_code_without_a_time_limit_never_sees_it_expire(tmp_path, kind, has_fired):
+    """The run waits or parks, and takes the path of the limit when that code returns."""
+    wait, limit = LIMITED[kind]
+    async with Shop(tmp_path) as shop:
+        old, new = (
+            shop.release(f"{wait.format(each)}\n    {GO}    return 'late'") for each in ("", limit)
+        )
+        shop.errors["a"] = ConnectionRefusedError()
+        await shop.roll_out(old, new)
+        await shop.order()
+        await asyncio.sleep(35 * has_fired)
+        await shop.roll_out(old)
+        view = await shop.view(after=35)
+        if has_fired or kind == "callback":
+            assert (view.status, "; restore the" in view.reason) == ("parked", True)
+        else:
+            assert (view.status, "go" in view.waiting_for) == ("running", False)
+        await shop.roll_out(new)
+        assert (await shop.go()).result == "late"
+
+
+@run
+async def test_a_rollback_drops_no_step_whose_attempts_are_outside_the_history(
+    tmp_path, monkeypatch
+):
+    """The check refuses such an edit, and a rollback is not checked."""
+    monkeypatch.setattr(capacity, "FAILURE_EVENTS_MAX", 0)
+    async with Shop(tmp_path) as shop:
+        old = shop.release(WORK("a"))
+        await shop.roll_out(old, shop.release(WORK("b")))
+        shop.errors["b"] = ConnectionRefusedError()
+        await shop.order()
+        await shop.roll_out(old)
+        assert ((await shop.view()).status, {*shop.names()}) == ("parked", {"b"})
+
+
+def failing_for(*ids):
+    """Return code that fails at once for these orders."""
+    return f"if order.id in {ids}:\n    raise WorkflowFailed('No')\n{GO}"
+
+
+@run
+async def test_a_queued_run_blocks_a_release_only_if_it_was_healthy(tmp_path, caplog):
+    """Its owner has recorded which it is."""
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(shop.release(failing_for(2)))
+        for number in (1, 2, 3):
+            await shop.node().start_run("flow", [{"id": number}], id=f"r{number}", queue="q")
+        await asyncio.sleep(2)
+        refusal = await shop.restart(shop.release(failing_for(2, 3)))
+        assert ("run r2" in refusal, "run r3" in refusal) == (False, True)
+        await shop.roll_out(shop.release(failing_for(2, 4)))
+        assert "in 1 run of flow (r2), the code fails or parks at once" in caplog.text
+        await shop.go("r1")
+        assert (await shop.view("r2")).status == "failed"
+
+
+@run
+async def test_a_run_that_may_have_been_failing_at_a_crash_is_listed_and_parks(tmp_path, caplog):
+    """After a planned stop, the same run refuses the release."""
+    async with Shop(tmp_path) as shop:
+        first, failing = shop.release(failing_for()), shop.release(failing_for(1))
+        await shop.roll_out(first)
+        await shop.order("planned")
+        assert "would fail at once" in await shop.restart(failing)
+        await shop.roll_out(first)
+        await shop.go("planned")
+        await shop.order()
+        await shop.stop(0)
+        await shop.roll_out(failing, failing)
+        assert "the check skips 1 run of flow (r): this code would fail" in caplog.text
+        assert "or `cancel` it" in (await shop.view()).reason
+        await shop.node().cancel("r")
+        assert (await shop.view()).ended
+
+
+@run
+async def test_a_run_that_a_rollback_has_parked_blocks_no_hotfix(tmp_path, caplog):
+    """It continues when its version returns."""
+    async with Shop(tmp_path) as shop:
+        old, new = shop.release(GO), shop.release(GO, version=2)
+        await shop.roll_out(old, new)
+        await shop.order()
+        await shop.roll_out(old, shop.release(GO + "pass"))
+        assert "the check skips 1 run of flow (r): no node can continue it" in caplog.text
+        await shop.roll_out(new)
+        assert (await shop.go()).status == "completed"
+
+
+@run
+async def test_a_late_update_says_what_the_run_waits_for(tmp_path):
+    """It stays in the mailbox."""
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(shop.release(f'yield from Update("pay", int)\n{GO}'))
+        await shop.order()
+        await shop.node().update("r", "pay", 1)
+        with pytest.raises(
+            TimeoutError, match="the run is not waiting for `pay`; it waits for `go`"
+        ):
+            await shop.node().update("r", "pay", 1, timeout=1)
