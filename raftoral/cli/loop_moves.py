@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -22,49 +21,32 @@ class LoopMoves:
     """The moves of one command. Its methods may be called from several threads."""
 
     def __init__(self, version: int, *, dry_run: bool) -> None:
-        self._version, self._dry_run = version, dry_run
-        self._outcomes: dict[str, str] = {}
+        self.version, self.dry_run = version, dry_run
+        self.outcomes: dict[str, str] = {}
+        """For each run: ``now``, ``next``, ``refused`` or ``ended``."""
 
     def move(self, http: Client, run_id: str) -> None:
-        """Move a run, or mark it. Raises `RunConflict` unless it is on the version afterwards."""
+        """Move a run, or mark it. Raises `RunConflict` if it is refused, or only marked."""
         from raftoral.cli import render
         from raftoral.errors import RunConflict, RunEnded
 
-        self._outcomes[run_id] = "refused"
+        self.outcomes[run_id] = "refused"
         try:
-            view = http.migrate(run_id, self._version, as_new=True, dry_run=self._dry_run)
+            view = http.migrate(run_id, self.version, as_new=True, dry_run=self.dry_run)
         except RunEnded:
-            self._outcomes[run_id] = "ended"
+            self.outcomes[run_id] = "ended"
             raise
         assert view is not None
-        self._outcomes[run_id] = view.when
+        self.outcomes[run_id] = view.when
         ended = [
             *(f"child {each}" for each in view.children),
             *(f"callback {each}" for each in view.callbacks),
             *(f"open update {each}" for each in view.open_updates),
         ]
-        if ended and self._dry_run:
+        if ended and self.dry_run:
             render.line(f"{run_id}: the move would end {', '.join(ended)}")
-        if view.when == "next":
-            verb = "would move" if self._dry_run else "moves"
-            raise RunConflict(f"it {verb} at its next `HistoryIsLong`, since {view.reason}")
-
-    def move_all(self, http: Client, name: str, ids: list[str]) -> bool:
-        """Move the runs, and print the totals. Return whether none is left on its version."""
-        from raftoral.cli import render
-        from raftoral.cli.bulk import apply_to_each
-
-        lines = apply_to_each(http, ids, self.move, f"migrating the runs of {name}")
-        if lines and not self._dry_run:  # A busy run has finished its iteration meanwhile.
-            left = [each for each in ids if self._outcomes[each] in ("next", "refused")]
-            lines = apply_to_each(http, left, self.move, "checking the other runs again")
-        for line in lines:
-            render.line(line.splitlines()[0])
-        counts, verb = Counter(self._outcomes.values()), "would move" if self._dry_run else "moved"
-        print(
-            f"{counts['now']:,} {verb} to {name}@{self._version}, {counts['next']:,} to move later, "
-            f"{counts['refused']:,} refused"
-            + f", {counts['ended']:,} ended"
-            * bool(counts["ended"])
-        )
-        return not (counts["next"] or counts["refused"])
+        later = f"at its next `HistoryIsLong`, since {view.reason}"
+        if view.when == "next" and self.dry_run:
+            render.line(f"{run_id}: it would move {later}")
+        elif view.when == "next":
+            raise RunConflict(f"it moves {later}")

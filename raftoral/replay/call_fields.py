@@ -6,14 +6,16 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import pack_record, unpack_record, unpack_trusted
 from raftoral.convert.field_digests import Digests, has_objects
 from raftoral.convert.hints import hints_of, parts_of
 from raftoral.convert.layouts import layout_of
 from raftoral.replay.history import without_secrets
+from raftoral.replay.packing import call_bytes
+from raftoral.tagged import is_equivalent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
 
     from raftoral.replay.effects import Invocation, Work
     from raftoral.replay.history import ActivityEnded
@@ -35,9 +37,36 @@ def record(step: Work[Any], compensation: Work[Any] | None = None, *, is_partial
 def agree(now: Work[Any], event: ActivityEnded, which: int) -> bool:
     """Return whether a call differs from the recorded `STEP` or `COMPENSATION` only in fields that one side lacks."""
     if not (stored := event.fields and unpack_record(event.fields)[which]):
-        return False
+        return _lacks_only_removed(now, (event.call, event.undo)[which])
     digests = _digests(now.call)
     return digests is not None and digests.agree_with(stored)
+
+
+def _lacks_only_removed(now: Work[Any], recorded: bytes) -> bool:
+    """Compare a call with a record that has no digests. That is possible if the record is short, and so complete."""
+    stored: Any = unpack_trusted(recorded)
+    current = [now.call.args, dict(now.call.kwargs)]
+    if (kept := _without_removed(stored[1:], current)) == stored[1:]:
+        return False
+    return is_equivalent([stored[0], *kept], unpack_trusted(call_bytes(now)))
+
+
+def _without_removed(recorded: Any, value: Any) -> Any:
+    """Return recorded plain data without the fields that the classes in ``value`` declare as removed."""
+    removed: Container[str] = ()
+    if isinstance(recorded, dict) and (layout := layout_of(type(value))):
+        items = (getattr(value, field.attribute, None) for field in layout.fields)
+        value, removed = dict(zip(layout.stored_keys, items, strict=True)), layout.removed
+    if isinstance(recorded, dict) and isinstance(value, dict):
+        keys = [key for key in recorded if key not in removed]
+        return {key: _without_removed(recorded[key], value.get(key)) for key in keys}
+    if (
+        isinstance(recorded, list)
+        and isinstance(value, list | tuple)
+        and len(recorded) == len(value)
+    ):
+        return [*map(_without_removed, recorded, value)]
+    return recorded
 
 
 def _encode(call: Invocation, is_partial: bool) -> bytes:

@@ -225,3 +225,41 @@ def test_a_rwf_run_keeps_its_version_until_it_migrates(project):
         assert finish(node, "stays") == 1
         assert main(["migrate", "offer", "--from", "1", "--to", "2"]) == 0
         assert finish(node, "moves") == 2
+
+
+LOOP = """workflow loop version {} () {{
+  signal go()
+  compute long = history_is_long()
+  if not long {{
+    await go
+    await go
+  }}
+  restart with ()
+}}"""
+
+
+@pytest.mark.long
+def test_the_commands_move_loops_there_and_back(project, capsys):
+    """A run in the middle of its iteration is listed, and makes the exit code 1."""
+    move = ["migrate", "loop", "--from", "1", "--to", "2", "--as-new"]
+    with project.node() as node:
+        node.deploy(LOOP.format(1))
+        for run_id in ("idle", "midway"):
+            node.start("loop", id=run_id)
+        node.signal("midway", "go", {})
+        until(lambda: [node.show(each).events for each in ("idle", "midway")] == [2, 3])
+        node.deploy(LOOP.format(2))
+        assert [main([*move, "--dry-run"]), main(move), main(["show", "midway"])] == [0, 1, 0]
+        printed = capsys.readouterr().out
+        for verb in ("would move", "moved"):
+            assert f"1 {verb} to loop@2, 1 to move later, 0 refused" in printed
+        assert "midway: it moves at its next `HistoryIsLong`" in printed
+        assert "it takes the version of new runs" in printed
+        node.signal("midway", "go", {})
+        until(lambda: {(each.version, each.events) for each in node.list(name="loop")} == {(2, 2)})
+        node.set_version("loop", 1, "active")
+        assert (
+            main(["bulk", "migrate", "--where", "version == 2", "--to", "1", "--as-new", "--yes"])
+            == 0
+        )
+        assert "2 succeeded, 0 failed" in capsys.readouterr().out

@@ -155,6 +155,14 @@ def test_calls_and_checkpoints_agree_on_their_common_fields(model):
         assert not has_same_fields(stored(other), stored(filled))
 
 
+def test_a_short_call_of_0_6_loses_a_removed_field(model):
+    """It has no digests, but its record is complete."""
+    end = h.ActivityEnded("", call_bytes(step([model("fax")(id=1, fax="7")])), True, 0, 1)
+    kind = model(**REMOVED)
+    calls = (step([each]) for each in (kind(id=1), kind(id=2), model()(id=1)))
+    assert [call_fields.agree(each, end, 0) for each in calls] == [True, False, False]
+
+
 def test_random_calls_agree_exactly_if_they_are_equal_without_the_field():
     """The values are few, so that many pairs differ in one place."""
     small = dataclasses.make_dataclass("Part", ["a", "b"])

@@ -1,12 +1,14 @@
-"""Finds out whether a run can continue as new on another version now, later or never. This changes nothing."""
+"""Finds out whether a run can continue as new on another version now, later or never."""
 
 from __future__ import annotations
 
+from asyncio import Future
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from raftoral.errors import RunConflict
+from raftoral.errors import RaftoralError, RunConflict, Unavailable
 from raftoral.machines.children import children
+from raftoral.machines.commands import MarkRun
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
 from raftoral.machines.runs import open_updates
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.kv import Reader
+    from raftoral.machines.base import Result
     from raftoral.registry.definition import Definition
     from raftoral.runtime.execution.driver.driver import CachedRun
     from raftoral.runtime.execution.driver.port import Port
@@ -132,3 +135,14 @@ class Continuation:
             callbacks=[each.path for each in callbacks if not each.abandoned][:LISTED_MAX],
             open_updates=open_updates.describe(reader, run_id)[:LISTED_MAX],
         )
+
+
+async def make_continue(port: Port, run: runs.Run) -> None:
+    """Set `Run.must_continue`. Raises `Unavailable` if the run has changed its version or generation."""
+    done: Future[Result | RaftoralError] = Future()
+    command = MarkRun(run.id, run.generation, run.version, "must_continue", True)
+    port.submit(command.encode(), lambda each: None if done.done() else done.set_result(each))
+    if isinstance(response := await done, RaftoralError):
+        raise response
+    if response[0] != "ok":
+        raise Unavailable(f"run {run.id} has just changed; try again")
