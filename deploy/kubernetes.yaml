@@ -50,6 +50,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: "orders"
+  annotations: {raftoral/pods: "3d10f820f097abccae01930e38c836c287c886902072247cec4b103d5b75cde8"}
 spec:
   serviceName: "orders"
   replicas: 3

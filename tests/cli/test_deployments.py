@@ -26,6 +26,7 @@ import pytest
 import yaml
 
 from raftoral import BlockingNode, Client
+from raftoral.cli import main
 from raftoral.runtime.settings import find
 from raftoral.security.certificates import create_authority, issue
 
@@ -47,11 +48,11 @@ class Machine(NamedTuple):
     grace_s: float
 
 
-def image() -> tuple[list[str], dict[str, str]]:
+def image(folder: Path = DEPLOY) -> tuple[list[str], dict[str, str]]:
     """Return command and environment of the Dockerfile."""
-    text = (DEPLOY / "Dockerfile").read_text().replace("\\\n", " ")
+    text = (folder / "Dockerfile").read_text().replace("\\\n", " ")
     (command,) = re.findall(r"^CMD (.*)$", text, re.MULTILINE)
-    (variables,) = re.findall(r"^ENV (.*)$", text, re.MULTILINE)
+    variables = " ".join(re.findall(r"^ENV (.*)$", text, re.MULTILINE))
     return yaml.safe_load(command), dict(each.split("=", 1) for each in shlex.split(variables))
 
 
@@ -82,9 +83,9 @@ def by_name(text: str) -> dict[tuple[str, str], Any]:
     return {(each["kind"], each["metadata"]["name"]): each for each in parts}
 
 
-def kubernetes(objects: Any = None) -> list[Machine]:
+def kubernetes(objects: Any = None, project: Path = DEPLOY) -> list[Machine]:
     """Return the pods of `kubernetes.yaml` or of other objects, in the order in which they start."""
-    command, variables = image()
+    command, variables = image(project)
     named = {
         kind: each for (kind, name), each in (objects or manifest()).items() if name == "orders"
     }
@@ -170,6 +171,7 @@ class Here:
     def _command(self, machine: Machine, command: list[str]) -> list[str]:
         program, *rest = command
         python = {"python": [sys.executable], "raftoral": [sys.executable, "-m", "raftoral"]}
+        python["uvicorn"] = [sys.executable, "-m", "uvicorn"]
         return [*python[Path(program).name], *(self._local(machine, each) for each in rest)]
 
     def execute(self, machine: Machine, command: list[str]) -> None:
@@ -289,17 +291,13 @@ def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: P
         in (root / "docs/operate/kubernetes.md").read_text()
     )
     text, kept = (DEPLOY / "Dockerfile").read_text(), (root / ".dockerignore").read_text().split()
-    for line in re.findall(r"^COPY (.*)$", text, re.MULTILINE):
-        *sources, target = line.split()
-        folder = tmp_path / target.lstrip("/")
-        folder.mkdir(parents=True)
-        for source in sources:
-            assert f"!{source}" in kept
-            if (root / source).is_dir():
-                ignored = shutil.ignore_patterns("__pycache__")
-                shutil.copytree(root / source, folder, ignore=ignored, dirs_exist_ok=True)
-            else:
-                shutil.copy(root / source, folder)
+    (target,) = re.findall(r"^COPY \. /(.*)$", text, re.MULTILINE)
+    for source in (each[1:] for each in kept if each.startswith("!")):
+        (copy := tmp_path / target / source).parent.mkdir(exist_ok=True)
+        if (root / source).is_dir():
+            shutil.copytree(root / source, copy, ignore=shutil.ignore_patterns("__pycache__"))
+        else:
+            shutil.copy(root / source, copy)
     (project,) = re.findall(r"pip install --no-cache-dir /(\S+)", text)
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     subprocess.run(command, cwd=tmp_path / project, check=True)
@@ -345,3 +343,37 @@ def test_all_nodes_of_an_example_have_the_same_settings_but_their_address(exampl
         assert found["expect"] == len(found["join"]) == len(example())
         seen.append({**found, "advertise": "", "name": "", "zone": ""})
     assert all(each == seen[0] for each in seen)
+
+
+def test_the_example_has_the_dockerfile_of_a_new_project(tmp_path):
+    """Only the application differs."""
+    assert main(["init", str(tmp_path / "shop")]) == 0
+    shared = (tmp_path / "shop/Dockerfile").read_text().partition("shop.app:registry")[0]
+    assert f"{shared}app.py:registry\n" in (DEPLOY / "Dockerfile").read_text()
+
+
+def test_init_tells_an_existing_project_what_it_needs(tmp_path, capsys):
+    """As after `uv init`."""
+    (tmp_path / "pyproject.toml").touch()
+    assert main(["init", str(tmp_path)]) == 2
+    assert "[tool.raftoral]" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("token", "event", "code", "output"),
+    [
+        ("t", "push", 0, "--fetch"),
+        ("", "pull_request", 0, "::warning::"),
+        ("", "push", 1, "no secret"),
+    ],
+)
+def test_only_a_pull_request_may_lack_the_token_of_the_ci_job(tmp_path, token, event, code, output):
+    """Dependabot and forks do not get the repository's secrets."""
+    main(["init", str(tmp_path / "shop")])
+    jobs = yaml.safe_load((tmp_path / "shop/.github/workflows/ci.yml").read_text())["jobs"]
+    script = jobs["check"]["steps"][-1]["run"].replace("raftoral ", "echo ")
+    env = {"RAFTORAL_TOKEN": token, "GITHUB_EVENT_NAME": event}
+    done = subprocess.run(
+        ["/bin/sh", "-ec", script], env=env, capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, output in done.stdout) == (code, True)

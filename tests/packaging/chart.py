@@ -1,10 +1,11 @@
 """`make chart`: a real Kubernetes API server on loopback validates what the Helm chart renders.
 
-It needs helm, kubectl, kube-apiserver and etcd. No controller and no kubelet runs, so no pod starts. The kinds of
-cert-manager and the Prometheus Operator are declared without their schemas.
+It needs helm, kubectl, kube-apiserver, kube-controller-manager and etcd. No kubelet runs, so no pod starts. The kinds
+of cert-manager and the Prometheus Operator are declared without their schemas.
 """
 
 import json
+import os
 import re
 import secrets
 import shutil
@@ -15,12 +16,14 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
+import httpx
 import pytest
 import yaml
 
+from raftoral import Client
 from raftoral.cli import main
 from raftoral.security.certificates import create_authority, issue
-from tests.cli.test_deployments import DEPLOY, Here, begin, by_name, kubernetes
+from tests.cli.test_deployments import DEPLOY, Here, begin, by_name, image, kubernetes
 from tests.waiting import until
 
 CHART, MANIFEST = DEPLOY / "chart", DEPLOY / "kubernetes.yaml"
@@ -36,6 +39,8 @@ CUSTOM_KINDS = {
 }
 EVERYTHING = yaml.safe_load("""
 replicas: 5
+web: {port: 8000}
+networkPolicy: {webFrom: [{namespaceSelector: {}}]}
 imagePullSecrets: [{name: pull}]
 serviceAccountName: orders
 storage: {size: 1Ti, className: fast}
@@ -103,7 +108,9 @@ def free_ports(count):
 def _api_server(tmp_path_factory):
     """Run etcd and the API server, and make them the only cluster that kubectl and helm know."""
     if missing := [
-        each for each in ("helm", "kubectl", "kube-apiserver", "etcd") if not shutil.which(each)
+        each
+        for each in ("helm", "kubectl", "kube-apiserver", "kube-controller-manager", "etcd")
+        if not shutil.which(each)
     ]:
         pytest.exit(
             f"put {', '.join(missing)} on the PATH; tests/README.md names their packages", 1
@@ -309,3 +316,124 @@ def test_nodes_form_a_cluster_with_the_rendered_secrets_and_probes(tmp_path):
         until(lambda: all(map(here.is_ready, machines)), 90)
         here.execute(machines[0], ["raftoral", "run", "hello", "--input", '["you"]', "--wait"])
         here.execute(machines[0], ["raftoral", "doctor"])
+
+
+def test_a_parent_chart_enables_it(tmp_path):
+    """The value of its condition is passed down."""
+    shutil.copytree(CHART, tmp_path / "charts/raftoral")
+    needs = [{"name": "raftoral", "version": "*", "condition": "raftoral.enabled"}]
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": needs}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
+    assert "StatefulSet" in run(
+        "helm", "template", "orders", tmp_path, "--set=raftoral.enabled=true"
+    )
+
+
+def test_a_replaced_name_precedes_the_settings_that_refer_to_it():
+    """It may itself refer to an earlier variable."""
+    pod = {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
+    values = {"env": [pod, {"name": "RAFTORAL_NAME", "value": "$(POD)"}], "tls": {"enabled": True}}
+    assert (
+        kubernetes(by_name(render(values)))[1].environment["RAFTORAL_ADVERTISE"]
+        == "orders-1.orders:7400"
+    )
+
+
+@pytest.mark.parametrize("language", ["python", "rwf"])
+def test_a_new_project_runs_as_nodes_and_as_a_worker(language, tmp_path, monkeypatch):
+    """The processes have the commands and the environment of its Dockerfile and the chart."""
+    project = tmp_path / "shop"
+    assert main(["init", str(project), "--language", language]) == 0
+    monkeypatch.setenv("PYTHONPATH", str(project))
+    objects = by_name(
+        render({"web": {"port": 8000}, "workers": {"enabled": True, "tokenSecretName": "work"}})
+    )
+    port = objects["Service", "orders-web"]["spec"]["ports"][0]["port"]
+    assert objects["NetworkPolicy", "orders"]["spec"]["ingress"][-1]["ports"] == [{"port": port}]
+    machines = kubernetes(objects, project)
+    here = Here(machines, tmp_path, "127.62.2")
+    (worker,) = objects["Deployment", "orders-workers"]["spec"]["template"]["spec"]["containers"]
+    env = image(project)[1] | {
+        each["name"]: each["value"] for each in worker["env"] if "value" in each
+    }
+    env["RAFTORAL_NODE"] = env["RAFTORAL_NODE"].replace("orders-api", machines[0].host)
+    with ExitStack() as stack, httpx.Client(trust_env=False, timeout=60) as web:
+        for machine in machines:
+            begin(here, machine, stack)
+        until(lambda: all(map(here.is_ready, machines)), 90)
+        web.post(f"http://127.62.2.1:{port}/trials/c").raise_for_status()
+        web.post(f"http://127.62.2.2:{port}/trials/c/subscribe?plan=team").raise_for_status()
+        client = stack.enter_context(Client(f"unix:{tmp_path / machines[0].host}/node/http.sock"))
+        assert client.wait("trial-c", timeout=60).result == "subscribed to team"
+        client.start("trial", "other", id="trial-d")
+        assert web.post(f"http://127.62.2.3:{port}/trials/d").status_code == 409
+        env |= {"RAFTORAL_TOKEN": client.create_token("work"), "RAFTORAL_NAME": "the-worker"}
+        begin(here, machines[0]._replace(command=worker["args"], environment=env), stack)
+        until(lambda: "the-worker" in str(client.workers()), 60)
+
+
+@pytest.fixture
+def _controller():
+    """Run the controller of StatefulSets."""
+    options = f"--kubeconfig={os.environ['KUBECONFIG']} --secure-port=0 --leader-elect=false --controllers=statefulset"
+    with subprocess.Popen(["kube-controller-manager", *options.split()]) as process:
+        yield
+        process.kill()
+
+
+@pytest.mark.usefixtures("_controller")
+@pytest.mark.parametrize("mode", ["--server-side=true", "--server-side=false"])
+def test_a_rollout_stops_no_second_pod_and_a_repair_stays_possible(mode):
+    """The test reports the pods' states in place of a kubelet."""
+    namespace = new_namespace()
+
+    def upgrade(values, mode="--server-side=auto"):
+        run(
+            "helm",
+            "-n",
+            namespace,
+            "upgrade",
+            "--install",
+            "orders",
+            CHART,
+            mode,
+            "--reuse-values",
+            "--set",
+            values,
+        )
+
+    def reach(images):
+        path = "-o=jsonpath={.items[*].spec.containers[0].image}"
+        until(lambda: run("kubectl", "-n", namespace, "get", "pods", path) == images, 60)
+
+    def set_ready(number):
+        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+        patch = json.dumps({"status": status})
+        run(
+            "kubectl",
+            "-n",
+            namespace,
+            "patch",
+            f"pod/orders-{number}",
+            "--subresource=status",
+            "-p",
+            patch,
+        )
+
+    upgrade("image=a", mode)
+    reach("a a a")
+    set_ready(1)
+    set_ready(2)
+    with pytest.raises(Failed, match="orders-0 is not ready"):
+        upgrade("image=b")
+    upgrade("networkPolicy.enabled=false")
+    upgrade("image=b,updateStrategy=OnDelete", "--server-side=false")
+    run("kubectl", "-n", namespace, "delete", "pod/orders-0")
+    reach("b a a")
+    with pytest.raises(Failed, match="orders-0 is not ready"):
+        upgrade("updateStrategy=RollingUpdate")
+    set_ready(0)
+    upgrade("updateStrategy=RollingUpdate")
+    reach("b a b")
+    upgrade("image=c")  # The last pod does not start on b.
+    reach("b a c")

@@ -16,4 +16,12 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       ports: [{port: 7480}]
+    {{- with (.Values.web).port }}
+    - from:
+        - podSelector: {matchLabels: { {{- $.Release.Name }}-client: "true"}}
+        {{- with $.Values.networkPolicy.webFrom }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      ports: [{port: {{ int . }}}]
+    {{- end }}
 {{- end }}

@@ -19,3 +19,13 @@ metadata:
 spec:
   selector: {{ include "raftoral.labels" . }}
   ports: [{name: http, port: 7480}]
+{{- with (.Values.web).port }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-web
+spec:
+  selector: {{ include "raftoral.labels" $ }}
+  ports: [{name: web, port: {{ int . }}}]
+{{- end }}

@@ -1,17 +1,38 @@
-{{- $labels := include "raftoral.labels" . -}}
+{{- $labels := include "raftoral.labels" . }}
+{{- $pod := include "raftoral.pod" . }}
+{{- $strategy := default "RollingUpdate" .Values.updateStrategy }}
+{{- $digest := sha256sum (print $strategy $pod) }}
+{{- if eq $strategy "RollingUpdate" }}
+{{- include "raftoral.checkRollout" (dict "root" . "digest" $digest) }}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ quote .Release.Name }}
+  annotations: {raftoral/pods: {{ quote $digest }}}
 spec:
   serviceName: {{ quote .Release.Name }}
   replicas: {{ int .Values.replicas }}
   # No node is ready before most of them run, so they start together. An update still replaces one at a time.
   podManagementPolicy: Parallel
+  {{- if eq $strategy "OnDelete" }}
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  {{- end }}
   # The claims are the database. `Delete` would erase it at a scale to zero.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector: {matchLabels: {{ $labels }}}
-  template:
+  template: {{- $pod }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ quote .Values.storage.size }}}}
+
+{{- define "raftoral.pod" }}
+{{- $labels := include "raftoral.labels" . }}
     metadata:
       labels: {{ $labels }}
       {{- with .Values.podAnnotations }}
@@ -64,7 +85,7 @@ spec:
             {{- include "raftoral.probe" (dict "root" . "path" "/livez") | nindent 12 }}
             periodSeconds: 10
           readinessProbe:
-            {{- include "raftoral.probe" (dict "root" . "path" "/readyz") | nindent 12 }}
+            {{- include "raftoral.probe" (dict "root" . "path" "/readyz" "webPort" (.Values.web).port) | nindent 12 }}
             periodSeconds: 5
           volumeMounts:
             - {name: data, mountPath: /data}
@@ -104,11 +125,4 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       {{- end }}
-  volumeClaimTemplates:
-    - metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources: {requests: {storage: {{ quote .Values.storage.size }}}}
+{{- end }}
