@@ -92,6 +92,23 @@ class Model:
                 by_name[name] = self._member(name, statement, cls, len(by_name), total=total)
         return [*by_name.values()]
 
+    def is_passed(self, field: ast.AnnAssign, call: ast.Call) -> bool:
+        """Return whether a call of the class visibly gives a field its value."""
+        name, keywords = ast.unparse(field.target), {each.arg for each in call.keywords}
+        options = {
+            each.arg: each.value for each in ast.walk(field) if isinstance(each, ast.keyword)
+        }
+        if alias := options.get("validation_alias") or options.get("alias"):
+            if isinstance(alias, ast.Constant) and alias.value in keywords:
+                return True
+            # Pydantic then ignores the name, unless it has `populate_by_name` or `validate_by_name`.
+            if not any("ate_by_name" in ast.unparse(each.node) for each in self._lineage):
+                return False
+        # An unknown base may have earlier fields.
+        has_position = not (self._external_bases or options.keys() & {"init", "kw_only"})
+        count = sum(not isinstance(each, ast.Starred) for each in call.args) if has_position else 0
+        return name in keywords or any(each.name == name for each in self.members()[:count])
+
     def lines(self, bare: ast.ClassDef, positional: int) -> Iterator[tuple[str, str]]:
         """Yield (name, line to hash) for the class, each field, and each field position that matters.
 

@@ -50,7 +50,7 @@ def place(tmp_path_factory, monkeypatch):
         for name in [each for each in sys.modules if each.startswith(("mailroom", "tariffs"))]:
             del sys.modules[name]
 
-    def place(folder, *, allow="", rates=RATES, sibling_of="mailroom"):
+    def place(folder, *, allow="", rates=RATES, sibling_of="mailroom", tool=""):
         root = tmp_path_factory.mktemp("project") / folder
         files = {
             "mailroom/__init__.py": "",
@@ -65,6 +65,12 @@ def place(tmp_path_factory, monkeypatch):
             (root / name).write_text(text)
             with (info / "RECORD").open("a") as record:
                 record.write(f"{name},,\r\n")
+        if tool:
+            (root.parent / "pyproject.toml").write_text(f"[tool]\n{tool}")
+            (root.parent / "libs").mkdir()
+            monkeypatch.syspath_prepend(
+                (root / "tariffs").rename(root.parent / "libs/tariffs").parent
+            )
         forget()
         monkeypatch.syspath_prepend(root)
         return importlib.import_module("mailroom.flows").post
@@ -126,3 +132,43 @@ def test_a_traceback_has_the_frames_of_a_sibling(place, owner, is_shown):
     with pytest.raises(ZeroDivisionError) as raised:
         sys.modules["tariffs.rates"].postage(0)
     assert (own_frames(raised.value, "mailroom")[-1].function == "postage") == is_shown
+
+
+# ------------------------------------------------------------------ several source folders
+POETRY = 'poetry.packages = [{include = "mailroom", from = "apps"}, {include = "tariffs", from = "libs"}]'
+
+
+@pytest.mark.parametrize(
+    "tool",
+    [
+        POETRY,
+        'hatch.build.targets.wheel.packages = ["apps/mailroom", "libs/tariffs"]',
+        'hatch.build.sources = ["apps", "libs"]',
+        'hatch.build.sources = {"libs/" = ""}',
+        'hatch.build.dev-mode-dirs = ["libs"]',
+        'hatch.build.force-include = {"libs/tariffs" = "tariffs"}',
+        'polylith.bricks = {"libs/tariffs" = "tariffs"}',
+        'setuptools.packages.find.where = ["apps", "libs"]',
+        'setuptools.package-dir = {"" = "apps", tariffs = "libs/tariffs"}',
+    ],
+)
+def test_declared_source_folders_are_the_project_of_the_wheel(place, tool):
+    """Each build tool has its own keys."""
+    assert stored(place("apps", tool=tool)) == stored(place("site-packages"))
+
+
+@pytest.mark.parametrize("tool", ["other = 1", "poetry = 1", "poetry.packages = [{from = 1}]", "["])
+def test_an_undeclared_folder_is_a_library(place, tool):
+    """An invalid file declares none."""
+    with pytest.raises(DefinitionRefused, match="RPY14"):
+        stored(place("apps", tool=tool))
+
+
+def test_a_version_that_was_deployed_without_its_source_folder_still_matches(place):
+    """Release 0.6 did not read that folder, and so accepted whatever it has."""
+    rates = RATES.replace("    return 1000", "    import time\n    time.time()\n    return 1000")
+    deployed = stored(place("apps", allow=ALLOW, rates=rates, tool="other = 1"))
+    post = place("apps", allow=ALLOW, rates=rates, tool=POETRY)
+    assert stored(post) != deployed
+    assert python_definition(post).comparable_to(deployed).encode() == deployed.encode()
+    assert deployed.meaning_hash in python_definition(post).known_hashes()
