@@ -165,8 +165,23 @@ def retry(
             raise UsageError(f"a retry cannot continue run {run.id}: {refusal}")
 
     _apply_to_matching(
-        "retry", where, _UNSUCCESSFUL, yes, dry_run, node, action, check=check, version=version
+        "retry",
+        where,
+        _UNSUCCESSFUL,
+        yes,
+        dry_run,
+        node,
+        action,
+        check=check,
+        version=version,
+        batches=_earliest_failures_first,
+        note="`succeeded` counts the runs that were retried. They may fail again; this command then finds them again",
     )
+
+
+def _earliest_failures_first(runs: list[RunView]) -> list[list[RunView]]:
+    """Order runs by their ends, since a run that has failed may be why later ones did."""
+    return [sorted(runs, key=lambda run: run.ended_at or 0)]
 
 
 @app.command()
@@ -351,6 +366,7 @@ def _apply_to_matching(
     select: Callable[[Client, list[RunView]], list[RunView]] = lambda _http, runs: runs,
     version: int | None = None,
     batches: Callable[[list[RunView]], Iterable[list[RunView]]] = lambda runs: [runs],
+    note: str = "",
 ) -> None:
     """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
 
@@ -359,7 +375,7 @@ def _apply_to_matching(
     ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview,
     and after a ``check`` of each run that raises what the action would. ``version`` is where the action moves runs.
     ``batches`` orders the runs: each batch finishes before the next one starts. ``warn`` adds to the preview.
-    ``select`` narrows the matching runs.
+    ``select`` narrows the matching runs. ``note`` explains the result on stderr.
     """
     from raftoral.cli import render
 
@@ -395,6 +411,8 @@ def _apply_to_matching(
     for failure in failures:
         print_error(failure)
     print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")
+    if note and len(failures) < len(runs):
+        typer.echo(f"note: {note}", err=True)
     raise typer.Exit(1 if failures else 0)
 
 

@@ -167,3 +167,19 @@ def test_bulk_terminate_gives_no_parent_the_failure_of_its_child(client, monkeyp
     assert main(["bulk", "terminate", "--where", 'workflow != "bill"', "--yes"]) == 0
     assert client.show("outer").status == "terminated"
     assert [run.ended for run in client.list(where='workflow == "inner"')] == [True]
+
+
+@pytest.mark.long
+def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
+    """The line for scripts stays the last on stdout, and stderr says what it counts."""
+    order = []
+    monkeypatch.setattr("raftoral.cli.bulk.CONCURRENCY", 1)
+    monkeypatch.setattr(Client, "retry", lambda _, run_id, **__: order.append(run_id))
+    for run_id in "425":
+        client.terminate(run_id)
+    assert main(["bulk", "retry", "--where", "version > 0", "--yes"]) == 0
+    ends = [client.show(each).ended_at for each in order]
+    assert ends == sorted(ends)
+    out, err = capsys.readouterr()
+    assert out.endswith("5 succeeded, 0 failed\n")
+    assert "were retried. They may fail again" in err

@@ -11,6 +11,7 @@ import secrets
 import shutil
 import socket
 import subprocess
+import sys
 import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -363,7 +364,11 @@ def test_a_new_project_runs_as_nodes_and_as_a_worker(language, tmp_path, monkeyp
         until(lambda: all(map(here.is_ready, machines)), 90)
         web.post(f"http://127.62.2.1:{port}/trials/c").raise_for_status()
         web.post(f"http://127.62.2.2:{port}/trials/c/subscribe?plan=team").raise_for_status()
-        client = stack.enter_context(Client(f"unix:{tmp_path / machines[0].host}/node/http.sock"))
+        data = tmp_path / machines[0].host / "node"
+        token = run(
+            sys.executable, "-m", "raftoral", "tokens", "create", "--scope=all", "--node", data
+        )
+        client = stack.enter_context(Client(here.url(machines[0]), token=token))
         assert client.wait("trial-c", timeout=60).result == "subscribed to team"
         client.start("trial", "other", id="trial-d")
         assert web.post(f"http://127.62.2.3:{port}/trials/d").status_code == 409

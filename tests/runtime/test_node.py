@@ -388,6 +388,7 @@ def test_nobody_answers_a_dead_seed(
     address: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A join where nothing listens waits, says so once, with the address, and ends when it is told to."""
+    caplog.set_level("INFO")
     node = Node(_registry(), data=tmp_path / "n", listen=address, join=["127.0.0.1:1"])
 
     async def main() -> None:
