@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -76,9 +75,10 @@ def _encode(call: Invocation, is_partial: bool) -> bytes:
 
 
 def _digests(call: Invocation) -> Digests | None:
-    with suppress(Exception):  # The call is then compared as a whole.
-        return Digests({**dict(enumerate(call.args)), **dict(sorted(call.kwargs))}, without_secrets)
-    return None
+    try:
+        return Digests([*enumerate(call.args), *sorted(call.kwargs)], without_secrets)
+    except Exception:  # The call is then compared as a whole.
+        return None
 
 
 @lru_cache(4096)

@@ -137,6 +137,12 @@ def _reordered(one, other):
     return 0
 
 
+def _moved_at(history):
+    """Return the checks of a loop's generation if `migrate --as-new` has ended it, and otherwise None."""
+    checks = [each for each in history.of(h.ValueRecorded) if each.path.startswith("loop")]
+    return checks if history.continued and (checks or history.events[-1].migrated) else None
+
+
 class Comparison:
     """Compares two records of one story. ``exact_time`` is false if one has run on a real clock."""
 
@@ -169,6 +175,8 @@ class Comparison:
                 return "another version"
             if self._meets_a_deploy(both):
                 return "a child whose version is deployed earlier or later"
+            if _moved_at(both[0]) != _moved_at(both[1]):
+                return "a move that reaches a loop earlier or later"
             choice = self._first_difference(runs, both)
             if not any(revivals):  # A retry may reach a child earlier or later.
                 self._children(both)
