@@ -1,10 +1,12 @@
 """Checks idle marks: each run whose replay is skipped is replayed after all, and must have nothing to do."""
 
+import asyncio
 from collections import Counter
 from contextlib import contextmanager
 from unittest.mock import patch
 
 from raftoral.machines.records import idle_runs, runs
+from raftoral.runtime.execution.driver import eviction
 from raftoral.runtime.execution.driver.executor import Executor
 
 LAW = "liveness/a run whose replay was skipped has work"
@@ -77,11 +79,17 @@ def relying_on_digests():
         if not (executor._is_published and executor._skip_replay(run_id)):
             process(executor, run_id)
 
+    def may_evict(cached, usual=eviction._may_evict):
+        # Any real cache keeps a run until the view that has loaded it is complete.
+        is_read = cached.vault and asyncio.get_running_loop().time() < cached.read_at + 0.3
+        return not is_read and usual(cached)
+
     seen = set()
     with (
         patch.multiple(
             Executor, applied=apply_without_cache, tick=tick, _process=process_unless_marked
         ),
         patch.object(idle_runs, "wake", lambda *_: None),
+        patch.object(eviction, "_may_evict", may_evict),
     ):
         yield

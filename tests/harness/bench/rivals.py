@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.harness.bench.processes import free_port
 from tests.harness.bench.ten import PYDANTIC, Program, environment, running
+from tests.harness.bench.ten.load import WORKERS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -38,9 +39,6 @@ README = Path("README.md")
 MARK = "<!-- make bench RIVALS=1 -->\n"
 SYSTEMS = {1: ("Raftoral", "Restate", "DBOS"), 3: ("Raftoral", "Restate")}
 """The systems that take turns, by number of nodes."""
-
-WORKERS = (1, 2, 8)
-"""The numbers of hypercorn workers. Each has its own Restate, and each figure is that of the best one."""
 
 SHAPES = {"tiny": "tiny values", "list_json": "5 KB of JSON", "list_model": "5 KB as models"}
 FIGURES = {
@@ -113,8 +111,7 @@ def started(system: str, nodes: int, python: Path) -> Iterator[Program]:
         env = {}
         if system == "Raftoral":
             python = Path(sys.executable)
-        elif system.startswith("Restate"):
-            system, env["WORKERS"] = system.split()
+        elif system == "Restate":
             env["RESTATE_SERVER"] = str(restate_server())
         else:
             env["DATABASE_URL"] = stack.enter_context(postgres(postgres_programs()))
@@ -122,7 +119,7 @@ def started(system: str, nodes: int, python: Path) -> Iterator[Program]:
 
 
 def variants(nodes: int) -> list[str]:
-    """Return the programs that take turns."""
+    """Return the systems that take turns, and Restate with each number of workers."""
     others = [each for each in SYSTEMS[nodes] if each != "Restate"]
     return others + [f"Restate {workers}" for workers in WORKERS]
 
@@ -143,18 +140,25 @@ def measure(nodes: int, rounds: range, seconds: float, python: Path) -> Iterator
     """Start the systems of one size, and yield the rounds in which they take the load in turn."""
     with ExitStack() as stack:
         programs, versions = {}, {}
-        for system in variants(nodes):
+        for system in SYSTEMS[nodes]:
             programs[system] = stack.enter_context(started(system, nodes, python))
             versions[system] = programs[system].read()
-            for shape in SHAPES:  # The warm-up.
-                programs[system].ask(f"steps_per_s {shape} {seconds / 2}")
+
+        def ask(variant: str, request: str) -> float:
+            system, _, workers = variant.partition(" ")
+            if workers:
+                programs[system].ask(f"workers {workers} 0")
+            return programs[system].ask(request)
+
+        for variant, shape in product(variants(nodes), SHAPES):  # The warm-up.
+            ask(variant, f"steps_per_s {shape} {seconds / 2}")
         slices = {"median_ms": seconds * LATENCY_SHARE, "steps_per_s": seconds}
         for number in rounds:
-            seen = {system: {"version": version} for system, version in versions.items()}
+            seen = {each: {"version": versions[each.split()[0]]} for each in variants(nodes)}
             order = reversed if number % 2 else iter
-            for figure, shape, system in product(slices, SHAPES, order(programs)):
+            for figure, shape, variant in product(slices, SHAPES, order(seen)):
                 name = f"{figure} {shape}"
-                seen[system][name] = programs[system].ask(f"{name} {slices[figure]}")
+                seen[variant][name] = ask(variant, f"{name} {slices[figure]}")
             yield {"nodes": nodes, "seconds": seconds, **seen}
 
 

@@ -1,7 +1,7 @@
 """Ten steps on Restate with its defaults, which sync its log; of three nodes, two store each record.
 
-``RESTATE_SERVER`` names its program. The service runs on hypercorn with ``WORKERS`` processes, and the client is
-aiohttp, which calls all nodes in turn.
+``RESTATE_SERVER`` names its program. The service runs on hypercorn once for each of `load.WORKERS`, and the
+client is aiohttp, which calls all nodes in turn.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import load
 import restate
 import shapes
 
-ten = restate.Workflow("ten")
+ten = restate.Workflow("ten" + os.environ.get("WORKERS", ""))
 
 
 async def step(run: str, number: int, total: int) -> dict:
@@ -90,9 +90,10 @@ STABLE_S = 5
 """How long no partition may have moved before the load starts."""
 
 
-def start(size: int) -> tuple[str, str, str, list[str], list[str]]:
-    """Start everything; return the version, and the addresses of service, admin, ingresses and nodes."""
-    service, *free = load.addresses(1 + 3 * size)
+def start(size: int) -> tuple[str, list[str], str, list[str], list[str]]:
+    """Start everything; return the version, and the addresses of services, admin, ingresses and nodes."""
+    free = load.addresses(len(load.WORKERS) + 3 * size)
+    services = [free.pop() for _ in load.WORKERS]
     fabrics, ingresses, admins = free[0::3], free[1::3], free[2::3]
     server = os.environ.pop("RESTATE_SERVER")
     for number in range(size):
@@ -109,11 +110,13 @@ def start(size: int) -> tuple[str, str, str, list[str], list[str]]:
             )
         )
         subprocess.Popen([server, "--no-logo", "--config-file", config], stdout=sys.stderr)
-    Path("hypercorn.toml").write_text(f"{HYPERCORN}workers = {os.environ['WORKERS']}\n")
-    command = [sys.executable, "-m", "hypercorn", "-c", "hypercorn.toml", "-b", service]
-    subprocess.Popen([*command, f"{__file__}:app"], stdout=sys.stderr)
+    Path("hypercorn.toml").write_text(HYPERCORN)
+    for workers, service in zip(map(str, load.WORKERS), services, strict=True):
+        command = [sys.executable, "-m", "hypercorn", "-c", "hypercorn.toml", "-b", service]
+        command += ["--workers", workers, f"{__file__}:app"]
+        subprocess.Popen(command, stdout=sys.stderr, env=os.environ | {"WORKERS": workers})
     version = subprocess.check_output([server, "--version"], text=True).split()[1]
-    return version, service, admins[0], ingresses, fabrics
+    return version, services, admins[0], ingresses, fabrics
 
 
 async def partitions(http: aiohttp.ClientSession, node: str) -> tuple[int, ...]:
@@ -146,7 +149,7 @@ async def balanced(http: aiohttp.ClientSession, nodes: list[str]) -> None:
 
 
 async def main(
-    version: str, service: str, admin: str, ingresses: list[str], nodes: list[str]
+    version: str, services: list[str], admin: str, ingresses: list[str], nodes: list[str]
 ) -> None:
     """Measure; the caller ends the processes."""
     ingress = itertools.cycle(ingresses)
@@ -157,27 +160,35 @@ async def main(
             async with http.post(url, json=body) as response:
                 # When a partition moves, the ingress may deliver a start twice.
                 if response.status == 409 and url.endswith("/run"):
-                    attach = (
-                        f"http://{next(ingress)}/restate/workflow/ten/{url.split('/')[-2]}/attach"
-                    )
+                    name, key = url.split("/")[-3:-1]
+                    attach = f"http://{next(ingress)}/restate/workflow/{name}/{key}/attach"
                     async with http.get(attach, raise_for_status=True) as attached:
                         return await attached.json()
                 if not response.ok:
                     raise ConnectionError(f"{url}: {await response.text()}")
                 return await response.json()
 
+        async def call(key: str, shape: str) -> object:
+            return await post(f"http://{next(ingress)}/{workflow}/{key}/run", shape)
+
+        async def select(workers: str, _seconds: float) -> float:
+            nonlocal workflow
+            workflow = f"ten{workers}"
+            return int(workers)
+
         await balanced(http, nodes)
-        for left in reversed(range(150)):
-            try:
-                await post(f"http://{admin}/deployments", {"uri": f"http://{service}"})
-                await post(f"http://{next(ingress)}/ten/first-{os.urandom(4).hex()}/run", "tiny")
-                break
-            except (aiohttp.ClientError, ConnectionError):
-                if not left:
-                    raise
-            await asyncio.sleep(0.2)
-        runs = load.Load(lambda run, shape: post(f"http://{next(ingress)}/ten/{run}/run", shape))
-        await load.serve(runs, version)
+        for workers, service in zip(load.WORKERS, services, strict=True):
+            workflow = f"ten{workers}"
+            for left in reversed(range(150)):
+                try:
+                    await post(f"http://{admin}/deployments", {"uri": f"http://{service}"})
+                    await call(f"first-{os.urandom(4).hex()}", "tiny")
+                    break
+                except (aiohttp.ClientError, ConnectionError):
+                    if not left:
+                        raise
+                await asyncio.sleep(0.2)
+        await load.serve(load.Load(call), version, workers=select)
 
 
 if __name__ == "__main__":
