@@ -16,12 +16,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def check_marks(function: Callable[..., Any], seen: set[int]) -> None:
+def check_marks(function: Callable[..., Any], seen: set[int]) -> set[str]:
     """Raise `UsageError` for an invalid mark in the function's annotations or its module's classes.
 
-    ``seen`` has the ids of the classes and namespaces that have passed.
+    ``seen`` has the ids of the classes and namespaces that have passed. Returns a description of the others' marks.
     """
     kinds, visited = [*resolve(function).hints.values()], set[int]()
+    marks: set[str] = set()
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     if namespace and id(namespace) not in seen:
         visited.add(id(namespace))
@@ -38,6 +39,8 @@ def check_marks(function: Callable[..., Any], seen: set[int]) -> None:
                 f"`{kind.__name__}` cannot have `{STORED_NAMES}` or `{REMOVED_FIELDS}`; they are for "
                 "dataclasses, Pydantic models, attrs classes, msgspec structs and named tuples"
             )
+        if has_marks(kind) and (layout := layout_of(kind)):
+            marks.add(f"{kind.__name__} {sorted(layout.renamed.items())} {sorted(layout.removed)}")
         if hasattr(kind, "__pydantic_root_model__"):
             return {name: info.annotation for name, info in kind.model_fields.items()}
         return resolve(kind).hints if has_fields(kind) else {}
@@ -46,3 +49,4 @@ def check_marks(function: Callable[..., Any], seen: set[int]) -> None:
         for _ in parts_of(kind, check):
             pass
     seen |= visited
+    return marks
