@@ -113,7 +113,7 @@ class Transport(Protocol):
         """Return whether the peer's port has refused a connection since it was last connected.
 
         A refusal shows that the peer's process has ended. A closed connection proves nothing, because nodes also
-        disconnect peers that are merely busy.
+        disconnect peers that are merely busy. A peer whose address is a URL never counts as refusing.
         """
         ...
 

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
-import socket
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import quote
@@ -21,9 +17,9 @@ from raftoral.errors import LimitExceeded, Unavailable
 from raftoral.security import certificates
 from raftoral.security.tls import client_context
 from tests.harness.bench.processes import free_port
+from tests.harness.chaos.proxied import NGINX, Nginx
 from tests.waiting import until
 
-NGINX = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}{os.pathsep}/usr/sbin")
 PAGE = Path(__file__).parents[2] / "docs" / "operate" / "proxy.md"
 FLOWS = """
 workflow gate version 1 (who: string) -> string {
@@ -42,31 +38,6 @@ pytestmark = [
     pytest.mark.skipif(NGINX is None, reason="nginx is not installed: apt install nginx-light"),
     pytest.mark.processes,
 ]
-
-
-@contextmanager
-def nginx(folder, server, port):
-    """Run nginx with one ``server`` block that listens on ``port``; all else is its default."""
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-    paths = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in kinds)
-    # One process, so that it can use the test's private folder.
-    (folder / "nginx.conf").write_text(
-        f"daemon off; master_process off; pid {folder}/pid; events {{}}\n"
-        f"http {{ access_log {folder}/access.log; {paths}\n{server} }}"
-    )
-    command = [NGINX, "-p", folder, "-c", folder / "nginx.conf", "-e", folder / "error.log"]
-
-    def listens():
-        assert process.poll() is None, (folder / "error.log").read_text()
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL) as process:
-        try:
-            until(listens)
-            yield
-        finally:
-            process.kill()
 
 
 class Site:
@@ -95,7 +66,7 @@ class Site:
     def serve(self, server, port):
         """Start an nginx; return its folder."""
         (folder := self.folder / str(port)).mkdir()
-        self._stack.enter_context(nginx(folder, server, port))
+        self._stack.enter_context(Nginx(folder, server, port))
         return folder
 
 

@@ -17,6 +17,7 @@ from raftoral.runtime.settings import (
     COUNT,
     FLAG,
     HTTP_ADDRESS,
+    PEER_ADDRESS,
     SECONDS,
     SETTINGS,
     SPAN,
@@ -33,6 +34,7 @@ VALUES: dict[Any, tuple[Any, ...]] = {
     # Each kind: what an argument, a variable and a file say, and what that means.
     ADDRESS: ("h:1", "h:2", '"h:3"', "h:1", "h:2", "h:3"),
     HTTP_ADDRESS: ("h:1", "unix:/s", '"h:3"', "h:1", "unix:/s", "h:3"),
+    PEER_ADDRESS: ("h:1", "https://h/n", '"grpc://h"', "h:1", "https://h/n", "grpc://h"),
     TEXTS: (
         ["a:1,b:2", "c:3"],
         "a:1, b:2",

@@ -51,7 +51,7 @@ async def main():
     async with Node(registry, listen="127.0.0.1:0", http="unix:api", groups=1, encryption="keys") as node:
         token = await node.create_token("all")
         app = Starlette(routes=[Route("/own", own, methods=["POST"]), Mount("/mounted", node.asgi())])
-        server = uvicorn.Server(uvicorn.Config(app, uds="app", lifespan="off", log_level="error"))
+        server = uvicorn.Server(uvicorn.Config(app, ws="none", uds="app", lifespan="off", log_level="error"))
         served = asyncio.create_task(server.serve())
         while not server.started:
             await asyncio.sleep(0.01)

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 WALL = Millis(1_700_000_000_000)
 
 
-def tcp_transport(local: Local, listen: str = "127.0.0.1:0") -> TcpTransport:
+def tcp_transport(local: Local, listen: str = "127.0.0.1:0", **options) -> TcpTransport:
     """Return a transport on a free port."""
-    return TcpTransport(local, listen, wall=lambda: WALL, random_below=Random(1).randrange)
+    return TcpTransport(
+        local, listen, wall=lambda: WALL, random_below=Random(1).randrange, **options
+    )

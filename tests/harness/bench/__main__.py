@@ -22,6 +22,7 @@ PARTS = (
     "runtime",
     "values",
     "engines",
+    "tunnels",
     "snapshot",
     "versions",
     "debugger",

@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 import time
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from random import Random
@@ -22,6 +23,7 @@ from tests.harness.chaos import coordination, mixed, workers
 from tests.harness.chaos.checks import Findings, verify
 from tests.harness.chaos.clients import Caller, Ids, asking, finish
 from tests.harness.chaos.netns import refusal
+from tests.harness.chaos.proxied import SCHEMES, ProxiedCluster
 from tests.harness.chaos.record import Record
 from tests.harness.chaos.scale import grow_and_shrink
 from tests.harness.chaos.storm import weather
@@ -32,8 +34,10 @@ CLIENTS = 8
 APP = Path(__file__).with_name("app.py")
 
 
-def run(seconds: float, seed: int, folder: Path, layer: str = "consensus") -> Findings:
-    """Do it for so long and print what was measured; return what was found."""
+def run(
+    seconds: float, seed: int, folder: Path, layer: str = "consensus", peers: str = ""
+) -> Findings:
+    """Do it for so long and print what was measured; return what was found. ``peers`` is a URL scheme."""
     mix = layer == "workflows"
     journal = folder / "journal"
     journal.touch()
@@ -43,11 +47,12 @@ def run(seconds: float, seed: int, folder: Path, layer: str = "consensus") -> Fi
     app = APP.with_name("mixed_app.py") if mix else APP
     # Stopped nodes lose their runs too, so that the fencing of an owner that wakes up is tested.
     options = ("--takeover-after", "0")
-    with Cluster(folder, app=app, environment=environment, arguments=options) as cluster:
+    new_cluster = partial(ProxiedCluster, scheme=peers) if peers else Cluster
+    with new_cluster(folder, app=app, environment=environment, arguments=options) as cluster:
         urls = [member.url for member in cluster.members]
         kind = mixed.MixedCaller if mix else Caller
         callers = [kind(number, urls, ids, record, over) for number in range(CLIENTS)]
-        trouble = Trouble(cluster, Random(seed))
+        trouble = Trouble(cluster, Random(seed), proxy=cluster.proxy if peers else None)
         with asking(callers, over):
             trouble.until(time.monotonic() + seconds)
             ended = time.monotonic()
@@ -85,6 +90,8 @@ def report(trouble: Trouble, record: Record, findings: Findings, ended: float) -
         f"{sum(b.why == 'leader' for b in blows)} times, of the busiest owner "
         f"{sum(b.why == 'owner' for b in blows)} times"
     )
+    if trouble.proxy is not None:
+        print(f"kills of the proxy: {trouble.proxy_kills}")
     print(
         f"no write for at most {quantile(away, 0.5) * 1000:.0f} ms (p50), "
         f"{quantile(away, 0.99) * 1000:.0f} ms (p99) after a blow; "
@@ -142,6 +149,11 @@ def main() -> int:
         action="store_true",
         help="instead, a cluster that grows from one node to nine and shrinks to three",
     )
+    parser.add_argument(
+        "--peers",
+        choices=SCHEMES,
+        help="consensus, workflows: connect the nodes through nginx, and kill that too",
+    )
     parser.add_argument("--keep", action="store_true", help="keep the folder of the cluster")
     chosen = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
@@ -163,7 +175,8 @@ def main() -> int:
             return 0 if grow_and_shrink(chosen.seed, folder) else 1
         if chosen.netns:
             return 0 if storm(chosen.minutes * 60, chosen.seed, folder).holds else 1
-        return 0 if run(chosen.minutes * 60, chosen.seed, folder, chosen.layer).holds else 1
+        findings = run(chosen.minutes * 60, chosen.seed, folder, chosen.layer, chosen.peers)
+        return 0 if findings.holds else 1
     finally:
         if chosen.keep:
             print(f"the folder of the cluster is {folder}")

@@ -9,9 +9,9 @@ import pytest
 
 from raftoral import Client
 from raftoral.security.certificates import create_authority, issue
-from tests.api.test_proxy import NGINX, nginx
 from tests.harness.bench.processes import Cluster, Member, free_port
 from tests.harness.bench.worker_processes import Fleet
+from tests.harness.chaos.proxied import NGINX, Nginx
 from tests.harness.chaos.workers import APP, PATIENCE_S, Entry, judge, load, read_ledger, violations
 from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with
 from tests.waiting import until
@@ -70,7 +70,7 @@ def test_a_worker_behind_nginx_keeps_its_steps_when_the_proxy_is_killed(tmp_path
         with Fleet(
             tmp_path, f"{APP}:activities", [f"https://127.0.0.1:{port}"], **environment
         ) as fleet:
-            with nginx(tmp_path, proxy, port):
+            with Nginx(tmp_path, proxy, port):
                 fleet.wait_for(worker := fleet.start())
                 ids = [client.start("fleet.order", 600).id for _ in range(6)]
                 until(lambda: any(each.step == "once" for each in read_ledger(tmp_path)))
@@ -79,7 +79,7 @@ def test_a_worker_behind_nginx_keeps_its_steps_when_the_proxy_is_killed(tmp_path
                     (each.step, each.event) == ("once", "end") for each in read_ledger(tmp_path)
                 )
             )
-            with nginx(tmp_path, proxy, port):
+            with Nginx(tmp_path, proxy, port):
                 assert judge(tmp_path, client, ids, may_repeat=False) == []
                 client.revoke_token(environment["RAFTORAL_TOKEN"])
                 assert worker.wait(PATIENCE_S) == 2, fleet.log(worker)

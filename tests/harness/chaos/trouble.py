@@ -14,6 +14,7 @@ import httpx
 
 if TYPE_CHECKING:
     from tests.harness.bench.processes import Cluster, Member
+    from tests.harness.chaos.proxied import Nginx
 
 EVERY_SECONDS = 2.0
 AWAY_SECONDS = 1.4
@@ -39,6 +40,8 @@ class Trouble:
     cluster: Cluster
     random: Random = field(default_factory=lambda: Random(1))
     blows: list[Blow] = field(default_factory=list)
+    proxy: Nginx | None = None
+    proxy_kills: int = 0
 
     def __post_init__(self) -> None:
         self._client = httpx.Client(timeout=1.0, trust_env=False)
@@ -49,7 +52,17 @@ class Trouble:
             while time.monotonic() < end:
                 begun = time.monotonic()
                 self.strike()
+                if self.proxy is not None and len(self.blows) >= 3 * self.proxy_kills:
+                    self._kill_proxy(self.proxy)
                 time.sleep(max(0.0, begun + EVERY_SECONDS - time.monotonic()))
+
+    def _kill_proxy(self, proxy: Nginx) -> None:
+        """Cut every tunnel at once, for less or more than an election timeout."""
+        proxy.kill()
+        self.proxy_kills += 1
+        time.sleep(self.random.uniform(0, AWAY_SECONDS))
+        proxy.start()
+        self.cluster.wait_full(60)
 
     def strike(self) -> None:
         """Kill or stop the leader of group 1 or the owner of most runs; bring it back."""

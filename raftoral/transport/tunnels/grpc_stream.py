@@ -1,0 +1,146 @@
+"""A `Carrier` for ``rpc Connect(stream google.protobuf.BytesValue) returns (stream google.protobuf.BytesValue)``.
+
+It speaks HTTP/2 on the node's own socket and thread, so it needs neither grpcio's threads nor another port.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.exceptions import H2Error
+from h2.settings import SettingCodes
+
+from raftoral.errors import PeerError
+from raftoral.transport.tunnels.carrier import Carrier
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+DEFAULT_METHOD: Final = "/raftoral.Peer/Connect"
+_MEDIA_TYPE: Final = "application/grpc"
+_WINDOW_BYTES: Final = 8 * 1024 * 1024
+_PREFIX: Final = Struct(">BI")
+"""Whether a message is compressed, and its size."""
+_FIELD_TAG: Final = 0x0A
+_PAYLOAD_BYTES_MAX: Final = 16_376
+_MESSAGE_BYTES_MAX: Final = 16_384
+"""The size of the largest payload once it is wrapped. Every HTTP/2 peer accepts frames of this size."""
+
+
+class GrpcStream(Carrier):
+    """One end of an HTTP/2 connection with a single gRPC stream."""
+
+    def __init__(self, url: str | None) -> None:
+        super().__init__(url)
+        self._received = bytearray()
+        self._wrapped = b""
+        """The part of a message that waits for room in the flow control window."""
+        self._stream = 0
+        """The id of the stream while it is open."""
+        self._http = http = H2Connection(H2Configuration(url is not None, "latin-1"))
+        # A proxy that shares its connections must see this limit in the first SETTINGS frame.
+        http.local_settings.max_concurrent_streams = 1
+        http.local_settings.acknowledge()
+        http.initiate_connection()
+        http.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})
+        http.increment_flow_control_window(_WINDOW_BYTES)
+        if url is not None:
+            self._stream = http.get_next_available_stream_id()
+            http.send_headers(self._stream, _request_headers(url))
+
+    def receive(self, data: bytes) -> bytes:
+        """See `Carrier.receive`."""
+        payload = bytearray()
+        try:
+            for event in self._http.receive_data(data):
+                self._on_event(event)
+                payload += b"".join(self._take_payloads())
+        except (H2Error, PeerError) as error:
+            self._stream = 0
+            self.end_reason = f"the gRPC stream ended: {str(error)!r:.200}"
+        return bytes(payload)
+
+    def _on_event(self, event: events.Event) -> None:
+        match event:
+            case events.DataReceived():
+                self._received += event.data
+                self._http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            case events.RequestReceived() | events.ResponseReceived():
+                _check_headers({str(name): str(value) for name, value in event.headers})
+                if self.url is None:
+                    self._stream = event.stream_id
+                    headers = [(":status", "200"), ("content-type", _MEDIA_TYPE)]
+                    self._http.send_headers(self._stream, headers)
+            case events.StreamEnded() | events.StreamReset() | events.ConnectionTerminated():
+                raise PeerError("the other end closed it")
+            case _:
+                pass  # The library handles settings, pings and windows.
+
+    def _take_payloads(self) -> Iterator[bytearray]:
+        """Remove the complete messages from the buffer, and yield their payloads."""
+        while len(self._received) >= _PREFIX.size:
+            _, size = _PREFIX.unpack_from(self._received)
+            if (end := _PREFIX.size + size) > _MESSAGE_BYTES_MAX:
+                raise PeerError(f"a message has more than {_MESSAGE_BYTES_MAX} bytes")
+            if len(self._received) < end:
+                return
+            field_header_size = 2 if size < 2 + 128 else 3
+            payload = self._received[_PREFIX.size + field_header_size : end]
+            if not self._received.startswith(_message_header(len(payload))):
+                raise PeerError("a message is not an uncompressed BytesValue")
+            del self._received[:end]
+            yield payload
+
+    def outgoing(self) -> bytes:
+        """See `Carrier.outgoing`."""
+        while self._stream and (self._wrapped or self.pending):
+            if (room := self._http.local_flow_control_window(self._stream)) <= 0:
+                break
+            if not self._wrapped:
+                payload = self.pending[:_PAYLOAD_BYTES_MAX]
+                del self.pending[:_PAYLOAD_BYTES_MAX]
+                self._wrapped = _message_header(len(payload)) + payload
+            self._http.send_data(self._stream, self._wrapped[:room])
+            self._wrapped = self._wrapped[room:]
+        return self._http.data_to_send()
+
+    def finish(self) -> None:
+        """See `Carrier.finish`."""
+        stream, self._stream = self._stream, 0
+        if stream and self.url is None:
+            self._http.send_headers(stream, [("grpc-status", "0")], end_stream=True)
+
+
+def _request_headers(url: str) -> list[tuple[str, str]]:
+    parts = urlsplit(url)
+    return [
+        (":method", "POST"),
+        (":scheme", parts.scheme.replace("grpc", "http")),
+        (":authority", parts.netloc),
+        (":path", parts.path if parts.path.strip("/") else DEFAULT_METHOD),
+        ("content-type", _MEDIA_TYPE),
+        ("te", "trailers"),
+    ]
+
+
+def _check_headers(headers: dict[str, str]) -> None:
+    """Raise `PeerError` unless the headers of a request or a response start a stream between nodes."""
+    if headers.get(":status", "200") != "200":
+        raise PeerError(f"HTTP {headers[':status']}")
+    if "grpc-status" in headers:
+        raise PeerError(f"status {headers['grpc-status']} {headers.get('grpc-message', '')}")
+    if "origin" in headers:
+        raise PeerError("a request with an Origin header comes from a browser")
+    if not headers.get("content-type", "").startswith(_MEDIA_TYPE):
+        raise PeerError(f"the content type is not {_MEDIA_TYPE}")
+
+
+def _message_header(size: int) -> bytes:
+    """Return the bytes that precede a payload: the gRPC prefix, the field's tag, and its size as a varint."""
+    varint = [size] if size < 128 else [size & 127 | 128, size >> 7]
+    return _PREFIX.pack(0, 1 + len(varint) + size) + bytes([_FIELD_TAG, *varint])
