@@ -16,15 +16,16 @@ from typing import TYPE_CHECKING, Any, Final
 import httpx
 
 from raftoral import __version__
-from raftoral.client.wire import DEFAULT_URL, Proxy, parse_address, without_password
+from raftoral.client.wire import DEFAULT_URL, Proxy, TransportWire, parse_address, without_password
 from raftoral.errors import UsageError
+from raftoral.system import IS_PYODIDE, require_sockets
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
     from ssl import SSLContext
 
-    from raftoral.client.wire import Address
+    from raftoral.client.wire import Address, Wire
 
 PROXY_VARIABLE: Final = "RAFTORAL_PROXY"
 
@@ -50,7 +51,9 @@ def resolve(
     nodes = [parse_address(each) for each in ([url] if isinstance(url, str) else url)]
     if not nodes:
         raise UsageError(f"a client needs the URL of a node; an example is {DEFAULT_URL}")
-    extra = {"user-agent": f"raftoral/{__version__}", **_resolve_headers(headers)}
+    extra = _resolve_headers(headers)
+    if not IS_PYODIDE:  # A browser sends its own.
+        extra.setdefault("user-agent", f"raftoral/{__version__}")
     if token := _resolve_token(token):
         if "authorization" in extra:
             raise UsageError(
@@ -63,6 +66,19 @@ def resolve(
     via = None if has_transport else _resolve_proxy(proxy, extra)
     context = _resolve_tls(tls, nodes)
     return [each._replace(tls=context, proxy=None if each.path else via) for each in nodes], extra
+
+
+def async_wire(transport: httpx.AsyncBaseTransport | None) -> Wire:
+    """Return the wire for ``transport``, or else this platform's. That is imported late: the CLI does not need it."""
+    if transport is not None:
+        return TransportWire(transport)
+    if IS_PYODIDE:
+        from raftoral.client.fetch import FetchWire
+
+        return FetchWire()
+    from raftoral.client.aio import AiohttpWire
+
+    return AiohttpWire()
 
 
 def _resolve_token(explicit: str | None) -> str:
@@ -102,6 +118,7 @@ def _resolve_proxy(explicit: str | None, headers: dict[str, str]) -> Proxy | Non
     text = os.environ.get(PROXY_VARIABLE, "") if explicit is None else explicit
     if not text:
         return None
+    require_sockets(f"`{label}`")
     try:
         url = httpx.URL(text)
     except (httpx.InvalidURL, TypeError, ValueError):
@@ -120,10 +137,11 @@ def _resolve_proxy(explicit: str | None, headers: dict[str, str]) -> Proxy | Non
 def _resolve_tls(folder: str | Path | None, nodes: Sequence[Address]) -> SSLContext | None:
     """Return the TLS context from ``folder``, or else ``RAFTORAL_CLIENT_TLS``; None if no node needs one."""
     if folder := folder or os.environ.get("RAFTORAL_CLIENT_TLS"):
+        require_sockets("`tls`")
         from raftoral.security.tls import client_context
 
         return client_context(folder)
-    if not any(each.base.startswith("https:") for each in nodes):
+    if IS_PYODIDE or not any(each.base.startswith("https:") for each in nodes):
         return None  # Loading certificates takes 20 ms.
     file, directory = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
     if not (file or directory):

@@ -146,7 +146,15 @@ def test_an_unknown_field_is_a_warning_or_is_rejected(rpc):
     assert call.code() == grpc.StatusCode.INVALID_ARGUMENT
 
 
-@pytest.mark.parametrize("header", ["raftoral-unknown-fields", "traceparent", "tracestate"])
+@pytest.mark.parametrize(
+    "header",
+    [
+        "raftoral-unknown-fields",
+        "traceparent",
+        "tracestate",
+        "raftoral-tags, raftoral-result-ms, raftoral-code",
+    ],
+)
 def test_a_listed_origin_may_send_the_documented_headers(web, header):
     """The preflight accepts them."""
     asked = {"access-control-request-method": "POST", "access-control-request-headers": header}
