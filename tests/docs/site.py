@@ -136,12 +136,23 @@ def settings() -> Iterator[str]:
         yield from (f"## {each.name}", f"`{each.option}`, `{each.variable}`{default}", each.help)
 
 
+def add_playground(built: Path, source: Path) -> None:
+    """Copy the playground into the site and link to it, if it is built. Only its build needs Node.js."""
+    if built.exists():
+        shutil.copytree(built, source / "playground")
+        page = source / "docs/start/playground.md"
+        link = "**[Open the playground](../../playground/index.html)**"
+        page.write_text(page.read_text().replace("<!-- link to the built playground -->", link))
+
+
 def main() -> int:
     """Build `build/site`; a warning is a failure."""
     source = ROOT / "build" / "pages"
     shutil.rmtree(source, ignore_errors=True)
     for name in ("docs", "grammar", "workflows", "deploy", "repl"):
-        left_out = shutil.ignore_patterns("__pycache__", "raftoral_repl", "node_modules")
+        left_out = shutil.ignore_patterns(
+            "__pycache__", "raftoral_repl", "node_modules", "playground"
+        )
         shutil.copytree(ROOT / name, source / name, ignore=left_out)
     shutil.copytree(
         ROOT / "tests/harness/sim/transcripts", source / "tests/harness/sim/transcripts"
@@ -149,6 +160,7 @@ def main() -> int:
     for page in (*ROOT.glob("*.md"), ROOT / "tests/README.md"):
         shutil.copy(page, source / page.relative_to(ROOT))
     shutil.copy(ROOT / "raftoral/console/static/icon.svg", source)
+    add_playground(ROOT / "build" / "playground", source)
     (source / "reference").mkdir()
     for write in (python_api, types, http_api, commands, settings):
         (source / "reference" / f"{write.__name__}.md").write_text("\n\n".join(write()) + "\n")
