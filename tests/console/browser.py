@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -48,6 +49,7 @@ PAGES = {
     "run-branches": "/runs/f-1",
     "run-race": "/runs/v-1",
     "run-parked": "/runs/b-1",
+    "events": "/runs/o-7719/events",
     "workflows": "/workflows/order?version=1",
     "workflows-new": "/workflows/order",
     "cluster": "/cluster?dead=2",
@@ -135,7 +137,7 @@ def look(page: Page, name: str) -> None:
 def visit(page: Page, path: str) -> None:
     """Open a page, and wait for its replay."""
     page.goto(path)
-    if path.startswith("/runs/"):
+    if path.startswith("/runs/") and "/events" not in path:
         page.wait_for_selector("#replay[data-shown]")
 
 
@@ -259,8 +261,8 @@ def test_rows_change_in_place_and_new_ones_wait(page: Page, day: Shop) -> None:
 def test_the_other_actions(page: Page, day: Shop) -> None:
     """A whole value, a fork, its end, and a schedule."""
     visit(page, "/runs/p-1?at=2")
-    tab_to(page, "Show all")
-    expect(page.locator("#values")).to_contain_text("espresso machine")
+    tab_to(page, "Order(")
+    expect(page.locator("#values json-tree")).to_contain_text("espresso machine")
     tab_to(page, "Fork")
     tab_to(page, "Id of", "p-2\n")
     expect(page.locator("h1")).to_have_text("p-2")
@@ -272,6 +274,65 @@ def test_the_other_actions(page: Page, day: Shop) -> None:
     tab_to(page, "Run now")
     tab_to(page, "Run now")
     expect(page.get_by_role("img", name="completed")).to_have_count(2)
+
+
+def test_a_form_starts_a_run_that_support_finds_by_its_tenant(page: Page, day: Shop) -> None:
+    """Four clicks lead from the tenant's name to the result of a step. Markup stays text, and numbers stay exact."""
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    page.set_viewport_size({"width": 1280, "height": 1000})
+    visit(page, "/workflows/checkout")
+    page.get_by_role("button", name="Start a run").click()
+    cents, labels = 2**62 + 1, {"tenant": "acme", "via": shop.HOSTILE}
+    typed = {
+        "purchase.customer.name": shop.HOSTILE,
+        "purchase.cents": cents,
+        "Id of": "m-1",
+        "Labels": json.dumps(labels),
+    }
+    for label, text in typed.items():
+        page.get_by_label(label).fill(str(text))
+    look(page, "start")
+    page.keyboard.press("Enter")
+    expect(page.locator("#result")).to_contain_text(str(cents))
+    assert day.client.show("m-1").labels == labels
+    page.get_by_role("button", name="state").click()
+    expect(page.locator("#queries")).to_contain_text(f"cents: {cents}")
+    page.locator("#values summary").click()
+    expect(page.locator("#values json-tree")).to_contain_text(f"cents: {cents}")
+    look(page, "queries")
+    page.get_by_role("link", name=f"via={shop.HOSTILE}").click()
+    expect(page.locator("#table tbody tr")).to_have_count(1)
+
+    visit(page, "/")
+    page.get_by_role("searchbox").click()
+    page.keyboard.type('labels.tenant == "acme"')
+    page.get_by_role("button", name="Filter").click()
+    expect(page.locator("#table tbody tr")).to_have_count(1)
+    look(page, "tenant")
+    page.get_by_role("link", name="Events of m-1").click()
+    result = page.locator("tr", has_text="market.book").last.locator("[data-label=result]")
+    result.locator("summary").click()
+    expect(result).to_contain_text(f"what: {json.dumps(shop.HOSTILE)}")
+    look(page, "events")
+    expect(page.locator("main img")).to_have_count(0)
+    result.get_by_label("Copy result").click()
+    expect(page.locator("#said")).to_have_text("Copied as JSON.")
+    assert (
+        json.loads(page.evaluate("navigator.clipboard.readText()")) == day.client.show("m-1").result
+    )
+
+
+def test_a_failure_in_a_saga_is_marked_at_its_step(page: Page, day: Shop) -> None:
+    """In the diagram and in the source of the helper."""
+    day.client.wait(
+        day.client.start("checkout", {"customer": {"name": "n"}, "cents": -1}, id="m-2").id
+    )
+    page.set_viewport_size({"width": 1280, "height": 1700})
+    visit(page, "/runs/m-2")
+    look(page, "saga")
+    expect(page.locator("#picture .broke")).to_contain_text("book")
+    expect(page.locator("#source .cur").last).to_contain_text("Compute(None, book")
+    expect(page.locator("#answer")).to_contain_text("Compute(None, book")
 
 
 TALKING = """
@@ -398,6 +459,26 @@ MOVE = """async at => {
   do await new Promise(requestAnimationFrame); while (document.querySelector("#replay").dataset.shown != at);
   return performance.now() - began;
 }"""
+
+
+@pytest.mark.skipif(not RUNS, reason="RUNS=0")
+@pytest.mark.timeout(3_600)
+def test_the_table_of_a_long_history(page: Page, day: Shop) -> None:
+    """Print how fast it opens, in alternation with one of a tenth of the length."""
+    page.goto("about:blank")
+    times: dict[int, list[float]] = {1_900: [], 19_000: []}
+    for events in times:
+        day.client.run("count", events - 2, id=f"e-{events}")
+    for events in [*times] * 9:
+        started = perf_counter()
+        visit(page, f"/runs/e-{events}/events")
+        expect(page.locator("#events tbody tr:has(.item)")).to_have_count(50)
+        times[events].append(1000 * (perf_counter() - started))
+    for events, each in times.items():
+        print(f"\ntable of {events:,} events: first {each[0]:.0f} ms, median {median(each):.0f} ms")
+    page.get_by_role("link", name="Last").click()
+    expect(page.locator("#events tr").last).to_contain_text("19,000")
+    look(page, "events-long")
 
 
 @pytest.mark.skipif(not RUNS, reason="RUNS=0")

@@ -28,6 +28,7 @@ WORKFLOWS = Path(__file__).parents[2] / "workflows"
 ORDER = (WORKFLOWS / "order.rwf").read_text()
 FAILED = ["o-7719", "o-7721", "o-7722", "o-7723"]
 HOSTILE = "<img src=x onerror=alert(1)> \"'{}?#%"
+market = load_file(Path(__file__).with_name("market.py"))
 sample = load_file(WORKFLOWS / "order.py")
 
 
@@ -94,8 +95,8 @@ workflow scored version 1 () { compute fraud.score(1) }
 """
 
 registry = Registry(
-    workflows=[sample.order, buggy],
-    activities=[sample.reserve, sample.release, sample.dispatch, charge, echo, talk],
+    workflows=[sample.order, buggy, market.checkout],
+    activities=[sample.reserve, sample.release, sample.dispatch, charge, echo, talk, market.book],
 )
 
 

@@ -24,8 +24,9 @@ from raftoral.errors import Unauthenticated
 from raftoral.runtime.explanations import headline
 from raftoral.runtime.views import AttentionView
 from tests.console import shop
-from tests.console.shop import FAILED, HOSTILE
+from tests.console.shop import FAILED, HOSTILE, market
 from tests.harness.bench.processes import Cluster, Member
+from tests.runtime.virtual_node import compiled
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ PATHS = [
     "/workflows",
     "/workflows/order",
     *(f"/runs/{r}" for r in RUNS),
+    *(f"/runs/{r}/events" for r in RUNS),
 ]
 PAYLOADS = ["espresso", "4111-1111", "gateway", "bank says", "658.00", "cost centre", "t-o-7712"]
 
@@ -197,7 +199,7 @@ def test_nothing_is_inline_and_nothing_from_a_run_is_markup(day: Shop) -> None:
         "/workflows/no",
         "/?status=no",
     ]
-    for path in (*PATHS, found, *odd):
+    for path in (*PATHS, found, f"{found}/events?find=<img src=x", *odd):
         answer = day.web.get(path)
         assert answer.status_code < 500
         assert not re.search(r"<img src=x|<style| style=|<script>", answer.text)
@@ -424,3 +426,77 @@ def test_a_fan_out_shows_its_progress_by_every_path(
     assert 'id="progress" data-live hidden' in day.web.get("/runs/v-1").text
     assert main(["show", "f-1", "--node", day.member.url]) == 0
     assert re.search("progress +number: 2 of 4 done, 0 failed, 2 running", capsys.readouterr().out)
+
+
+def _numbers(page: httpx.Response) -> list[int]:
+    """Return the numbers of the events in a table."""
+    assert page.status_code == 200
+    return [*map(int, re.findall(r'<tr><td class="num">(?:<a [^>]*>)?(\d+)', page.text))]
+
+
+@pytest.mark.long
+def test_events_are_paged_and_filtered(day: Shop) -> None:
+    """Across the pages in which the node reads a history, at the end of a live run, and in an earlier generation."""
+    day.client.run("count", 520, id="paged")
+    numbers, links = [], ["?find=ECHO+activityended"]
+    while links:
+        page = day.web.get(f"/runs/paged/events{html.unescape(links[0])}")
+        numbers += _numbers(page)
+        links = re.findall(r'href="([^"]*)">Next<', page.text)
+    assert numbers == [*range(2, 522)]
+    assert _numbers(day.web.get("/runs/paged/events?find=[510]")) == [512]
+    day.client.start("vote", id="again")
+    day.client.terminate("again", reason="a mistake")
+    day.client.retry("again")
+    assert "a mistake" in day.words("/runs/again/events?generation=0")
+    assert "a mistake" not in day.words("/runs/again/events")
+    assert _numbers(day.web.get("/runs/again/events?after=99")) == []
+    assert day.web.get("/runs/again/events?generation=2").status_code == 400
+
+
+def test_a_reader_cannot_find_events_by_their_values(day: Shop) -> None:
+    """Only by what the table shows to that reader."""
+    path, reader = "/runs/o-7719/events?find=", day.signed_in("read")
+    assert _numbers(day.web.get(f"{path}gateway"))
+    assert not _numbers(day.web.get(f"{path}gateway", headers=reader))
+    assert _numbers(day.web.get(f"{path}payments.charge+failed", headers=reader))
+
+
+@pytest.mark.long
+def test_a_failure_in_a_helper_has_its_own_place_and_line(day: Shop) -> None:
+    """Each call of the helper has its own shape. Its source needs the scope `operate`."""
+    day.client.start("checkout", {"customer": {"name": "n"}, "cents": -1}, id="declined")
+    day.client.wait("declined")
+    replay = day.client.stops("declined")
+    (stop,), line = replay.stops, market.post.__code__.co_firstlineno + 2
+    assert [*stop.steps.values()] == [[2, 0, 0], [1, 0, 0], [0, 1, 0]]
+    assert all(
+        replay.workflow.picture.count(f'"n step" data-at="{each}"') == 1 for each in stop.steps
+    )
+    assert stop.branches[-1].place == [*stop.steps][-1]
+    support = day.signed_in("read,values,act")
+    assert f"market.py, line {line}" in day.web.get("/runs/declined", headers=support).text
+    for path in (
+        "/runs/declined",
+        "/workflows/checkout",
+        "/v1/runs/declined/stops",
+        "/v1/definitions/checkout/1/description",
+    ):
+        assert "a-secret-constant" in day.web.get(path).text
+        assert "a-secret-constant" not in day.web.get(path, headers=support).raise_for_status().text
+
+
+@pytest.mark.long
+def test_a_run_that_an_amendment_left_behind_shows_its_own_code(day: Shop) -> None:
+    """Its history replays there, and later runs show the new code."""
+    source = "workflow amended version 1 () {{ signal go()\n checkpoint {} = 1\n await go }}"
+    day.client.deploy(source.format("former"))
+    day.client.start("amended", id="left")
+    until(lambda: day.client.show("left").events > 1)
+    old = day.client.definition("amended", 1)
+    day.client.amend(compiled(source.format("latter"))[0], old.meaning_hash)
+    day.client.start("amended", id="later")
+    for run, own, other in (("later", "latter", "former"), ("left", "former", "latter")):
+        assert f"checkpoint {own}" in (words := day.words(f"/runs/{run}"))
+        assert other not in words
+        assert not day.client.stops(run).problem

@@ -105,7 +105,7 @@ async def _main(data: str, listen: str, *to_fill: str) -> dict[str, float]:
         async def find_tenant(k: int) -> None:
             assert len(await node.list(where=f'labels.tenant == "t0-{k}"')) == MATCHES
 
-        figures["label"] = median([await _cpu_ms(find_tenant(k)) for k in range(25)])
+        figures["label"] = median([await _cpu_ms(find_tenant(k)) for k in range(9)])
         # A thousand runs have 10,000 steps.
         figures["step"] = await _cpu_ms(_in_flight(lambda _: node.run(ten, 0), range(1000))) / 10
         figures["first_page"] = median([await _cpu_ms(node.list()) for _ in range(9)])

@@ -1,0 +1,50 @@
+"""A workflow whose steps are in helpers, for the console's diagram, forms and queries."""
+
+from dataclasses import dataclass
+
+from raftoral import Checkpoint, Compute, Flow, ForEach, Saga, WorkflowFailed, activity, workflow
+
+
+@dataclass
+class Customer:
+    """A record inside the input's record."""
+
+    name: str
+    is_member: bool = False
+
+
+@dataclass
+class Purchase:
+    """The input."""
+
+    customer: Customer
+    cents: int
+
+
+@activity("market.book")
+async def book(what: str, cents: int) -> dict:
+    """Return a receipt, or decline a negative amount."""
+    if cents < 0:
+        raise WorkflowFailed("Declined", "no funds")
+    return {"what": what, "lines": [{"cents": cents}]}
+
+
+def post(what: str, cents: int = 0) -> Flow[dict]:
+    """Take one step. Several places call this."""
+    return (yield from Compute(None, book, what, cents))
+
+
+def pay(purchase: Purchase) -> Flow[dict | None]:
+    """Reserve, and charge."""
+    yield from post("stock")
+    if purchase.customer.name == "a-secret-constant":
+        return None
+    return (yield from post(purchase.customer.name, purchase.cents))
+
+
+@workflow("checkout", version=1, queries={"state": lambda checkpoints: {**checkpoints}})
+def checkout(purchase: Purchase) -> Flow[dict | None]:
+    """Send two mails, and pay in a saga."""
+    yield from Checkpoint("cents", purchase.cents)
+    yield from ForEach("mails", ["buyer", "seller"], post)
+    return (yield from Saga(pay(purchase)))
