@@ -293,7 +293,7 @@ def test_a_form_starts_a_run_that_support_finds_by_its_tenant(page: Page, day: S
         page.get_by_label(label).fill(str(text))
     look(page, "start")
     page.keyboard.press("Enter")
-    expect(page.locator("#result")).to_contain_text(str(cents))
+    expect(page.locator("#result")).to_contain_text("<img src=x")
     assert day.client.show("m-1").labels == labels
     page.get_by_role("button", name="state").click()
     expect(page.locator("#queries")).to_contain_text(f"cents: {cents}")
