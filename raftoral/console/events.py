@@ -76,7 +76,7 @@ def _rows(steps: Steps) -> list[EventRow]:
 
 def _row(number: int, at: int, event: history.Event) -> EventRow:
     fields = event._asdict()
-    values = {key: fields[key] for key in _SHOWN if key in fields}
+    values: dict[str, Any] = {key: fields[key] for key in _SHOWN if key in fields}
     name, outcome = fields.get("name", ""), fields.get("status", "")
     if "error" in fields or fields.get("ok") is False:
         outcome = "failed"

@@ -2,7 +2,17 @@
 
 from dataclasses import dataclass
 
-from raftoral import Checkpoint, Compute, Flow, ForEach, Saga, WorkflowFailed, activity, workflow
+from raftoral import (
+    Checkpoint,
+    Compute,
+    Flow,
+    ForEach,
+    Parallel,
+    Saga,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
 
 
 @dataclass
@@ -29,6 +39,11 @@ async def book(what: str, cents: int) -> dict:
     return {"what": what, "lines": [{"cents": cents}]}
 
 
+@activity("market.release")
+async def release() -> None:
+    """Take a booking back."""
+
+
 def post(what: str, cents: int = 0) -> Flow[dict]:
     """Take one step. Several places call this."""
     return (yield from Compute(None, book, what, cents))
@@ -36,7 +51,8 @@ def post(what: str, cents: int = 0) -> Flow[dict]:
 
 def pay(purchase: Purchase) -> Flow[dict | None]:
     """Reserve, and charge."""
-    yield from post("stock")
+    yield from Compute("hold", book, "hold", 0).compensate(release)
+    yield from Parallel("both", post("stock"), Compute("fraud", book, "fraud", 0))
     if purchase.customer.name == "a-secret-constant":
         return None
     return (yield from post(purchase.customer.name, purchase.cents))

@@ -96,7 +96,16 @@ workflow scored version 1 () { compute fraud.score(1) }
 
 registry = Registry(
     workflows=[sample.order, buggy, market.checkout],
-    activities=[sample.reserve, sample.release, sample.dispatch, charge, echo, talk, market.book],
+    activities=[
+        sample.reserve,
+        sample.release,
+        sample.dispatch,
+        charge,
+        echo,
+        talk,
+        market.book,
+        market.release,
+    ],
 )
 
 

@@ -466,10 +466,10 @@ def test_a_reader_cannot_find_events_by_their_values(day: Shop) -> None:
 def test_a_failure_in_a_helper_has_its_own_place_and_line(day: Shop) -> None:
     """Each call of the helper has its own shape. Its source needs the scope `operate`."""
     day.client.start("checkout", {"customer": {"name": "n"}, "cents": -1}, id="declined")
-    day.client.wait("declined")
+    assert day.client.wait("declined", 60).status == "failed"
     replay = day.client.stops("declined")
     (stop,), line = replay.stops, market.post.__code__.co_firstlineno + 2
-    assert [*stop.steps.values()] == [[2, 0, 0], [1, 0, 0], [0, 1, 0]]
+    assert [*stop.steps.values()] == [[2, 0, 0], *[[1, 0, 0]] * 3, [0, 1, 0]]
     assert all(
         replay.workflow.picture.count(f'"n step" data-at="{each}"') == 1 for each in stop.steps
     )
