@@ -118,8 +118,10 @@ def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> Chec
     diagnostics = analysis.diagnostics.all()
     if registry is not None and analysis.units:
         from raftoral.registry.contracts import breach_diagnostics
+        from raftoral.registry.queue_names import undeclared_queues
 
         diagnostics += breach_diagnostics(analysis, clean, registry)
+        diagnostics += tuple(undeclared_queues(analysis.units, registry.queues, clean.text))
         diagnostics = tuple(
             sorted(diagnostics, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code))
         )

@@ -1,9 +1,10 @@
-"""What `deploy` says about the files that a `.rwf` workflow imports."""
+"""What `deploy` says about the files that a `.rwf` workflow imports, and the queues that it names."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.errors import Unavailable
 from raftoral.lang import imports
 from raftoral.lang.compile import compile_import
 from raftoral.lang.diagnostics import Diagnostics
@@ -11,7 +12,9 @@ from raftoral.lang.evaluate.program import load
 from raftoral.lang.format import format_source
 from raftoral.lang.read import parse_and_check
 from raftoral.lang.source import Source
+from raftoral.lang.verify import queue_names
 from raftoral.registry.definition import is_same_program, rwf_definition
+from raftoral.registry.queue_names import undeclared_queues
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -57,3 +60,14 @@ def child_warnings(
                 and not is_same_program(http.definition(*key), rwf_definition(child))
             ):
                 yield f"{calls}, which is deployed with different code; give it a new version, and deploy {path} too"
+
+
+def queue_warnings(http: Client, given: Sequence[Definition]) -> list[str]:
+    """Return a warning for each queue that has no limits in the cluster."""
+    units = [load(each.ir).unit for each in given if each.kind == "rwf"]
+    try:
+        queues = http.queues() if any(map(queue_names, units)) else []
+    except Unavailable as error:
+        return [f"the names of queues are not checked: {error}"]
+    found = undeclared_queues(units, [each.name for each in queues if each.declared])
+    return [f"{each.message}; {each.help[0]}" for each in found]

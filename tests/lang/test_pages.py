@@ -19,6 +19,7 @@ from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_app
 from raftoral.registry.contracts import breaches
+from raftoral.registry.queue_names import undeclared_queues
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -40,6 +41,7 @@ def codes(example: Example, folder: Path) -> list[str]:
         path.write_text(example.files["app.py"])
         registry = load_app(f"{path}:registry")
         reported += [one.code for unit in found.units for one in breaches(unit, registry)]
+        reported += [one.code for one in undeclared_queues(found.units, registry.queues)]
     return reported
 
 
