@@ -80,7 +80,7 @@ def measure() -> list[dict[str, Any]]:
             "name": "restart_with_100000_followed_ms",
             "value": round(restarted["followed_ms"]),
             "unit": "ms",
-            "note": f"until all are replayed; {restarted['resident_mb']:.0f} MB then",
+            "note": f"until the steps of all are known; {restarted['resident_mb']:.0f} MB then",
         },
     ]
 
@@ -145,7 +145,7 @@ async def restart(folder: str, begun: float) -> dict[str, float]:
         serves = time.monotonic() - begun
         await _wake(node, "doze-50000")
         wakes = time.monotonic() - begun
-        # Replayed in the order of their ids; what a run waits for is known once it was.
+        # What a run waits for is known once its mark is read, or it is replayed.
         while not (await node.show("doze-99999")).waiting_for:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         followed = time.monotonic() - begun
