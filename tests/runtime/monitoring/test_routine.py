@@ -81,3 +81,16 @@ async def test_views_name_an_awaited_update_and_the_nodes_check():
         assert [each.step for each in await node.count("step")] == ["update pay"]
         checked = {each.name: each.checked_by_nodes for each in await node.definitions()}
         assert checked == {"offer": True, "never": False}
+
+
+@in_virtual_time
+async def test_a_running_worker_warns_only_of_an_outage_that_lasts(tmp_path, caplog):
+    """A short one is the restart of its node."""
+    async with cluster(tmp_path) as site:
+        worker = await site.worker(charge)
+        caplog.clear()
+        worker.loses = lambda *_: True
+        await asyncio.sleep(6)
+        assert (worker.enrolment.waiting, alarms(caplog)) == ("the request was lost", [])
+        await asyncio.sleep(20)
+        assert alarms(caplog) == ["this worker is waiting: the request was lost"]
