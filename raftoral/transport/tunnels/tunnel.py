@@ -99,7 +99,7 @@ class Tunnel(asyncio.Protocol):
         if self._carrier is not None and self._carrier.url and not self._has_had_payload:
             self._inner.close(
                 f"{self._carrier.url} leads to no node ({exc or 'no response'}). The proxy must route it to "
-                "the --listen address of a running node whose --advertise is a URL"
+                "the --listen address of a running node whose --advertise is a URL. For TCP, write HOST:PORT"
             )
         self._inner.connection_lost(exc)
 
