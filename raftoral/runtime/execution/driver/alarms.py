@@ -75,7 +75,11 @@ class Alarms:
                 earliest[run_id, path] = min(due_at, earliest.get((run_id, path), due_at))
         self._heap = [(due_at, run_id, path) for (run_id, path), due_at in earliest.items()]
         heapq.heapify(self._heap)
-        self._compact_above = 2 * len(self._heap) + COMPACT_ABOVE
+        self.expect(len(self._heap))
+
+    def expect(self, count: int) -> None:
+        """Compact only well above ``count`` alarms. After a restart, all groups would otherwise do so at once."""
+        self._compact_above = 2 * count + COMPACT_ABOVE
 
     def clear(self) -> None:
         """Remove all alarms."""
