@@ -81,7 +81,7 @@ def test_a_history_selects_its_version():
     assert find_divergence(history, ranged.at(3)).cause == "arguments"
     assert PythonCode(ranged).sibling("ranged", 2).workflow is ranged.at(2)
     first_code = python_definition(Workflow("ranged", 2, _steps))
-    shown = DeployedVersion(first_code, {}, __name__, __file__, "ranged", 1)
+    shown = DeployedVersion(first_code, {}, [], __name__, __file__, "ranged", 1)
     assert shown.code.workflow is ranged.at(2)
 
 
