@@ -30,8 +30,10 @@ def test_types_and_order_are_kept_and_later_changes_are_not_seen():
     "odd", [Color.RED, Size.ONE, (1,), frozenset(), Decimal(1), 2**64, "\ud800"], ids=ascii
 )
 def test_what_packing_would_change_is_declined_in_any_place(odd):
-    """That includes keys, which the collector visits only if it must."""
-    for value in (odd, [odd], {"a": odd}, {odd: 1}, [{"a": 1, odd: 1}]):
+    """That includes keys, and the `vars` of an object."""
+    holder = type("Holder", (), {})()
+    holder.field = odd
+    for value in (odd, [odd], vars(holder), {"a": odd}, {odd: 1}, [{"a": 1, odd: 1}]):
         assert bound(value) is bound(named=value) is None
 
 
