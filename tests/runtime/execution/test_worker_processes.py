@@ -224,10 +224,11 @@ def test_a_worker_that_cannot_be_started_fails_only_its_attempt(monkeypatch):
 
     async def main():
         async with pool() as attempts:
+            command = "raftoral.runtime.execution.activities.processes.python_command"
             with monkeypatch.context() as patched:
-                patched.setattr(sys, "executable", "/nonexistent")
+                patched.setattr(command, lambda *_: ["/nonexistent"])
                 assert (await Call(attempts, spawning.pid).outcome).value[0] == "FileNotFoundError"
-                patched.setattr(sys, "executable", "false")
+                patched.setattr(command, lambda *_: ["false"])
                 assert (await Call(attempts, spawning.pid).outcome).value[0] == "ProcessDied"
             assert (await Call(attempts, spawning.pid).outcome).ok
 
