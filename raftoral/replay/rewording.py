@@ -47,6 +47,13 @@ _WORDING: Final = {
     "HistoryTooLong": {
         rf"(the history has [^;]*); {re.escape(EARLIER_TOO_LONG_ADVICE)}": rf"\1; {TOO_LONG_ADVICE}"
     },
+    "RunEnded": {
+        r"(run .{1,1000}?) has ended: it is (\w+), and an? (signal|update) starts only a completed run again; "
+        r"retry the run or delete it, then send the \3 again": (
+            r"\1 has ended as \2, so it refused the \3. Retry that run, then send the \3 again. "
+            r"Deleting that run also frees its id, but loses its state"
+        ),
+    },
     "BadKey": {
         r"two turns have the key": "two iterations have the key",
         rf"a key has 1 to {_NUMBER} printable characters, no `/` and no `\]`": (

@@ -254,7 +254,7 @@ def test_the_commands_move_loops_there_and_back(project, capsys):
         for verb in ("would move", "moved"):
             assert f"1 {verb} to loop@2, 1 to move later, 0 refused" in printed
         assert "midway: it moves at its next `HistoryIsLong`" in printed
-        assert "it takes the version of new runs" in printed
+        assert "the run moves to the version on which new runs start" in printed
         node.signal("midway", "go", {})
         until(lambda: {(each.version, each.events) for each in node.list(name="loop")} == {(2, 2)})
         node.set_version("loop", 1, "active")

@@ -29,6 +29,7 @@ from raftoral import (
 from raftoral.errors import DiskFull
 from raftoral.machines.cluster import management
 from raftoral.replay import history as h
+from raftoral.replay.rewording import reword
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
@@ -155,8 +156,12 @@ async def test_a_failed_run_refuses_until_it_is_retried(node):
     await node.cancel("c")
     for run_id in "fc":
         await node.wait(run_id)
-        with pytest.raises(RunEnded, match="retry the run or delete it"):
+        with pytest.raises(RunEnded, match="retry the run or delete it") as raised:
             await node.signal(run_id, "item", 3, start=take)
+        assert reword(f"RunEnded: {raised.value}") == (
+            f"RunEnded: run {run_id} has ended as {(await node.show(run_id)).status}, so it refused the signal. "
+            "Retry that run, then send the signal again. Deleting that run also frees its id, but loses its state"
+        )
     assert (await node.show("c")).unread == ["signal item (second)"]
     await node.retry("c")
     assert (await results(node, "c"))[1:] == [1, 2]

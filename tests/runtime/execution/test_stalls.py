@@ -333,7 +333,7 @@ async def test_a_run_without_an_owner_is_counted_and_says_how_it_can_be_ended():
             ("elsewhere", 1)
         ]
         assert _suggested_commands(view) == [
-            "`raftoral cancel r` compensates its steps and ends it"
+            "`raftoral cancel r` compensates the completed steps and ends the run"
         ]
         await node.cancel("r")
         await node.reaches("r", "cancelled")
@@ -346,7 +346,7 @@ async def test_a_run_without_an_owner_is_counted_and_says_how_it_can_be_ended():
             await node.cancel("stuck")
             await asyncio.sleep(2)
             view = await node.reaches("stuck", "parked")
-        assert "A cancellation also waits" in why(view, 0).then
+        assert "Cancelling the run does not end it" in why(view, 0).then
         assert _suggested_commands(view) == [
-            "`raftoral terminate stuck` ends it without compensating its steps"
+            "`raftoral terminate stuck` ends the run without compensating its steps"
         ]

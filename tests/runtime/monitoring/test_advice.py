@@ -68,7 +68,7 @@ def test_a_scrape_is_incomplete_while_nobody_counts_a_group(monkeypatch, leader,
     ("reason", "advice"),
     [
         ("KeyError: 5", "`raftoral amend FILE`"),
-        (restored_runs.park_reason("pay", "pay"), "if it was not: `raftoral resume a` runs it"),
+        (restored_runs.park_reason("pay", "pay"), "not done: `raftoral resume a` runs the step"),
         (restored_runs.park_reason("pay", "all[0]/pay"), "`raftoral skip a 'all[0]/pay'`"),
         (
             "the cluster was restored, and the lost one took another path. Terminate the run",
