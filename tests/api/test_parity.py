@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
-from itertools import count
+from itertools import count, cycle
 from pathlib import Path
 
 import pytest
@@ -115,6 +115,7 @@ def plausible(node):
         "live_histories.after": ["", "1/", "2/done-1", "0/"], "grow_groups.count": [1, len(node.status().groups) - 1],
         "verdict": ["again", "done", "fail"], "result": [None, 1], "held_since": [None, 1],
         "stream.after": [None, "", f"{'a' * 12}-{1:012}"],
+        "as_new": cycle([False, True]), "migrate.dry_run": cycle([False, False, False, True]),
     }  # fmt: skip
     found |= {
         f"{name}.id": ended
@@ -131,7 +132,9 @@ def generated(rng, method, likely, odd):
     parameters = [each for each in parameters if each.kind is not each.VAR_KEYWORD]
     for each in parameters:
         pool = likely.get(f"{method}.{each.name}") or likely.get(each.name) or [False, True]
-        if each.default is each.empty or isinstance(pool[0], Own) or rng.random() < 0.6:
+        if isinstance(pool, cycle):  # It selects the operation, so each value must occur.
+            found[each] = False if odd else next(pool)
+        elif each.default is each.empty or isinstance(pool[0], Own) or rng.random() < 0.6:
             found[each] = rng.choice(pool)
     if odd and parameters:
         each, value = rng.choice(parameters), rng.choice(ODD)

@@ -13,11 +13,14 @@ import pytest
 
 from raftoral import (
     Compute,
+    ContinueAsNew,
     Flow,
+    HistoryIsLong,
     InvalidInput,
     Money,
     Node,
     Queue,
+    ReceiveSignal,
     Registry,
     Update,
     UsageError,
@@ -155,6 +158,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.family": _ROWS,
     "node.compact": _row(),
     "run.answer": _row(),
+    "run.migrate_as_new": _map(),
     "run.check_verdict": _row(),
     "run.count": _ROWS,
     "run.causes": _each(_row(_row(), None, _ROWS)),
@@ -187,7 +191,7 @@ WITHOUT_FIELDS = """
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
-    group.lost_period run.uncompensated
+    group.lost_period run.uncompensated cluster.format
     run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
@@ -224,6 +228,24 @@ def echo() -> Flow[None]:
     yield from Update("echo", str, _same)
 
 
+def _loop() -> Flow[None]:
+    while not (yield from HistoryIsLong()):
+        yield from ReceiveSignal("next", str)
+    yield from ContinueAsNew()
+
+
+@workflow("loop", version=1)
+def loop() -> Flow[None]:
+    """Receive signals forever."""
+    yield from _loop()
+
+
+@workflow("loop", version=2)
+def loop_2() -> Flow[None]:
+    """The same, as the target of a move."""
+    yield from _loop()
+
+
 @asynccontextmanager
 async def _cluster() -> AsyncIterator[tuple[Node, Node]]:
     """Yield a member of the only execution group, and a node that must call its peers for everything."""
@@ -233,7 +255,9 @@ async def _cluster() -> AsyncIterator[tuple[Node, Node]]:
         nodes = []
         for address in addresses:
             registry = Registry(
-                workflows=[job, job_2, echo], activities=[busy], queues=[Queue("q", concurrency=2)]
+                workflows=[job, job_2, echo, loop, loop_2],
+                activities=[busy],
+                queues=[Queue("q", concurrency=2)],
             )
             seeds = addresses[:1] if nodes else []
             node = Node(registry, listen=address, join=seeds, groups=1)
@@ -323,6 +347,8 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             assert (status.groups[1].live_runs, status.groups[1].member) == (1, False)
             assert status.groups[1].behind
             assert status.survives is not None
+            await outsider.start_run("loop", [], id="loop", version=1)
+            assert (await outsider.migrate("loop", 2, as_new=True)).when in ("now", "next")
             await outsider.finish_upgrade()
             assert [chunk async for chunk in outsider.backup()]
             assert await outsider.delete("failed") == 1

@@ -31,7 +31,7 @@ from raftoral.owner import capacity, decisions, endings, updates
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
-from raftoral.replay import context, failures
+from raftoral.replay import context, failures, idle_loops
 from raftoral.replay.effects.sagas import Undo
 from raftoral.replay.history import AttemptOutcome, TimerFired, decode
 from raftoral.replay.joins import Join
@@ -56,7 +56,13 @@ from raftoral.runtime.operations.deletion import Delete
 from raftoral.runtime.operations.schedules import PauseSchedule, ShowSchedule
 from tests.harness.runs import coordination_bugs, hazard_bugs, hold_bugs, regressions
 from tests.harness.runs.checks.resources import LEFT_BOOKED
-from tests.harness.runs.generator import COORDINATED, ONLY_HOLDS, WITH_BATCHES, WITH_HAZARDS
+from tests.harness.runs.generator import (
+    COORDINATED,
+    ONLY_HOLDS,
+    WITH_BATCHES,
+    WITH_HAZARDS,
+    WITH_LOOPS,
+)
 from tests.harness.sim.mutants import Mutant
 from tests.harness.sim.stack.mutants import OWNER_MUTANTS
 
@@ -384,6 +390,10 @@ MUTANTS = (
     *(Planted(law, mutant, needs, COORDINATED) for law, needs, mutant in coordination_bugs.BUGS),
     *(Planted(law, mutant, needs, WITH_HAZARDS, place) for law, needs, place, mutant in hazard_bugs.BUGS),
     *(Planted(law, mutant, needs, ONLY_HOLDS) for law, needs, mutant in hold_bugs.BUGS),
+    Planted("accounting/a move drops a step",
+            Mutant("move a busy loop", idle_loops, "_why_busy", _returning("")), first=WITH_LOOPS),
+    Planted("limits/a move changes the end of a timer",
+            Mutant("move without the timers", idle_loops, "first_events", _returning([])), first=WITH_LOOPS),
     _bug("liveness/a run stays ", "report no child's end",
          children, "report_end", _report_nothing, '"call",'),
     _handling("liveness/update gets no response", "let an update outwait its run",

@@ -3,7 +3,6 @@
 import pytest
 
 from raftoral import RunConflict, WorkflowFailed
-from raftoral.replay import idle_loops
 from raftoral.testing.histories import find_divergence
 from tests.harness.runs.generator import WITH_LOOPS, generate
 from tests.harness.runs.places import PLACES
@@ -153,22 +152,7 @@ async def test_a_migrated_generation_keeps_its_version(tmp_path, successor):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("place", "count"), [("node", 12), ("cluster", 2)])
-def test_random_moves_keep_the_laws(place, count):
+def test_random_moves_keep_the_laws_in_a_cluster():
     """The stories are those of `tests.harness.runs.loops`."""
-    for seed in range(WITH_LOOPS, WITH_LOOPS + count):
-        assert PLACES[place](generate(seed)).violations == [], seed
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("function", "wrong", "law"),
-    [
-        ("_why_busy", "", "accounting/a move drops a step"),
-        ("first_events", [], "limits/a move changes the end of a timer"),
-    ],
-)
-def test_the_laws_see_a_planted_bug(monkeypatch, function, wrong, law):
-    """Random stories reach it."""
-    monkeypatch.setattr(idle_loops, function, lambda *_: wrong)
-    assert any(law in PLACES["node"](generate(WITH_LOOPS + n)).laws for n in range(40))
+    for seed in range(WITH_LOOPS, WITH_LOOPS + 2):
+        assert PLACES["cluster"](generate(seed)).violations == [], seed
