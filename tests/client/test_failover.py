@@ -72,7 +72,19 @@ def test_a_worker_leaves_a_server_that_accepts_everything():
             asyncio.run(calls(0, "nodes", b"", 0))
 
 
-def test_a_retry_without_a_generation_is_not_resent():
+@pytest.mark.parametrize(
+    ("outcome", "error", "text", "count"),
+    [
+        (500, UsageError, "HTTP 500", 1),
+        (504, Unavailable, "may have had its effect", 1),
+        (httpx.ReadError("reset"), Unavailable, "may have had its effect", 1),
+        (httpx.ReadTimeout("late"), Unavailable, "may have had its effect", 1),
+        (httpx.ConnectError("refused"), UnknownRun, "no run", 2),
+    ],
+)
+def test_a_retry_without_a_generation_is_resent_only_if_it_was_not_sent(
+    outcome, error, text, count
+):
     """The token cannot read the generation, and the node may have got the request."""
     posts = []
 
@@ -80,9 +92,13 @@ def test_a_retry_without_a_generation_is_not_resent():
         if request.method == "GET":
             return httpx.Response(403, json={"error": {"code": "forbidden", "message": "no read"}})
         posts.append(request)
-        return httpx.Response(500)
+        if len(posts) > 1:
+            return httpx.Response(**OF_NODE)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return httpx.Response(outcome)
 
     client = AsyncClient(URLS, transport=httpx.MockTransport(respond))
-    with pytest.raises(UsageError, match="HTTP 500"):
+    with pytest.raises(error, match=text):
         asyncio.run(client.retry("r"))
-    assert len(posts) == 1
+    assert len(posts) == count
