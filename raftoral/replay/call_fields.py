@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import copy, deepcopy
+from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,6 +41,24 @@ def agree(now: Work[Any], event: ActivityEnded, which: int) -> bool:
         return _lacks_only_removed(now, (event.call, event.undo)[which])
     digests = _digests(now.call)
     return digests is not None and digests.agree_with(stored)
+
+
+def as_recorded(compensation: Work[Any], event: ActivityEnded) -> Work[Any]:
+    """Return a compensation without the values of the fields that the code lacked when its step ended.
+
+    The step did not see those values. With them, a refund could differ from its charge.
+    """
+    stored = unpack_record(event.fields)[COMPENSATION]
+    if not (stored and stored[0]):  # The run had left no field out.
+        return compensation
+    own, call = copy(compensation), compensation.call
+    try:
+        own.call = replace(call, args=deepcopy(call.args), kwargs=deepcopy(call.kwargs))
+    except Exception:  # As in `copy_value`, an argument need not have a copy.
+        return compensation
+    digests = _digests(own.call)
+    is_reset = digests and digests.agree_with(stored) and digests.reset_gained(stored)
+    return own if is_reset else compensation
 
 
 def _lacks_only_removed(now: Work[Any], recorded: bytes) -> bool:

@@ -206,3 +206,15 @@ def test_digests_do_not_count_towards_a_history(kind, more):
     assert h.counted_size(data) == len(plain)
     assert h.is_kind(data, kind)
     assert h.decode_for_replay(data).fields == h.decode_from_owner(data).fields == b"f" * 300
+
+
+def test_a_compensation_gets_no_field_that_its_step_lacked(model):
+    """The workflow's own objects keep their values."""
+    old, new = model("name"), model("name", "fax")
+    fields = call_fields.record(step(), step([old(id=1, name="n")]), is_partial=True)
+    end = h.ActivityEnded("", b"", True, 0, 1, fields=fields)
+    order = new(id=1, name="n", fax="f")
+    assert call_fields.as_recorded(step([order]), end).call.args == ([new(id=1, name="n")],)
+    assert order.fax == "f"
+    corrected = step([new(id=2, name="n", fax="f")])
+    assert call_fields.as_recorded(corrected, end) is corrected

@@ -228,3 +228,21 @@ async def test_a_late_update_says_what_the_run_waits_for(tmp_path):
             TimeoutError, match="the run is not waiting for `pay`; it waits for `go`"
         ):
             await shop.node().update("r", "pay", 1, timeout=1)
+
+
+@pytest.mark.parametrize("edit", ["", "order.id += 0\n"])
+@run
+async def test_a_step_without_a_field_is_compensated_without_it(tmp_path, edit):
+    """The other steps of the newer release get the value back."""
+    step = '    yield from Compute(None, work, "do", order).compensate(work, "undo", order)\n'
+    body = f"def saga():\n{f'{step}    {GO}' * 3}yield from Saga(saga())\n"
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(shop.release(body, NOTE))
+        await shop.order(note="gift")
+        for release in shop.release(body), shop.release(edit + body, NOTE):
+            await shop.roll_out(release)
+            await shop.go()
+        await shop.node().cancel("r")
+        assert (await shop.view()).status == "cancelled"
+        assert [each[1] for each in shop.calls] == ["gift", None, "gift", "gift", "", "gift"]
+        assert find_divergence(await shop.node().history("r"), release.workflows["flow", 1]) is None
