@@ -10,10 +10,11 @@ from tests.runtime.definitions.editing import Hotel
 
 SOURCE = """
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 from raftoral import (Callback, CallWorkflow, Checkpoint, Compute, ContinueAsNew, Flow, ForEach, HistoryIsLong, Now,
     Parallel, Queue, Race, ReceiveSignal, Registry, RunRef, Saga, Sleep, StartWorkflow, Update, WorkflowFailed,
-    activity, run_version, workflow)
+    SleepUntil, activity, run_version, workflow)
 from tests.runtime.definitions.rollouts import Shop
 
 @dataclass

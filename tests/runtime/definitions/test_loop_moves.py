@@ -156,3 +156,21 @@ def test_random_moves_keep_the_laws_in_a_cluster():
     """The stories are those of `tests.harness.runs.loops`."""
     for seed in range(WITH_LOOPS, WITH_LOOPS + 2):
         assert PLACES["cluster"](generate(seed)).violations == [], seed
+
+
+@pytest.mark.parametrize(("days", "when"), [(30, "now"), (28, "next")])
+@run
+async def test_an_edited_date_does_not_replace_a_timer(tmp_path, caplog, days, when):
+    """The release check warns of it."""
+    body = """
+    while not (yield from HistoryIsLong()):
+        yield from SleepUntil(datetime(2040, 1, {}, microsecond=7, tzinfo=UTC))
+    yield from ContinueAsNew(order)
+    """
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(shop.release(body.format(30)))
+        due = (await shop.order()).standing[0].due
+        await shop.roll_out(shop.release(body.format(days), version=2))
+        assert ("another date" in caplog.text) == (when == "next")
+        assert (await move(shop)).when == when
+        assert (await shop.view()).standing[0].due == due
