@@ -156,7 +156,9 @@ class Working(Operated):
 
         def checked(link, task) -> None:
             error = None if task.cancelled() else task.exception()
-            if not isinstance(error, SessionEnded | ProcessKilled | None):
+            # Random losses can hit one request for a whole lease, which ends its session too.
+            is_lost = isinstance(error, Unavailable) and "has failed for" in str(error)
+            if not (is_lost or isinstance(error, SessionEnded | ProcessKilled | None)):
                 self.checkers.fail(VALID_REQUESTS, repr(error))
             if error and link.jobs and not link.is_closed:
                 self.count["leases expired" if "lease" in str(error) else "owners gone"] += 1
