@@ -80,12 +80,12 @@ async def test_the_first_labels_outlast_every_transition_and_go_with_the_run():
             assert (await node.wait(run)).result == ACME
         assert len(await found(node, 'labels.tenant == "acme"')) == len(await node.list()) == 5
         index = keyspace.LISTS + runs.label_facet("tenant", "acme")
-        state = node.engine.services.lookup._routing.state(1)
-        assert len([*state.scan(index)]) == 5
+        states = [each.state for group, each in node.engine.host.groups.items() if group]
+        assert len([row for state in states for row in state.scan(index)]) == 5
         for run in "rf":
             await node.delete(run)
         await asyncio.sleep(5)
-        assert [*state.scan(index)] == []
+        assert [row for state in states for row in state.scan(index)] == []
 
 
 @in_virtual_time
