@@ -262,7 +262,9 @@ def _print_next_steps(data: Path, identity: Identity) -> None:
         f"`raftoral list --status parked --node {folder}` lists them, and "
         f"`raftoral resume RUN --node {folder}` runs the step\n"
         "Before you admit new signals and updates, send the lost ones again in their original order. Otherwise a step "
-        "for a new message can get the default idempotency key of a lost one, and a service would drop its call"
+        "for a new message can get the default idempotency key of a lost one, and a service would drop its call\n"
+        "In edition 2, a run that waits for a message parks before an overdue timer. After you have sent the lost "
+        f"messages, `raftoral bulk resume --node {folder}` lets those timers fire"
     )
 
 

@@ -38,7 +38,7 @@ Action: TypeAlias = "Callable[[Client, RunView], object]"
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Resolve, retry, cancel, terminate, signal, migrate or delete matching runs.",
+    help="Resolve, resume, retry, cancel, terminate, signal, migrate or delete matching runs.",
 )
 
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
@@ -132,6 +132,33 @@ def resolve(
     _check_filter(where)
     where = f"held == true and ({where})"
     _apply_to_matching("resolve", where, LIVE_STATUSES, yes, dry_run, node, action, select=select)
+
+
+@app.command()
+def resume(
+    where: Where = 'status == "parked"',
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Resume the runs that a restore has parked before a timer.
+
+    Send the lost messages first. Runs that are parked for other reasons are left out.
+    """
+    from raftoral.machines.runs.restored_runs import TIMER_REASON
+
+    def select(_http: Client, runs: list[RunView]) -> list[RunView]:
+        chosen = [run for run in runs if run.reason == TIMER_REASON]
+        if others := len(runs) - len(chosen):
+            print(f"{others:>7,}  left out: parked for another reason; see `raftoral attention`")
+        return chosen
+
+    def action(http: Client, run: RunView) -> None:
+        # A message may have taken the run to an at_most_once step since the preview.
+        if http.show(run.id).reason == TIMER_REASON:
+            http.resume(run.id)
+
+    _apply_to_matching("resume", where, ("parked",), yes, dry_run, node, action, select=select)
 
 
 @app.command()

@@ -1,0 +1,142 @@
+"""After a restore, a timer does not win against a message that was lost."""
+
+import time
+from datetime import datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from raftoral import (
+    BlockingNode,
+    Callback,
+    Compute,
+    ContinueAsNew,
+    Flow,
+    Now,
+    Race,
+    ReceiveSignal,
+    Registry,
+    Sleep,
+    SleepUntil,
+    Update,
+    activity,
+    workflow,
+)
+from raftoral.cli import main
+from raftoral.machines.runs.restored_runs import REASON, TIMER_REASON
+from raftoral.replay.history import TimerStarted, is_kind
+from raftoral.runtime.backup import rebootstrap
+from tests.waiting import until
+
+pytestmark = [pytest.mark.long]
+
+SECONDS = 3600
+DONE = {}
+
+
+@activity("note")
+def note(run: str, what: str) -> None:
+    """Record what a run has done."""
+    DONE.setdefault(run, []).append(what)
+
+
+def listen(run):
+    """Note each change until the signal ``stop``."""
+    while (change := (yield from ReceiveSignal("change", str))) != "stop":
+        yield from Compute(None, note, run, change).best_effort()
+
+
+@workflow("renew", version=1, since=1, edition=2)
+def renew(run: str, due: datetime | None = None, left: int = 2) -> Flow[None]:
+    """Renew twice at one date, and continue as new after each event."""
+    due = due or (yield from Now()) + timedelta(seconds=SECONDS)
+    first = yield from Race(
+        None, due=SleepUntil(due), plan=Update("plan", str), stop=ReceiveSignal("stop")
+    )
+    yield from Compute(None, note, run, first.name)
+    left -= first.name == "due"
+    if left and first.name != "stop":
+        yield from ContinueAsNew(run, due, left)
+
+
+@workflow("wait", version=1, since=1, edition=2)
+def wait(run: str) -> Flow[object]:
+    """Wait in the way that the run's name says."""
+    span = timedelta(seconds=SECONDS)
+    if run == "sleep":
+        return (yield from Sleep(span))
+    if run == "branch":
+        return (yield from Race(None, due=Sleep(span), stop=listen(run))).name
+    if run == "callback":
+        callback = yield from Callback("c", int).timeout(span)
+        yield from Compute(None, note, run, callback.token)
+        return (yield from callback.wait())
+    paid = yield from ReceiveSignal("paid", int).timeout(span)
+    if run == "once":
+        yield from Compute(None, note, run, "expired").at_most_once()
+    return paid
+
+
+@workflow("earlier", version=1, since=1)
+def earlier() -> Flow[int | None]:
+    """Wait for a signal in edition 1."""
+    return (yield from ReceiveSignal("paid", int).timeout(timedelta(seconds=SECONDS)))
+
+
+def node_of(folder):
+    """Return a node with these workflows."""
+    registry = Registry(workflows=[renew, wait, earlier], activities=[note])
+    return BlockingNode(registry, data=folder, listen="127.0.0.1:0", groups=1, dev=True)
+
+
+def has_started_timer(view):
+    """Return whether a history has the start of a timer."""
+    return any(is_kind(data, TimerStarted) for data in view.events)
+
+
+def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch):
+    """Each kind of message is read while the run is parked, and a resume confirms no ``at_most_once`` step."""
+    waits, loops = ["paid", "unpaid", "once", "branch", "callback", "cancel"], ["plan", "stop"]
+    with node_of(tmp_path / "old") as node:
+        node.start(earlier, id="earlier")
+        for run in (*waits, *loops, "sleep"):
+            node.start(renew if run in loops else wait, run, id=run)
+        for run in {*waits, *loops, "sleep", "earlier"} - {"callback"}:
+            until(lambda run=run: has_started_timer(node.history(run)))
+        until(lambda: "callback" in node.show("callback").waiting_for and "callback" in DONE)
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    later = time.time_ns() + 2 * SECONDS * 10**9
+    monkeypatch.setattr(rebootstrap, "time", SimpleNamespace(time_ns=lambda: later))
+    new = str(tmp_path / "new")
+    assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
+
+    def parks(*runs, reason=TIMER_REASON):
+        until(lambda: all(node.show(run).reason.startswith(reason) for run in runs))
+
+    def results(*runs):
+        until(lambda: all(node.show(run).ended for run in runs))
+        return [node.show(run).result for run in runs]
+
+    with node_of(new) as node:
+        node.advance_clock("3h")
+        parks(*waits, *loops)
+        assert results("sleep", "earlier") == [None, None]
+    with node_of(new) as node:
+        node.signal("paid", "paid", 5)
+        node.complete_callback(DONE.pop("callback")[0], 6)
+        node.cancel("cancel")
+        node.signal("branch", "change", "a")
+        for run in loops:
+            node.update(run, "plan", "pro")
+        until(lambda: len(DONE) == 3)
+        parks("branch", *loops)
+        node.signal("branch", "change", "stop")
+        node.signal("stop", "stop")
+        assert results("paid", "callback", "branch", "cancel", "stop") == [5, 6, "stop", None, None]
+
+        assert main(["bulk", "resume", "--yes", "--node", new]) == 0
+        assert results("unpaid", "plan") == [None, None]
+        parks("once", reason=REASON)
+        main(["bulk", "resume", "--yes", "--node", new])
+        assert "1  left out" in capsys.readouterr().out
+        assert DONE == {"branch": ["a"], "plan": ["plan", "due", "due"], "stop": ["plan", "stop"]}
