@@ -20,7 +20,7 @@ from raftoral.tagged import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
 T = TypeVar("T")
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 class LeftOut:
     """The filled fields that reads have left out. A field is named like ``Order.fax``."""
 
-    __slots__ = ("defaulted", "has_any", "may_leave_out", "undeclared")
+    __slots__ = ("defaulted", "has_any", "lost", "may_leave_out", "undeclared")
 
     def __init__(self, *, may_leave_out: bool = False) -> None:
         self.has_any = False
@@ -38,6 +38,14 @@ class LeftOut:
         """Whether a reader may leave out an undeclared field. Only the second attempt of `read` may."""
         self.defaulted = ""
         """A field that a class has, and the value lacks."""
+        self.lost = ""
+        """An undeclared field of a class that is in the input of the next generation."""
+
+    def note_next_input(self, stored: Any) -> None:
+        """Set `lost`."""
+        tags = {*_tags(stored)} if self.undeclared else ()
+        lost = (each for each in self.undeclared if RECORD + each.partition(".")[0] in tags)
+        self.lost = next(lost, "")
 
     def add(self, field: str) -> None:
         """Note that an undeclared field was left out."""
@@ -68,6 +76,13 @@ current: Final = ContextVar[LeftOut | None]("left_out", default=None)
 """Set during `LeftOut.read`, for the reader of records."""
 
 
+def _tags(stored: Any) -> Iterator[str]:
+    if isinstance(stored, dict | list):
+        yield outer_tag(stored)
+        for item in stored.values() if isinstance(stored, dict) else stored:
+            yield from _tags(item)
+
+
 def _maybe_renamed(old: str, new: str) -> str:
     was, now = old.partition(".")[2], new.partition(".")[2]
     return (
@@ -81,6 +96,12 @@ def has_same_fields(one: Any, other: Any) -> bool:
     """Like `is_equivalent`, but the records in one of the two stored values may have more fields."""
     larger: set[int] = set()
     return _agree(one, other, larger) and len(larger) < 2
+
+
+def lacks_only_fields(value: Any, stored: Any) -> bool:
+    """Return whether ``value`` is ``stored`` without some filled fields of its records."""
+    larger: set[int] = set()
+    return _agree(value, stored, larger) and larger == {1}
 
 
 def _agree(one: Any, other: Any, larger: set[int]) -> bool:

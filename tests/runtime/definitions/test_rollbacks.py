@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Registry, WorkflowFailed
+from raftoral import Registry, RunConflict, WorkflowFailed
 from raftoral.machines.records import runs
 from raftoral.owner import capacity
 from raftoral.replay import history as h
@@ -246,3 +246,56 @@ async def test_a_step_without_a_field_is_compensated_without_it(tmp_path, edit):
         assert (await shop.view()).status == "cancelled"
         assert [each[1] for each in shop.calls] == ["gift", None, "gift", "gift", "", "gift"]
         assert find_divergence(await shop.node().history("r"), release.workflows["flow", 1]) is None
+
+
+@pytest.mark.parametrize("way_out", [NOTE, REMOVED, "cancel"])
+@run
+async def test_no_generation_loses_a_field_that_was_not_removed(tmp_path, way_out):
+    """The run takes its step, and parks before it continues as new."""
+    body = f"{GO}{WORK('a')}yield from ContinueAsNew(order)\n"
+    async with Shop(tmp_path) as shop:
+        old = shop.release(body)
+        await shop.roll_out(old, shop.release(body, NOTE))
+        await shop.order(note="gift")
+        await shop.order("plain")
+        await shop.roll_out(old)
+        assert (await shop.go("plain")).generation == 1
+        assert "would lose the stored field `Order.note`" in (await shop.go()).reason
+        await shop.roll_out(shop.release(body + "pass"))
+        await shop.node().resume("r")
+        assert (await shop.view()).status == "parked"
+        if way_out == "cancel":
+            await shop.node().cancel("r")
+            assert (await shop.view()).status == "cancelled"
+            return
+        await shop.roll_out(shop.release(body, way_out))
+        assert (await shop.go()).generation == 2
+        assert [each[1] for each in shop.calls] == [None, None, "gift" if way_out == NOTE else None]
+
+
+@pytest.mark.parametrize(("field", "encrypted"), [("", True), (REMOVED, False)])
+@run
+async def test_a_request_that_is_repeated_without_a_field_is_a_duplicate(
+    tmp_path, field, encrypted
+):
+    """Another value, another name and the policy ``reject`` still conflict."""
+    body = (
+        f'yield from Update("u", Order, lambda other: other.id)\n{GO}yield from Update("v", Order)'
+    )
+    create_ring(tmp_path / "keys")
+    async with Shop(tmp_path, encryption=str(tmp_path / "keys") if encrypted else None) as shop:
+        await shop.roll_out(shop.release(body, NOTE))
+        await shop.order(note="gift")
+        assert await shop.node().update("r", "u", {"id": 5, "note": "x"}, id="u1") == 5
+        await shop.roll_out(release := shop.release(body, field))
+        node, order = shop.node(), release.workflows["flow", 1].function.__globals__["Order"]
+        await node.start_run("flow", [order(1)], id="r")
+        assert await node.update("r", "u", order(5), id="u1") == 5
+        for request in (
+            node.start_run("flow", [order(2)], id="r"),
+            node.start_run("flow", [order(1)], id="r", policy="reject"),
+            node.update("r", "u", order(6), id="u1"),
+            node.update("r", "v", order(5), id="u1"),
+        ):
+            with pytest.raises(RunConflict):
+                await request

@@ -1,4 +1,7 @@
-"""Names the fields in which a refused start differs from the run that has its id."""
+"""Compares a refused start or update with the earlier one that has its id.
+
+A request *repeats* the earlier one if it lacks only fields that its classes have lost, as after a rollback.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack_trusted
+from raftoral.convert.missing_fields import lacks_only_fields
 from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
-from raftoral.replay.history import RunStarted, decode
+from raftoral.replay.history import RunStarted, UpdateAccepted, UpdateAnswered, decode
 from raftoral.replay.text import visible
 from raftoral.tagged import normalize
 
@@ -19,25 +23,43 @@ if TYPE_CHECKING:
     from raftoral.errors import RunConflict
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
+    from raftoral.runtime.operations.runs import Update
+    from raftoral.values import Value
 
 FIELDS_MAX: Final = 5
 
 
-async def add_fields(
+async def is_repeated_start(
     error: RunConflict, starts: Starts, histories: Histories, run_id: str, name: str, given: object
-) -> None:
-    """Add the fields to an error's message if the run's first input can be read. They count as the run's data."""
+) -> bool:
+    """Return whether a refused start repeats the run's first input, if that can be read.
+
+    Adds the fields that differ to the error's message. They count as the run's data.
+    """
     with suppress(RaftoralError):
         group = await starts.routing.find_group(RunId(run_id))
         page = await histories.public_page(group, RunId(run_id), 0, 0)
         started = decode(page.events[0]) if page.events and not page.generation else None
         if isinstance(started, RunStarted) and started.name == name:
             command = await starts.command(RunId(run_id), name, started.version, given)
-            fields = _differences(
-                "input", normalize(started.input), normalize(unpack_trusted(command.input))
-            )
+            now = unpack_trusted(command.input)
+            fields = _differences("input", normalize(started.input), normalize(now))
             if named := ", ".join(visible(each[:200]) for each in islice(fields, FIELDS_MAX)):
                 error.quoting(f"this start differs in {named}")
+            return lacks_only_fields(now, started.input)
+    return False
+
+
+async def repeated_payload(starts: Starts, histories: Histories, update: Update) -> Value:
+    """Return the stored payload that a refused update repeats; None if the run's history has none."""
+    with suppress(RaftoralError):
+        now = await starts.to_portable(update.payload, update.update)
+        history = await histories.history(update.run_id, local=False)
+        update_id = (update.id or "").encode()
+        for event in (decode(data) for data in history.events if update_id in data):
+            if isinstance(event, UpdateAnswered | UpdateAccepted) and event.update_id == update.id:
+                return event.value if lacks_only_fields(now, event.value) else None
+    return None
 
 
 def _differences(path: str, old: Any, new: Any) -> Iterator[str]:
