@@ -141,21 +141,25 @@ def resume(
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Resume the runs that a restore has parked before a timer.
+    """Resume the runs that are parked before a timer or a message.
 
-    Send the lost messages first. Runs that are parked for other reasons are left out.
+    These runs have an overdue timer after a restore, or a message whose target needs a migration. First send the
+    lost messages, or migrate the targets. Runs that are parked for other reasons are left out.
     """
+    from raftoral.machines.asks.asks import PARK_REASON
     from raftoral.machines.runs.restored_runs import TIMER_REASON
 
+    reasons = TIMER_REASON, PARK_REASON
+
     def select(_http: Client, runs: list[RunView]) -> list[RunView]:
-        chosen = [run for run in runs if run.reason == TIMER_REASON]
+        chosen = [run for run in runs if run.reason.startswith(reasons)]
         if others := len(runs) - len(chosen):
             print(f"{others:>7,}  left out: parked for another reason; see `raftoral attention`")
         return chosen
 
     def action(http: Client, run: RunView) -> None:
         # A message may have taken the run to an at_most_once step since the preview.
-        if http.show(run.id).reason == TIMER_REASON:
+        if http.show(run.id).reason.startswith(reasons):
             http.resume(run.id)
 
     _apply_to_matching("resume", where, ("parked",), yes, dry_run, node, action, select=select)

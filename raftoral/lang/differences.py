@@ -91,7 +91,7 @@ class _Comparison:
         """Compare the names in two tables, and return the pairs of rows with the same name."""
         before, after = _by_name(old), _by_name(new)
         for name in after.keys() - before.keys():
-            self.add(f"{noun} {name} is new", breaks=False)
+            self.add(f"{noun} {name} is new", breaks=not self._is_sent, level=_Level.WARNED)
         for name in before.keys() - after.keys():
             self.add(f"{noun} {name} was removed", breaks=self._is_sent)
         return [(row, after[name]) for name, row in before.items() if name in after]

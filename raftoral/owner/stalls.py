@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 REASON: Final = "it has stalled: "
 """The prefix of the reason of every stalled run."""
 
+LOST_FIELD_REASON: Final = "its next generation would lose the stored field "
+
 CRASH_REASON: Final = "its workflow code may be what ends the nodes' processes: "
 """The prefix of the reason of a run that no node replays; see `raftoral.runtime.execution.replays.replay_crashes`."""
 

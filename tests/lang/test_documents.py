@@ -51,3 +51,12 @@ def test_parsing_costs_what_it_reads():
     few, many = (compiled(body % times) for times in (100, 1000))
     assert run_trial(few.tests[0], few).passed
     assert "FuelExhausted" in str(run_trial(many.tests[0], many).wrong)
+
+
+def test_a_comprehension_builds_json_of_mixed_types():
+    """Wherever `json` or a list of it is expected."""
+    items = '[{a: i, b: "x"} for i in range(2)]'
+    program = compiled(
+        f'let v: list<json> = {items} require format_json({{k: {items}}}) == format_json({{k: v}}) else "no"'
+    )
+    assert run_trial(program.tests[0], program).passed

@@ -162,8 +162,12 @@ def check_slice(checker: Expressions, node: ast.Slice) -> Typed:
     return kind, do("slice", base, *ends)
 
 
-def check_comprehension(checker: Expressions, node: ast.Comprehension) -> Typed:
+def check_comprehension(
+    checker: Expressions, node: ast.Comprehension, wanted: Type | None
+) -> Typed:
     """Return the type and IR of a comprehension."""
+    # Passing on any other type would change the IR of existing programs.
+    inner = JSON if wanted is not None and required(wanted) in (JSON, ListType(JSON)) else None
     index, kind, source = check_iterable(checker, node.index, node.source)
     checker.scope.open()
     try:
@@ -179,7 +183,7 @@ def check_comprehension(checker: Expressions, node: ast.Comprehension) -> Typed:
             condition = checker.value(node.condition, BOOL, "a condition")
             facts = checker.non_none_paths(node.condition)[0]
         with checker.narrowing(facts):
-            item_type, item = checker.expr(node.item)
+            item_type, item = checker.expr(node.item, inner)
     finally:
         checker.scope.blocks.pop()
         checker.scope.declared_later.pop()

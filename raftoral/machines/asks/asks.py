@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, outbox
@@ -27,6 +27,13 @@ if TYPE_CHECKING:
 
 REPLY: Final = "/"
 """Precedes a step's path in the `Signalled` that announces its reply. No mailbox has such a name."""
+
+FITS_LATER: Final = pack(
+    ["InvalidInput", "the message fits only a later version of its target", {}]
+)
+"""The reply for which a sender of edition 2 parks. It is never encrypted, and the sender's code does not see it."""
+
+PARK_REASON: Final = "the target of a message is on a version that refuses it: "
 
 
 class OpenAsk(NamedTuple):
@@ -84,9 +91,22 @@ def _post(context: CommandContext, run: Run, event: history.RunAsked) -> None:
 def request_again(context: CommandContext, run_id: RunId) -> None:
     """Post each ask without a reply again, after a recovery that may have lost the message or the reply."""
     lost = {path: ask for path, ask in open_asks(context.txn, run_id).items() if not ask.value}
-    if not lost or (run := runs.find(context.txn, run_id)) is None:
-        return
-    events = map(history.decode, runs.history(context.txn, run_id))
+    if lost and (run := runs.find(context.txn, run_id)) is not None:
+        _post_again(context, run, lost)
+
+
+def resend_refused(context: CommandContext, run: Run) -> None:
+    """Post the asks again for which a run has parked."""
+    refused = {
+        path: ask
+        for path, ask in open_asks(context.txn, run.id).items()
+        if ask.value == FITS_LATER and not ask.is_withdrawn
+    }
+    _post_again(context, run, refused)
+
+
+def _post_again(context: CommandContext, run: Run, lost: dict[str, OpenAsk]) -> None:
+    events = map(history.decode, runs.history(context.txn, run.id))
     requests = {each.path: each for each in events if isinstance(each, history.RunAsked)}
     for path in sorted(lost, key=lambda path: lost[path].number):
         outbox.drop(context.txn, lost[path].number)

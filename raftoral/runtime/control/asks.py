@@ -10,6 +10,7 @@ from raftoral.codec import pack, pack_value, unpack
 from raftoral.errors import InvalidInput, ResultExpired, UnknownDefinition, UnknownRun, UsageError
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import ask_delivery, commands
+from raftoral.machines.asks.asks import FITS_LATER
 from raftoral.machines.children import lineage
 from raftoral.machines.records import runs
 from raftoral.registry import catalog
@@ -20,12 +21,17 @@ from raftoral.replay.history import RunAsked, decode
 if TYPE_CHECKING:
     from raftoral.ids import GroupId, RunId
     from raftoral.machines.outbox import Ask
+    from raftoral.registry.definition import Definition
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.requests import Requests
     from raftoral.runtime.control.signal_starts import SignalStarts
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.views import RunView
     from raftoral.runtime.visibility.lookup import Lookup
+
+
+class _FitsLater(Exception):
+    """The sender must park until its target is migrated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,8 @@ class Asks:
         assert isinstance(request, RunAsked)
         try:
             return replace(command, command=await self._command(group, command, request)).encode()
+        except _FitsLater:
+            return replace(command, failure=FITS_LATER).encode()
         except UsageError as error:
             # The target's group reports it, unless an earlier leader has delivered the message.
             failure = pack(failure_of(error))
@@ -77,9 +85,31 @@ class Asks:
         if request.start == run.name and state == catalog.REMOVED:
             request = request._replace(version=run.version)
         numbers = catalog.version_numbers(topology, run.name)
-        versions = filter(None, (catalog.find(topology, run.name, each) for each in numbers))
+        versions = [*filter(None, (catalog.find(topology, run.name, each) for each in numbers))]
         fitted = fit_payload(versions, run.version, ask.verb, request.name, value)
-        return await self._message(group, ask, request, fitted)
+        try:
+            return await self._message(group, ask, request, fitted)
+        except InvalidInput:
+            sender = runs.find(self.routing.state(group), ask.sender)
+            if run.ended or sender is None:
+                raise
+            if self.starts.loader.edition_of(await self.starts.definitions.of_run(sender)) > 1:
+                for later in (each for each in versions if each.version > run.version):
+                    if await self._may_accept(later, request, value):
+                        raise _FitsLater from None
+            raise
+
+    async def _may_accept(self, version: Definition, request: RunAsked, value: object) -> bool:
+        """Return False if a version refuses a message. Without its code, this node cannot rule it out."""
+        check, rules = self.starts.loader.checked_mail, self.starts.rules()
+        try:
+            with suppress(UnknownDefinition):
+                await self.starts.validate(
+                    request.target, check, version, request.verb, request.name, value, rules, None
+                )
+        except InvalidInput:
+            return False
+        return True
 
     async def _find(self, run_id: RunId) -> RunView | None:
         try:

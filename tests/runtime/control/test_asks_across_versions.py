@@ -1,5 +1,7 @@
 """A run's message reaches a target that has another version than the sender was written for."""
 
+import asyncio
+
 import pytest
 
 from raftoral import Registry, RunRef, workflow
@@ -47,6 +49,35 @@ async def test_only_added_defaults_are_omitted():
         for number, fields in enumerate([{"copies": 2}, {"copies": True}, {"other": None}]):
             await node.start(donor, fields, id=f"r{number}")
             assert (await node.reaches(f"r{number}", "failed")).error.name == "InvalidInput"
+
+
+@workflow("patron", version=1, since=1, edition=2)
+def patron(fields: dict, start: str | None = None):
+    """Like `donor`, in edition 2."""
+    return (yield from RunRef("s").update("put", {"cover": "Soft", **fields}, start=start))
+
+
+@virtual
+async def test_a_sender_of_edition_2_parks_until_its_target_is_migrated():
+    """A message that fits no version still raises."""
+    async with cluster(registry=Registry(workflows=[patron])) as node:
+        await node.deploy(OLD)
+        await node.start("shelf", id="s")
+        await node.deploy(NEW)
+        await node.start(patron, {"other": 1}, id="wrong")
+        assert (await node.reaches("wrong", "failed")).error.name == "InvalidInput"
+        for run, start in [("plain", None), ("starts", "shelf"), ("cancel", None)]:
+            await node.start(patron, {"copies": 2}, start, id=run)
+            await node.reaches(run, "parked")
+        await node.resume("plain")
+        await asyncio.sleep(40)
+        assert "Migrate the target" in (await node.show("plain")).reason
+        await node.cancel("cancel")
+        await node.reaches("cancel", "cancelled")
+        await node.migrate("s", 2)
+        for run in ("plain", "starts"):
+            await node.resume(run)
+            assert (await node.reaches(run, "completed")).result == 2
 
 
 def test_a_world_omits_them_too():

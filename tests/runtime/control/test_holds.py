@@ -307,6 +307,23 @@ async def test_a_canary_whose_runs_are_held_is_rolled_back():
 
 
 @virtual
+async def test_a_canary_whose_descendants_are_parked_is_rolled_back():
+    """Its own runs only wait."""
+    source = """
+    workflow leaf version 1 edition 2 (j: json) { log decode(int, j) }
+    workflow middle version 1 edition 2 (j: json) { call leaf(j) }
+    workflow w version %d edition 2 () { call middle(%s) }
+    """
+    async with serving() as node:
+        await node.deploy(source % (1, "1"))
+        await node.deploy(source % (2, '"x"'), percent=50, max_failed=10, min_runs=5)
+        for number in range(30):
+            await node.start("w", id=f"r{number}")
+        await asyncio.sleep(5)
+        assert (await node.compare_versions("w", 2)).rolled_back
+
+
+@virtual
 async def test_held_steps_are_shown_first_and_their_run_is_evicted():
     """A verdict loads it again."""
     async with serving(**{f"item{n}": "slow" for n in range(25)}, item25="bug") as node:
