@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import sys
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
@@ -32,6 +33,10 @@ _BY_DIGEST: Final = b"accepted/digest/"
 _BY_NODE: Final = b"accepted/node/"
 _SOURCES: Final = b"accepted/source/"
 KEPT_ON_RESTORE: Final = (_BY_DIGEST, _SOURCES)
+
+_ANY_PYTHON: Final = "Python "
+PYTHON: Final = _ANY_PYTHON + "{}.{}".format(*sys.version_info)
+"""Recorded like a digest, once for each workflow. The same code may compute other values on another Python."""
 
 
 class Accepted(NamedTuple):
@@ -99,6 +104,12 @@ def find(reader: Reader, name: str, digest: str, node: int) -> Accepted | None:
         return found
     found = _read(reader, _BY_DIGEST + f"{name}/{digest}".encode())
     return found if found and found.last_node < node else None
+
+
+def pythons(reader: Reader, name: str) -> list[str]:
+    """Return each `PYTHON` on which a node has run a workflow. Release 0.6 recorded none."""
+    prefix = _BY_DIGEST + f"{name}/".encode()
+    return [key[len(prefix) :].decode() for key, _ in reader.scan(prefix + _ANY_PYTHON.encode())]
 
 
 def add(txn: Transaction, name: str, digest: str, node: int, new: Accepted) -> None:

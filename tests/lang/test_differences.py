@@ -39,6 +39,8 @@ workflow gate version 1 (event: Event, raw: json, all: list<Sent>) -> Shown rais
         ("reply: int", "reply: string", "refused"),
         ("deep: int", "deep: string", "refused"),
         (" Faulted", "", "refused"),
+        (" Faulted", " Faulted Reset", ""),
+        (" Shut", " Shut Ajar", "warned"),
         ("card", "badge", "warned"),
         ("since", "from", "warned"),
         (" = 0", "", "warned"),

@@ -17,6 +17,9 @@ def declaring(): ...
 def helper(item=None):
     yield from Compute("s", plain)
 
+def built():
+    return Compute("s", plain)
+
 def failing():
     yield from Compute("s", plain)
     raise WorkflowFailed("No")
@@ -33,6 +36,9 @@ RACE = 'yield from Saga(Race(None, a={}, b=Sleep("1s")))'
     ("body", "first", "second"),
     [
         (RACE.format('Compute("s", plain)'), "", "RPY33"),
+        (RACE.format("built()"), "", "RPY33"),
+        (TRY.format('Saga(Compute("s", plain).compensate(plain))'), "", "RPY34"),
+        (TRY.format("Saga(failing())"), "", ""),
         (RACE.format("helper()"), "", "RPY33"),
         (RACE.format('CallWorkflow("c", "other")'), "", "RPY33"),
         (RACE.format('Compute("s", plain).compensate(plain)'), "", ""),

@@ -7,7 +7,13 @@ import pytest
 from raftoral import Registry, RunConflict, WorkflowFailed
 from raftoral.machines.records import runs
 from raftoral.owner import capacity
+from raftoral.registry import accepted
+from raftoral.registry.definition import python_definition
 from raftoral.replay import history as h
+from raftoral.runtime.definitions.checking.batches import Batch
+from raftoral.runtime.definitions.checking.check import check_release
+from raftoral.runtime.execution.replays.guard import Guard
+from raftoral.runtime.execution.replays.watchdog import Watchdog
 from raftoral.security.keys import create_ring
 from raftoral.testing.histories import find_divergence
 from tests.runtime.definitions.rollouts import GO, NOTE, Shop
@@ -299,3 +305,32 @@ async def test_a_request_that_is_repeated_without_a_field_is_a_duplicate(
         ):
             with pytest.raises(RunConflict):
                 await request
+
+
+@run
+async def test_the_first_node_on_another_python_checks_unchanged_code(tmp_path, monkeypatch):
+    """The way back is not checked."""
+    async with Shop(tmp_path) as shop:
+        release = shop.release('yield from Compute("a", work, "a", sum([0.5]))\n' + GO)
+        await shop.roll_out(release)
+        await shop.order()
+        with monkeypatch.context() as newer:
+            newer.setattr(accepted, "PYTHON", "Python 3.99")
+            newer.setitem(release.workflows["flow", 1].function.__globals__, "sum", len)
+            assert "flow has not run on Python 3.99 before" in await shop.restart(release)
+        await shop.roll_out(release)
+        assert (await shop.go()).status == "completed"
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@run
+async def test_the_check_warns_of_edition_2_before_the_upgrade(tmp_path, is_finished):
+    """A node would refuse that code."""
+    shop = Shop(tmp_path)
+    old, new = (shop.release(GO, version=n, edition=n).workflows["flow", n] for n in (1, 2))
+
+    async def batches():
+        yield Batch(versions=[(python_definition(old).encode(), 100)], ignores_timers=is_finished)
+
+    report = await check_release([new], batches(), Guard(Watchdog(5, uses_threads=False)))
+    assert any("upgrade --finish" in each for each in report.warnings) != is_finished
