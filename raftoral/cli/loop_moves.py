@@ -44,7 +44,8 @@ class LoopMoves:
             *(f"open update {each}" for each in view.open_updates),
         ]
         if ended and self.dry_run:
-            render.line(f"{run_id}: the move would end {', '.join(ended)}")
+            condition = ", only if still open after this iteration" * (view.when == "next")
+            render.line(f"{run_id}: the move would end {', '.join(ended)}{condition}")
         later = f"at its next `HistoryIsLong`, since {view.reason}"
         if view.when == "next" and self.dry_run:
             render.line(f"{run_id}: it would move {later}")

@@ -67,8 +67,18 @@ def _writer(kind: Any) -> Callable[[Any], object]:
     if issubclass(kind, msgspec.Struct):
         return _plain_struct
     if hasattr(kind, "model_dump"):
-        return lambda value: to_plain(value.model_dump())
+        return _plain_model
     return str if is_stored_as_string(kind) else _identity
+
+
+def _plain_model(value: Any) -> object:
+    try:
+        dumped = value.model_dump()
+    except TypeError as error:
+        if "unhashable" not in str(error):
+            raise
+        dumped = dict(value)  # Pydantic cannot dump a set of models, since dicts are no members.
+    return to_plain(dumped)
 
 
 def _plain_fields(names: Sequence[str]) -> Callable[[Any], object]:

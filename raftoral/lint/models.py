@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.lint.kinds import Names
+    from raftoral.lint.modules import Function
 
 REQUIRED: Final = "required"
 CONSTANT: Final = "constant"
@@ -91,6 +92,42 @@ class Model:
             for name, statement in self._declared_fields(cls.node):
                 by_name[name] = self._member(name, statement, cls, len(by_name), total=total)
         return [*by_name.values()]
+
+    def factories(self) -> Iterator[tuple[Class, ast.AnnAssign, ast.expr]]:
+        """Yield each field that has a default factory, also an inherited one, with the class that declares it."""
+        for owner, field in self._fields().values():
+            options = filter(_is_field_call, ast.walk(field.annotation))
+            for value in (field.value, *options):
+                if factory := _default(value)[1]:
+                    yield owner, field, factory
+
+    def class_of(self, name: str) -> Class | None:
+        """Return the project's class with which a field is annotated."""
+        if name not in self._fields():
+            return None
+        owner, field = self._fields()[name]
+        target = self._top.top(owner.module, field.annotation)
+        return target if isinstance(target, Class) else None
+
+    def hooks(self) -> list[Function]:
+        """Return the methods that a library calls when it builds an object."""
+        methods = {
+            name: each for cls in reversed(self._lineage) for name, each in cls.methods.items()
+        }
+        return [
+            each
+            for name, each in methods.items()
+            if name in ("model_post_init", "__attrs_post_init__")
+            or any(_last_name(one).endswith("validator") for one in each.node.decorator_list)
+        ]
+
+    def _fields(self) -> dict[str, tuple[Class, ast.AnnAssign]]:
+        return {
+            name: (cls, field)
+            for cls in reversed(self._lineage)
+            for name, field in self._declared_fields(cls.node)
+            if isinstance(field, ast.AnnAssign)
+        }
 
     def is_passed(self, field: ast.AnnAssign, call: ast.Call) -> bool:
         """Return whether a call of the class visibly gives a field its value."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.registry import catalog
-from raftoral.registry.definition import python_definition
+from raftoral.registry.definition import python_definition, validators_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -34,9 +34,7 @@ _BY_NODE: Final = b"accepted/node/"
 _SOURCES: Final = b"accepted/source/"
 KEPT_ON_RESTORE: Final = (_BY_DIGEST, _SOURCES)
 
-_ANY_PYTHON: Final = "Python "
-PYTHON: Final = _ANY_PYTHON + "{}.{}".format(*sys.version_info)
-"""Recorded like a digest, once for each workflow. The same code may compute other values on another Python."""
+PYTHON: Final = "Python {}.{}".format(*sys.version_info)
 
 
 class Accepted(NamedTuple):
@@ -106,10 +104,24 @@ def find(reader: Reader, name: str, digest: str, node: int) -> Accepted | None:
     return found if found and found.last_node < node else None
 
 
-def pythons(reader: Reader, name: str) -> list[str]:
-    """Return each `PYTHON` on which a node has run a workflow. Release 0.6 recorded none."""
-    prefix = _BY_DIGEST + f"{name}/".encode()
-    return [key[len(prefix) :].decode() for key, _ in reader.scan(prefix + _ANY_PYTHON.encode())]
+def conditions(functions: Iterable[Workflow[Any, Any]]) -> list[str]:
+    """Return what else decides the values that code computes, each as a kind and a value.
+
+    They are recorded like digests. They are no part of the digest, so that the records of release 0.6 stay valid.
+    """
+    validators = sha256(pack_record(sorted(map(validators_of, functions)))).hexdigest()
+    return [PYTHON, f"validators {validators[:32]}"]
+
+
+def has_run_under(reader: Reader, name: str, condition: str) -> bool:
+    """Return whether any node has run a workflow under one of its `conditions`."""
+    return reader.get(_BY_DIGEST + f"{name}/{condition}".encode()) is not None
+
+
+def is_changed(reader: Reader, name: str, condition: str) -> bool:
+    """Return whether a workflow has run only under other conditions of that kind."""
+    kind = _BY_DIGEST + f"{name}/{condition.partition(' ')[0]} ".encode()
+    return any(reader.scan(kind)) and not has_run_under(reader, name, condition)
 
 
 def add(txn: Transaction, name: str, digest: str, node: int, new: Accepted) -> None:

@@ -15,7 +15,7 @@ from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
 from raftoral.replay.history import RunStarted, UpdateAccepted, UpdateAnswered, decode
 from raftoral.replay.text import visible
-from raftoral.tagged import normalize
+from raftoral.tagged import is_equivalent, normalize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,7 +46,11 @@ async def is_repeated_start(
             fields = _differences("input", normalize(started.input), normalize(now))
             if named := ", ".join(visible(each[:200]) for each in islice(fields, FIELDS_MAX)):
                 error.quoting(f"this start differs in {named}")
-            return lacks_only_fields(now, started.input)
+            if lacks_only_fields(now, started.input):
+                return True
+            # Today's classes may store the first input differently, such as 2.0 for 2.
+            first = await starts.command(RunId(run_id), name, started.version, started.input)
+            return bool(named) and is_equivalent(now, unpack_trusted(first.input))
     return False
 
 

@@ -1,0 +1,149 @@
+"""Check the code that a library runs when a workflow builds a model: default factories and validators.
+
+`raftoral.lint.uses` reads only a class's own named factories, and the hashes of versions depend on that. This module
+reads the rest, and changes no hash.
+"""
+
+from __future__ import annotations
+
+import ast
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lint import rules
+from raftoral.lint.findings import Findings, findings_of
+from raftoral.lint.kinds import Names
+from raftoral.lint.models import Model
+from raftoral.lint.modules import Class, Function, own_nodes, per_project
+from raftoral.lint.names import External
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lint.modules import Module, Project
+
+_BUILDERS: Final = ("model_validate", "model_validate_json", "model_construct")
+_DIFFERENT_RESULTS: Final = ("RPY10", "RPY11", "RPY12")
+"""The codes for the clock, randomness and I/O."""
+
+
+@per_project
+def findings(project: Project, function: Function) -> tuple[list[Diagnostic], list[Diagnostic]]:
+    """Return the diagnostics of the models that differ in each replay, and of those that may differ."""
+    names, certain, possible = Names.of(project, function), Findings(function), Findings(function)
+    for owner, call, node in _constructions(names):
+        model, name = Model(owner, names), owner.node.name
+        is_exact = all(each.arg for each in call.keywords) and not any(
+            isinstance(each, ast.Starred) for each in call.args
+        )
+        for base, field, factory in model.factories():
+            if model.is_passed(field, call):
+                continue
+            is_named = isinstance(names.top(base.module, factory), Function)
+            if is_named and base is owner and call is node:
+                continue  # The function itself is reported.
+            for code, cause in _causes(names, base.module, factory, {owner}):
+                (certain if is_exact else possible).report(
+                    code,
+                    f"the default of `{name}.{ast.unparse(field.target)}` differs in each replay: {cause}",
+                    node,
+                    help=(
+                        "pass that field explicitly, with a value from a step, `Now()` or `Uuid()`",
+                    ),
+                )
+        for hook in model.hooks():
+            for code, cause in _causes_in(names, hook):
+                possible.report(
+                    code,
+                    f"`{name}.{hook.node.name}` runs in each replay: {cause}",
+                    node,
+                    help=("build the object in an activity, whose result is recorded",),
+                )
+    return certain.diagnostics, possible.diagnostics
+
+
+def validators_digest(read: Iterable[Names]) -> str:
+    """Return a digest of the validators of the models that some functions build."""
+    texts = {text for names in read for text in _validators(names.project, names.function)}
+    return sha256("\n".join(sorted(texts)).encode()).hexdigest()
+
+
+@per_project
+def _validators(project: Project, function: Function) -> list[str]:
+    names = Names.of(project, function)
+    hooks = {hook for owner, _, _ in _constructions(names) for hook in Model(owner, names).hooks()}
+    return [ast.unparse(each.node) for hook in hooks for each in _with_callees(names, hook)]
+
+
+def _constructions(names: Names) -> Iterator[tuple[Class, ast.Call, ast.Call]]:
+    """Yield each class that a function builds, a call that shows the given fields, and the call in the source."""
+    for node in own_nodes(names.function.node):
+        if not isinstance(node, ast.Call):
+            continue
+        if isinstance(node.func, ast.Attribute) and node.func.attr in _BUILDERS:
+            owner = names.target(node.func.value)
+            call = (
+                _as_call(node, node.args[0])
+                if node.args
+                else ast.Call(node.func, [], node.keywords)
+            )
+        else:
+            owner, call = names.target(node.func), node
+        pending = [(owner, call)] if isinstance(owner, Class) else []
+        for outer, given in pending:  # The list grows by the models that are given as dicts.
+            yield outer, given, node
+            for each in given.keywords:
+                if each.arg and isinstance(each.value, ast.Dict):
+                    inner = Model(outer, names).class_of(each.arg)
+                    pending += [(inner, _as_call(node, each.value))] if inner else []
+
+
+def _as_call(node: ast.Call, data: ast.expr) -> ast.Call:
+    """Return a call with the keys of ``data`` as its keywords. Unknown keys become ``**``."""
+    pairs = (
+        zip(data.keys, data.values, strict=True) if isinstance(data, ast.Dict) else [(None, data)]
+    )
+    keywords = [
+        ast.keyword(str(key.value) if isinstance(key, ast.Constant) else None, value)
+        for key, value in pairs
+    ]
+    return ast.Call(node.func, [], keywords)
+
+
+def _causes(
+    names: Names, module: Module, factory: ast.expr, seen: set[Class]
+) -> Iterator[tuple[str, str]]:
+    """Yield the code and the message of each reason why a factory's results differ."""
+    calls = (each for each in ast.walk(factory) if isinstance(each, ast.Call))
+    for call in (ast.Call(factory, [], []), *calls):
+        match names.top(module, call.func):
+            case External("functools.partial") if call.args:
+                yield from _causes(names, module, call.args[0], seen)
+            case External(dotted) if (rule := rules.rule_of(dotted)) is not None:
+                if rule.code in _DIFFERENT_RESULTS:
+                    yield rule.code, f"`{ast.unparse(call.func)}` {rule.does}"
+            case Function() as function:
+                yield from _causes_in(names, function)
+            case Class() as inner if inner not in seen:
+                model = Model(inner, names)
+                for base, field, each in model.factories():
+                    if not model.is_passed(field, call):
+                        yield from _causes(names, base.module, each, {*seen, inner})
+            case _:
+                pass
+
+
+def _causes_in(names: Names, function: Function) -> Iterator[tuple[str, str]]:
+    for each in _with_callees(names, function):
+        for found in findings_of(names.project, each, False).diagnostics:
+            if found.code in _DIFFERENT_RESULTS:
+                yield found.code, found.message
+
+
+def _with_callees(names: Names, function: Function) -> list[Function]:
+    reached = [function]
+    for each in reached:  # The list grows during iteration.
+        callees = findings_of(names.project, each, False).callees
+        reached += [callee for callee in callees if callee not in reached]
+    return reached
