@@ -263,8 +263,9 @@ def _print_next_steps(data: Path, identity: Identity) -> None:
         f"`raftoral resume RUN --node {folder}` runs the step\n"
         "Before you admit new signals and updates, send the lost ones again in their original order. Otherwise a step "
         "for a new message can get the default idempotency key of a lost one, and a service would drop its call\n"
-        "In edition 2, a run that waits for a message parks before an overdue timer. After you have sent the lost "
-        f"messages, `raftoral bulk resume --node {folder}` lets those timers fire"
+        "In edition 2, a run that waits for a message parks before an overdue timer, whose time `show` gives. "
+        "If that timer was due before a lost message, resume the run first, and then send the message. "
+        f"At the end, `raftoral bulk resume --node {folder}` fires the remaining timers"
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar
@@ -43,6 +44,7 @@ app = typer.Typer(
 
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
 CONCURRENCY: Final = 8
+NEXT_TIMER_S: Final = 1.0
 _UNSUCCESSFUL: Final = ("failed", "cancelled", "terminated")
 
 
@@ -162,7 +164,34 @@ def resume(
         if http.show(run.id).reason.startswith(reasons):
             http.resume(run.id)
 
-    _apply_to_matching("resume", where, ("parked",), yes, dry_run, node, action, select=select)
+    def rounds(runs: list[RunView]) -> Iterator[list[RunView]]:
+        """Yield the runs again that have reached their next overdue timer."""
+        seen = {run.id: (run.generation, run.events) for run in runs}
+        with client(node) as http:
+            while runs:
+                yield runs
+                time.sleep(NEXT_TIMER_S)
+                runs = [
+                    run
+                    for run in iter_runs(http, ("parked",))
+                    if run.reason == TIMER_REASON
+                    and seen.get(run.id) not in (None, (run.generation, run.events))
+                ]
+                seen |= {run.id: (run.generation, run.events) for run in runs}
+
+    note = "a run that is still busy may park before another timer; then repeat this command"
+    _apply_to_matching(
+        "resume",
+        where,
+        ("parked",),
+        yes,
+        dry_run,
+        node,
+        action,
+        select=select,
+        batches=rounds,
+        note=note,
+    )
 
 
 @app.command()

@@ -1,13 +1,16 @@
 """Keeps a timer of a restored run from winning against a message that was lost with the cluster.
 
 The rule applies in edition 2, to the timers that were due before the restore. Such a timer does not fire while the run
-also waits for a message. The run reads the messages that are sent again, and parks until a user resumes it.
+also waits for a message. The run reads the messages that are sent again, and parks. Each resume fires one timer,
+so that a user can repeat timers and messages in their original order.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.ids import Position
+from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
 from raftoral.owner import mailboxes
 from raftoral.replay.waits import (
@@ -38,28 +41,28 @@ def check(
     if not run.restored or replay.edition < 2:
         return None, []
     until = restored_runs.lost_until(reader) - run.clock_offset
-    if run.resumed_at >= until:
-        return None, []
     waits = [
         wait
         for wait in replay.waits.values()
         if not isinstance(wait, CallbackWait) or not wait.abandoned
     ]
-    overdue = [
-        wait.path
+    overdue = {
+        wait.path: wait.due
         for wait in waits
         if isinstance(wait, TimerWait | SignalWait | CallbackWait)
         and wait.due
         and wait.due <= until
-    ]
+    }
     if not overdue:
         return None, []
+    if run.resumed_at > max(until, runs.settled_at(reader, run, Position(run.length - 1))):
+        first = min(overdue.values())
+        return None, [path for path, due in overdue.items() if due > first]
     is_busy = replay.yielded or any(_has_work(reader, run, wait) for wait in waits)
     if not any(isinstance(wait, SignalWait | UpdateWait | CallbackWait) for wait in waits):
         return None, [path for path in overdue if is_busy and path in deferred]
-    # The resume that lifts a pause must not count as consent.
     is_paused = run.paused is not None and not run.fault
-    return None if is_busy or is_paused else restored_runs.TIMER_REASON, overdue
+    return None if is_busy or is_paused else restored_runs.TIMER_REASON, [*overdue]
 
 
 def _has_work(reader: Reader, run: Run, wait: Wait) -> bool:

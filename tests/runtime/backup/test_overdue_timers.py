@@ -26,6 +26,7 @@ from raftoral.cli import main
 from raftoral.machines.runs.restored_runs import REASON, TIMER_REASON
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime.backup import rebootstrap
+from raftoral.runtime.explanations import why
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long]
@@ -47,8 +48,8 @@ def listen(run):
 
 
 @workflow("renew", version=1, since=1, edition=2)
-def renew(run: str, due: datetime | None = None, left: int = 2) -> Flow[None]:
-    """Renew twice at one date, and continue as new after each event."""
+def renew(run: str, due: datetime | None = None, left: int = 3) -> Flow[None]:
+    """Renew three times at one date, and continue as new after each event."""
     due = due or (yield from Now()) + timedelta(seconds=SECONDS)
     first = yield from Race(
         None, due=SleepUntil(due), plan=Update("plan", str), stop=ReceiveSignal("stop")
@@ -120,6 +121,8 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
     with node_of(new) as node:
         node.advance_clock("3h")
         parks(*waits, *loops)
+        for run in (*waits, *loops):
+            assert "The timer was due at 2" in why(node.show(run), 0).then, run
         assert results("sleep", "earlier") == [None, None]
     with node_of(new) as node:
         node.signal("paid", "paid", 5)
@@ -134,9 +137,22 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
         node.signal("stop", "stop")
         assert results("paid", "callback", "branch", "cancel", "stop") == [5, 6, "stop", None, None]
 
-        assert main(["bulk", "resume", "--yes", "--node", new]) == 0
+        # One resume fires one timer, so a message can follow it.
+        node.resume("plan")
+        until(lambda: node.show("plan").generation == 2)
+        parks("plan")
+        node.update("plan", "plan", "team")
+        until(lambda: node.show("plan").generation == 3)
+        parks("plan")
+
+        command = ["bulk", "resume", "--yes", "--node", new]
+        until(lambda: main(command) == 0 and node.show("plan").ended)
         assert results("unpaid", "plan") == [None, None]
         parks("once", reason=REASON)
-        main(["bulk", "resume", "--yes", "--node", new])
+        main(command)
         assert "1  left out" in capsys.readouterr().out
-        assert DONE == {"branch": ["a"], "plan": ["plan", "due", "due"], "stop": ["plan", "stop"]}
+        assert DONE == {
+            "branch": ["a"],
+            "plan": ["plan", "due", "plan", "due", "due"],
+            "stop": ["plan", "stop"],
+        }
