@@ -348,5 +348,6 @@ async def test_a_run_without_an_owner_is_counted_and_says_how_it_can_be_ended():
             view = await node.reaches("stuck", "parked")
         assert "Cancelling the run does not end it" in why(view, 0).then
         assert _suggested_commands(view) == [
-            "`raftoral terminate stuck` ends the run without compensating its steps"
+            "start a node that can run it, such as a fix of the release that you rolled back",
+            "`raftoral terminate stuck` ends the run without compensating its steps",
         ]
