@@ -263,9 +263,9 @@ def _print_next_steps(data: Path, identity: Identity) -> None:
         f"`raftoral resume RUN --node {folder}` runs the step\n"
         "Before you admit new signals and updates, send the lost ones again in their original order. Otherwise a step "
         "for a new message can get the default idempotency key of a lost one, and a service would drop its call\n"
-        "In edition 2, a run that waits for a message parks before an overdue timer, whose time `show` gives. "
-        "If that timer was due before a lost message, resume the run first, and then send the message. "
-        f"At the end, `raftoral bulk resume --node {folder}` fires the remaining timers"
+        "For that, start the nodes with RAFTORAL_PAUSE_TIMERS=1. Runs then park before their timers, and `show` says "
+        "when a timer was due. If that was before a lost message, resume the run first, and then send the message\n"
+        f"At the end, restart the nodes without that setting, and run `raftoral bulk resume --node {folder}`"
     )
 
 

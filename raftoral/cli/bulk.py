@@ -166,6 +166,7 @@ def resume(
 
     def rounds(runs: list[RunView]) -> Iterator[list[RunView]]:
         """Yield the runs again that have reached their next overdue timer."""
+        last_due = time.time() * 1000  # With paused timers, the rounds would otherwise never end.
         seen = {run.id: (run.generation, run.events) for run in runs}
         with client(node) as http:
             while runs:
@@ -175,6 +176,7 @@ def resume(
                     run
                     for run in iter_runs(http, ("parked",))
                     if run.reason == TIMER_REASON
+                    and any(0 < each.due <= last_due for each in run.standing)
                     and seen.get(run.id) not in (None, (run.generation, run.events))
                 ]
                 seen |= {run.id: (run.generation, run.events) for run in runs}

@@ -42,7 +42,7 @@ def json_text(value: object) -> str:
 
 def line(text: str, file: TextIO | None = None) -> None:
     """Print a line, to stdout by default, escaping control characters that untrusted text may contain."""
-    print(visible(text), file=file)
+    print(visible(text) + "\n", end="", file=file)  # One write, since threads print too.
 
 
 def timestamp(millis: int) -> str:

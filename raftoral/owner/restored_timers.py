@@ -1,8 +1,10 @@
 """Keeps a timer of a restored run from winning against a message that was lost with the cluster.
 
-The rule applies in edition 2, to the timers that were due before the restore. Such a timer does not fire while the run
-also waits for a message. The run reads the messages that are sent again, and parks. Each resume fires one timer,
-so that a user can repeat timers and messages in their original order.
+Such a run reads the messages that are sent again, and parks before the timer. Each resume fires one timer, so that a
+user can repeat timers and messages in their original order.
+
+With the setting ``pause_timers``, that holds for every timer. Without it, it holds in edition 2, for the timers that
+were due before the restore, and only while the run also waits for a message.
 """
 
 from __future__ import annotations
@@ -23,46 +25,45 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Container
-
     from raftoral.kv import Reader
     from raftoral.machines.records.runs import Run
+    from raftoral.owner.state import OwnerState
     from raftoral.replay.interpreter import Replay
     from raftoral.replay.waits import Wait
 
 
 def check(
-    reader: Reader, run: Run, replay: Replay, deferred: Container[str]
+    core: OwnerState, reader: Reader, replay: Replay, *, pauses_all: bool
 ) -> tuple[str | None, list[str]]:
-    """Return why the run must park now, or None, and the paths of the timers that must not fire.
-
-    ``deferred`` has the previous paths. They still count while another branch is busy with a message.
-    """
-    if not run.restored or replay.edition < 2:
+    """Return why the run must park now, or None, and the paths of the timers that must not fire."""
+    run = core.run
+    if not (pauses_all or (run.restored and replay.edition > 1)):
         return None, []
-    until = restored_runs.lost_until(reader) - run.clock_offset
+    restored_at = restored_runs.lost_until(reader) - run.clock_offset
     waits = [
         wait
         for wait in replay.waits.values()
         if not isinstance(wait, CallbackWait) or not wait.abandoned
     ]
-    overdue = {
+    timers = {
         wait.path: wait.due
         for wait in waits
         if isinstance(wait, TimerWait | SignalWait | CallbackWait)
         and wait.due
-        and wait.due <= until
+        and (pauses_all or wait.due <= restored_at)
     }
-    if not overdue:
-        return None, []
-    if run.resumed_at > max(until, runs.settled_at(reader, run, Position(run.length - 1))):
-        first = min(overdue.values())
-        return None, [path for path, due in overdue.items() if due > first]
+    if not timers or (first := min(timers.values())) > core.now():
+        return None, [*timers]
+    last_event_at = runs.settled_at(reader, run, Position(run.length - 1))
+    if run.resumed_at > max(restored_at, first, last_event_at):
+        return None, [path for path, due in timers.items() if due > first]
     is_busy = replay.yielded or any(_has_work(reader, run, wait) for wait in waits)
-    if not any(isinstance(wait, SignalWait | UpdateWait | CallbackWait) for wait in waits):
-        return None, [path for path in overdue if is_busy and path in deferred]
+    takes_messages = any(isinstance(wait, SignalWait | UpdateWait | CallbackWait) for wait in waits)
+    if not (pauses_all or takes_messages):
+        # Another branch may be busy with a message, and wait for the next one afterwards.
+        return None, [path for path in timers if is_busy and path in core.deferred]
     is_paused = run.paused is not None and not run.fault
-    return None if is_busy or is_paused else restored_runs.TIMER_REASON, [*overdue]
+    return None if is_busy or is_paused else restored_runs.TIMER_REASON, [*timers]
 
 
 def _has_work(reader: Reader, run: Run, wait: Wait) -> bool:

@@ -84,10 +84,10 @@ def earlier() -> Flow[int | None]:
     return (yield from ReceiveSignal("paid", int).timeout(timedelta(seconds=SECONDS)))
 
 
-def node_of(folder):
+def node_of(folder, **settings):
     """Return a node with these workflows."""
     registry = Registry(workflows=[renew, wait, earlier], activities=[note])
-    return BlockingNode(registry, data=folder, listen="127.0.0.1:0", groups=1, dev=True)
+    return BlockingNode(registry, data=folder, listen="127.0.0.1:0", groups=1, dev=True, **settings)
 
 
 def has_started_timer(view):
@@ -156,3 +156,25 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
             "plan": ["plan", "due", "plan", "due", "due"],
             "stop": ["plan", "stop"],
         }
+
+
+def test_paused_timers_include_those_that_are_due_after_the_restore(tmp_path):
+    """Also in edition 1, and without a wait for a message. They fire after a restart without the setting."""
+    runs, new = ["earlier", "sleep", "paid", "resumed"], str(tmp_path / "new")
+    with node_of(tmp_path / "old") as node:
+        for run in runs:
+            node.start(*((earlier,) if run == "earlier" else (wait, run)), id=run)
+            until(lambda run=run: has_started_timer(node.history(run)))
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
+    with node_of(new, pause_timers=True) as node:
+        node.start(wait, "new", id="new")
+        until(lambda: has_started_timer(node.history("new")))
+        node.advance_clock("3h")
+        until(lambda: all(node.show(run).reason == TIMER_REASON for run in runs))
+        node.signal("paid", "paid", 5)
+        node.resume("resumed")
+        until(lambda: all(node.show(run).ended for run in ("paid", "resumed", "new")))
+        assert (node.show("paid").result, node.show("sleep").status) == (5, "parked")
+    with node_of(new) as node:
+        until(lambda: all(node.show(run).status == "completed" for run in runs))

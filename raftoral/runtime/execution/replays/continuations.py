@@ -60,7 +60,10 @@ class Continuation:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
         if own is None or run.status == runs.PARKED or run.cancel_asked:
-            raise self._refusal(f"it is {'being cancelled' if run.cancel_asked else 'parked'}")
+            parked = (
+                "it is parked; migrate it without --as-new, or first fix the code of its version"
+            )
+            raise self._refusal("it is being cancelled" if run.cancel_asked else parked)
         if missing := self._trials.loader.missing(new) or self._trials.loader.missing(own):
             raise self._refusal(missing)
         try:

@@ -28,6 +28,8 @@ class Redelivery:
     """The first pass over the outboxes, as one node knows it. All methods must be called on the node's loop."""
 
     def __init__(self, databases: int) -> None:
+        self.is_manual = False
+        """Whether a user is sending the lost requests again, and has paused all timers for that."""
         self._remaining = databases
         self._waiting: list[Callable[[], None]] = []
         self._routing: Routing | None = None
