@@ -12,10 +12,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.ids import Position
+from raftoral.machines.asks import asks
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
 from raftoral.owner import mailboxes
 from raftoral.replay.waits import (
+    AskWait,
     CallbackWait,
     ChildWait,
     ComputeWait,
@@ -72,4 +74,7 @@ def _has_work(reader: Reader, run: Run, wait: Wait) -> bool:
         return mailboxes.arrival(reader, run.id, wait) is not None
     if isinstance(wait, ComputeWait):
         return not wait.is_held
+    if isinstance(wait, AskWait):
+        ask = asks.find(reader, run.id, wait.path)
+        return ask is None or bool(ask.value) or wait.cancelling
     return not isinstance(wait, TimerWait | CallbackWait | ChildWait)

@@ -186,7 +186,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
 """For each peer method, how a newer release could add a field to every record in its response."""
 
 WITHOUT_FIELDS = """
-    activity.find run.due run.ahead run.restored run.retried_on run.reacted node.symptoms
+    activity.find run.due run.ahead run.restored run.retried_on run.reacted node.symptoms run.awaiting
     access.confirm backup.chunk backup.digest backup.drop backup.read backup.renew backup.take cluster.id
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed

@@ -16,13 +16,14 @@ from raftoral import (
     Race,
     ReceiveSignal,
     Registry,
+    RunRef,
     Sleep,
     SleepUntil,
     Update,
     activity,
     workflow,
 )
-from raftoral.cli import main
+from raftoral.cli import bulk, main
 from raftoral.machines.runs.restored_runs import REASON, TIMER_REASON
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime.backup import rebootstrap
@@ -68,6 +69,8 @@ def wait(run: str) -> Flow[object]:
         return (yield from Sleep(span))
     if run == "branch":
         return (yield from Race(None, due=Sleep(span), stop=listen(run))).name
+    if run == "ask":
+        return (yield from Race(None, due=Sleep(span), end=RunRef("sleep").result())).name
     if run == "callback":
         callback = yield from Callback("c", int).timeout(span)
         yield from Compute(None, note, run, callback.token)
@@ -160,7 +163,7 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
 
 def test_paused_timers_include_those_that_are_due_after_the_restore(tmp_path):
     """Also in edition 1, and without a wait for a message. They fire after a restart without the setting."""
-    runs, new = ["earlier", "sleep", "paid", "resumed"], str(tmp_path / "new")
+    runs, new = ["earlier", "sleep", "paid", "resumed", "ask"], str(tmp_path / "new")
     with node_of(tmp_path / "old") as node:
         for run in runs:
             node.start(*((earlier,) if run == "earlier" else (wait, run)), id=run)
@@ -178,3 +181,24 @@ def test_paused_timers_include_those_that_are_due_after_the_restore(tmp_path):
         assert (node.show("paid").result, node.show("sleep").status) == (5, "parked")
     with node_of(new) as node:
         until(lambda: all(node.show(run).status == "completed" for run in runs))
+
+
+def test_bulk_resume_fires_one_timer_after_another(tmp_path, monkeypatch):
+    """Its pause between two rounds lasts here until the run has parked again."""
+    new = str(tmp_path / "new")
+    with node_of(tmp_path / "old") as node:
+        node.start(renew, "late", id="late")
+        until(lambda: has_started_timer(node.history("late")))
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
+
+    def settle(_seconds=0):
+        until(lambda: node.show("late").status != "running")
+
+    clock = SimpleNamespace(time=lambda: time.time() + 3 * SECONDS, sleep=settle)
+    monkeypatch.setattr(bulk, "time", clock)
+    with node_of(new, pause_timers=True) as node:
+        node.advance_clock("3h")
+        until(lambda: node.show("late").reason == TIMER_REASON)
+        assert main(["bulk", "resume", "--yes", "--node", new]) == 0
+        assert DONE.pop("late") == ["due"] * 3

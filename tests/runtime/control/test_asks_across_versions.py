@@ -7,6 +7,7 @@ import pytest
 from raftoral import Registry, RunRef, workflow
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
+from raftoral.security.keys import create_ring
 from raftoral.testing import World
 from tests.runtime.control.ask_flows import cluster
 from tests.runtime.control.test_asks import virtual
@@ -57,10 +58,13 @@ def patron(fields: dict, start: str | None = None):
     return (yield from RunRef("s").update("put", {"cover": "Soft", **fields}, start=start))
 
 
+@pytest.mark.parametrize("encrypted", [False, True])
 @virtual
-async def test_a_sender_of_edition_2_parks_until_its_target_is_migrated():
+async def test_a_sender_of_edition_2_parks_until_its_target_is_migrated(tmp_path, encrypted):
     """A message that fits no version still raises."""
-    async with cluster(registry=Registry(workflows=[patron])) as node:
+    create_ring(keys := tmp_path / "keys")
+    encryption = str(keys) if encrypted else None
+    async with cluster(registry=Registry(workflows=[patron]), encryption=encryption) as node:
         await node.deploy(OLD)
         await node.start("shelf", id="s")
         await node.deploy(NEW)
