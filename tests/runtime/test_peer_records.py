@@ -191,7 +191,7 @@ WITHOUT_FIELDS = """
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
-    group.lost_period run.uncompensated cluster.format
+    group.lost_period run.uncompensated cluster.format run.queue
     run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request

@@ -12,6 +12,7 @@ from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Millis, Position
 from raftoral.machines import commands
 from raftoral.machines.context import Refused, check_slot
+from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import generation_counters, purged_runs, runs, search, staged_forks
 from raftoral.machines.retry import truncation
 from raftoral.machines.runs import (
@@ -21,6 +22,7 @@ from raftoral.machines.runs import (
 from raftoral.machines.starts import generations, transitions
 from raftoral.machines.starts.starting import (
     check_capacity,
+    enqueue,
     id_reserved_error,
 )
 from raftoral.machines.starts.transitions import Transition
@@ -158,6 +160,10 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         generations.renew_limits(now, events, times)
     if rules_of(started.rules).forks_lift_pauses and generations.ends_paused(events):
         events.append(history.Resumed())
+        times.append(now)
+    if command.queue and not run.cancel_asked:
+        run = enqueue(context, run, command.queue, command.key, command.priority)
+        events.append(history.Paused(queued_runs.reason_of(run)))
         times.append(now)
     generations.rebuild(context, run, events)
     generations.store_history(context, None, run, events, times, originals)

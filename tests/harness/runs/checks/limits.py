@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections import Counter, defaultdict
-from itertools import combinations, pairwise
+from itertools import combinations, dropwhile, pairwise
 from typing import NamedTuple
 
 from raftoral.replay import history as h
@@ -314,9 +314,16 @@ def _calls_by_permit(record, run):
 def _needs_no_permit(record, first):
     """Return whether a run was cancelled before this first call, while it waited in its queue or was paused there.
 
-    That excuses only a run that may have been admitted before a retry or a restart.
+    That excuses only a run that may have been admitted before a retry or a restart, or has copied steps by a fork.
     """
-    if not (record.accepted(first.run, "retry") or record.restarts(first.run)):
+    fork = _queued_forks(record).get(first.run)
+    if fork and any(
+        isinstance(each, h.CancelRequested)
+        for history in record.histories[first.run][:1]
+        for each in history.events[: _position_of(fork)]
+    ):
+        return True
+    if not (fork or record.accepted(first.run, "retry") or record.restarts(first.run)):
         return False
     starts = _starts(record, first.run)
     for request in reversed(record.accepted(first.run, "cancel", "retry", "start_again")):
@@ -331,11 +338,28 @@ def _needs_no_permit(record, first):
     return False
 
 
+def _queued_forks(record):
+    """Return the requests of the forks that wait in their source's queue, if that has one, by the fork's id."""
+    forks = record.accepted(None, "fork") if "edition" in record.story else ()
+    return {each.name: each for each in forks if each.name in record.histories}
+
+
+def _position_of(fork):
+    return 1 + fork.action.get("position", 0) % fork.before.events
+
+
+def _with_forks(record, by_run):
+    """Add to a mapping of runs their `_queued_forks`, each with the value of its source."""
+    for name, fork in _queued_forks(record).items():
+        if fork.run in by_run:
+            by_run[name] = by_run[fork.run]
+    return by_run
+
+
 def queues_limit_runs(record):
     """Queued runs work within the concurrency of their queue, unless `resume` has started them."""
-    spans = []
-    for number, options in enumerate(record.story["runs"]):
-        run = f"r{number}"
+    spans, started = [], {f"r{n}": options for n, options in enumerate(record.story["runs"])}
+    for run, options in _with_forks(record, started).items():
         jumped = any(map(_was_queued, record.accepted(run, "resume")))
         if "queue" not in options:
             continue
@@ -398,11 +422,15 @@ def _waits(record, queue):
     for history in _all_histories(record):
         places |= {each.id: (each.key, each.priority) for each in history.of(h.ChildRequested)}
     ends = h.Paused | h.Resumed | h.CancelRequested | h.RunEnded
+    places, forks = _with_forks(record, places), _queued_forks(record)
     for run, histories in record.histories.items():
         is_fork = run.startswith("f") and "/" not in run
-        # The first history of a fork has the wait of its source.
-        for history in [each for each in histories if each.events][is_fork:]:
-            match [(at, event) for at, event in history.timed() if isinstance(event, ends)]:
+        for number, history in enumerate(each for each in histories if each.events):
+            timed = [*history.timed()]
+            if is_fork and not number:  # The copied events have the wait of its source.
+                own = timed[_position_of(forks[run]) :] if run in forks else ()
+                timed = dropwhile(lambda each: not isinstance(each[1], h.Paused), own)
+            match [(at, event) for at, event in timed if isinstance(event, ends)]:
                 case [(since, h.Paused(reason)), (until, end), *rest] if (
                     reason == f"{QUEUED}{queue}"
                 ):
