@@ -265,6 +265,8 @@ def _print_next_steps(data: Path, identity: Identity) -> None:
         "for a new message can get the default idempotency key of a lost one, and a service would drop its call\n"
         "For that, start the nodes with RAFTORAL_PAUSE_TIMERS=1. Runs then park before their timers, and `show` says "
         "when a timer was due. If that was before a lost message, resume the run first, and then send the message\n"
+        "Repeat lost releases and migrations in the same order. A timer that was due before a release must fire while "
+        "the earlier version is active; see `raftoral versions activate`\n"
         f"At the end, restart the nodes without that setting, and run `raftoral bulk resume --node {folder}`"
     )
 

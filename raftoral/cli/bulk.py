@@ -145,8 +145,8 @@ def resume(
 ) -> None:
     """Resume the runs that are parked before a timer or a message.
 
-    These runs have an overdue timer after a restore, or a message whose target needs a migration. First send the
-    lost messages, or migrate the targets. Runs that are parked for other reasons are left out.
+    These runs have an overdue timer after a restore, or a message whose target needs a migration. First repeat the
+    lost requests, or migrate the targets. Runs that are parked for other reasons are left out.
     """
     from raftoral.machines.asks.asks import PARK_REASON
     from raftoral.machines.runs.restored_runs import TIMER_REASON

@@ -1,10 +1,10 @@
-"""Keeps a timer of a restored run from winning against a message that was lost with the cluster.
+"""Keeps a timer of a restored run from firing before a message or a change of version that was lost with the cluster.
 
 Such a run reads the messages that are sent again, and parks before the timer. Each resume fires one timer, so that a
-user can repeat timers and messages in their original order.
+user can repeat timers, messages and changes of version in their original order.
 
 With the setting ``pause_timers``, that holds for every timer. Without it, it holds in edition 2, for the timers that
-were due before the restore, and only while the run also waits for a message.
+were due before the restore, and only while the run also waits for a message or its workflow has another version.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from raftoral.kv import Reader
     from raftoral.machines.records.runs import Run
     from raftoral.owner.state import OwnerState
@@ -35,7 +37,12 @@ if TYPE_CHECKING:
 
 
 def check(
-    core: OwnerState, reader: Reader, replay: Replay, *, pauses_all: bool
+    core: OwnerState,
+    reader: Reader,
+    replay: Replay,
+    *,
+    pauses_all: bool,
+    has_other_version: Callable[[Run], bool],
 ) -> tuple[str | None, list[str]]:
     """Return why the run must park now, or None, and the paths of the timers that must not fire."""
     run = core.run
@@ -61,7 +68,7 @@ def check(
         return None, [path for path, due in timers.items() if due > first]
     is_busy = replay.yielded or any(_has_work(reader, run, wait) for wait in waits)
     takes_messages = any(isinstance(wait, SignalWait | UpdateWait | CallbackWait) for wait in waits)
-    if not (pauses_all or takes_messages):
+    if not (pauses_all or takes_messages or has_other_version(run)):
         # Another branch may be busy with a message, and wait for the next one afterwards.
         return None, [path for path in timers if is_busy and path in core.deferred]
     is_paused = run.paused is not None and not run.fault

@@ -11,7 +11,7 @@ from raftoral.machines.children import children
 from raftoral.machines.commands import MarkRun
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
-from raftoral.machines.runs import open_updates
+from raftoral.machines.runs import open_updates, restored_runs
 from raftoral.owner import stalls
 from raftoral.owner.settlements import SETTLE_BYTES_MAX
 from raftoral.replay import idle_loops
@@ -59,7 +59,8 @@ class Continuation:
         if self._port.newest(run)[0] != new:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
-        if own is None or run.status == runs.PARKED or run.cancel_asked:
+        is_stuck = run.status == runs.PARKED and run.reason != restored_runs.TIMER_REASON
+        if own is None or is_stuck or run.cancel_asked:
             parked = (
                 "it is parked; migrate it without --as-new, or first fix the code of its version"
             )
