@@ -1,11 +1,14 @@
 """Compares a refused start or update with the earlier one that has its id.
 
 A request *repeats* the earlier one if it lacks only fields that its classes have lost, as after a rollback.
+The trailing zeros of decimals do not count.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from copy import copy
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,6 +19,7 @@ from raftoral.ids import RunId
 from raftoral.replay.history import RunStarted, UpdateAccepted, UpdateAnswered, decode
 from raftoral.replay.text import visible
 from raftoral.tagged import is_equivalent, normalize
+from raftoral.values import Money
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,6 +31,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 FIELDS_MAX: Final = 5
+_UNROUNDED: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 
 
 async def is_repeated_start(
@@ -43,27 +48,44 @@ async def is_repeated_start(
         if isinstance(started, RunStarted) and started.name == name:
             command = await starts.command(RunId(run_id), name, started.version, given)
             now = unpack_trusted(command.input)
-            fields = _differences("input", normalize(started.input), normalize(now))
+            is_other = any(_differences("input", normalize(started.input), normalize(now)))
+            now, stored = _trim_zeros(now), _trim_zeros(started.input)
+            fields = _differences("input", normalize(stored), normalize(now))
             if named := ", ".join(visible(each[:200]) for each in islice(fields, FIELDS_MAX)):
                 error.quoting(f"this start differs in {named}")
-            if lacks_only_fields(now, started.input):
+            if lacks_only_fields(now, stored):
                 return True
             # Today's classes may store the first input differently, such as 2.0 for 2.
             first = await starts.command(RunId(run_id), name, started.version, started.input)
-            return bool(named) and is_equivalent(now, unpack_trusted(first.input))
+            return is_other and is_equivalent(now, _trim_zeros(unpack_trusted(first.input)))
     return False
 
 
 async def repeated_payload(starts: Starts, histories: Histories, update: Update) -> Value:
     """Return the stored payload that a refused update repeats; None if the run's history has none."""
     with suppress(RaftoralError):
-        now = await starts.to_portable(update.payload, update.update)
+        now = _trim_zeros(await starts.to_portable(update.payload, update.update))
         history = await histories.history(update.run_id, local=False)
         update_id = (update.id or "").encode()
         for event in (decode(data) for data in history.events if update_id in data):
             if isinstance(event, UpdateAnswered | UpdateAccepted) and event.update_id == update.id:
-                return event.value if lacks_only_fields(now, event.value) else None
+                stored = _trim_zeros(event.value)
+                is_repeat = lacks_only_fields(now, stored) or is_equivalent(now, stored)
+                return event.value if is_repeat else None
     return None
+
+
+def _trim_zeros(value: Any) -> Any:
+    """Return a copy of a stored value whose decimals have no trailing zeros. Its containers keep their tags."""
+    if isinstance(value, Decimal):
+        return value.normalize(_UNROUNDED) or Decimal(0)
+    if isinstance(value, Money):
+        return Money(_trim_zeros(value.amount), value.currency)
+    if isinstance(value, dict | list):
+        value = copy(value)
+        for key in value if isinstance(value, dict) else range(len(value)):
+            value[key] = _trim_zeros(value[key])
+    return value
 
 
 def _differences(path: str, old: Any, new: Any) -> Iterator[str]:

@@ -1,11 +1,12 @@
 """A refused start names what differs from the run with its id."""
 
 from datetime import UTC, datetime
+from decimal import Decimal
 
 import pytest
 from pydantic import BaseModel
 
-from raftoral import Registry, RunConflict, Sleep, workflow
+from raftoral import Money, Registry, RunConflict, Sleep, Update, workflow
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -39,3 +40,41 @@ async def test_the_fields_are_named_without_their_values():
             with pytest.raises(RunConflict, match="another input") as raised:
                 await node.start("sell", *arguments, id="s")
             assert raised.value._parts[1] == f"this start differs in {fields}"
+
+
+class Price(BaseModel):
+    """Decimals at some depths."""
+
+    net: Decimal
+    parts: list[Money]
+
+
+def price(text: str) -> Price:
+    """Return a price with one amount in each place."""
+    return Price(net=Decimal(text), parts=[Money(Decimal(text), "EUR")])
+
+
+@workflow("quote", version=1)
+def quote(first: Price, note: str = ""):
+    """Respond to one update, and stay live."""
+    yield from Update("change", Price, lambda other: str(other.net))
+    yield from Sleep("1d")
+    return first, note
+
+
+@in_virtual_time
+async def test_trailing_zeros_make_no_other_request():
+    """The run keeps the first form. Any other difference still conflicts, also beyond a context's precision."""
+    async with virtual_node(Registry(workflows=[quote])) as node:
+        for text in ("5.0", "5.00", "5"):
+            await node.start(quote, price(text), id="q")
+            assert await node.update("q", "change", price(text), id="u") == "5.0"
+        for other in (price("5.01"), price(f"5.{'0' * 30}1")):
+            with pytest.raises(RunConflict, match=r"input\.first\.net"):
+                await node.start(quote, other, id="q")
+            with pytest.raises(RunConflict):
+                await node.update("q", "change", other, id="u")
+        with pytest.raises(RunConflict, match=r"differs in input\.note$"):
+            await node.start(quote, price("5.00"), "n", id="q")
+        with pytest.raises(RunConflict):
+            await node.start_run("quote", [price("5.00")], id="q", policy="reject")
