@@ -1,4 +1,4 @@
-"""Check the code that a library runs when a workflow builds a model: default factories and validators.
+"""Check the code that a library runs when a workflow builds or dumps a model, such as default factories.
 
 `raftoral.lint.uses` reads only a class's own named factories, and the hashes of versions depend on that. This module
 reads the rest, and changes no hash.
@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Final
 from raftoral.lint import rules
 from raftoral.lint.findings import Findings, findings_of
 from raftoral.lint.kinds import Names
-from raftoral.lint.models import Model
+from raftoral.lint.models import Model, Serializer
 from raftoral.lint.modules import Class, Function, own_nodes, per_project
 from raftoral.lint.names import External
+from raftoral.lint.pieces import classes_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator, Sequence
 
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lint.modules import Module, Project
@@ -60,19 +61,30 @@ def findings(project: Project, function: Function) -> tuple[list[Diagnostic], li
                     node,
                     help=("build the object in an activity, whose result is recorded",),
                 )
+    for owner, call in _dumps(names):
+        for outer in Model(owner, names).serializers():
+            for serializer, code, cause in _dump_causes(names, outer, {owner}):
+                if (runs := _is_run(serializer, outer.field, call)) is not False:
+                    (certain if runs else possible).report(
+                        code,
+                        f"the dump of `{owner.node.name}` differs in each replay: {cause}",
+                        call,
+                        help=("pass the object itself to an activity, and dump it there",),
+                    )
     return certain.diagnostics, possible.diagnostics
 
 
-def validators_digest(read: Iterable[Names]) -> str:
-    """Return a digest of the validators of the models that some functions build."""
-    texts = {text for names in read for text in _validators(names.project, names.function)}
+def validators_digest(read: Sequence[Names]) -> str:
+    """Return a digest of the validators and post-init methods of the models that a workflow can encounter."""
+    classes = classes_of(read) if read else []
+    texts = {text for owner in classes for text in _validators(read[0].project, owner)}
     return sha256("\n".join(sorted(texts)).encode()).hexdigest()
 
 
 @per_project
-def _validators(project: Project, function: Function) -> list[str]:
-    names = Names.of(project, function)
-    hooks = {hook for owner, _, _ in _constructions(names) for hook in Model(owner, names).hooks()}
+def _validators(project: Project, owner: Class) -> list[str]:
+    names = Names.at_top(project, owner.module)
+    hooks = filter(None, [*Model(owner, names).hooks(), names.method(owner, "__post_init__")])
     return [ast.unparse(each.node) for hook in hooks for each in _with_callees(names, hook)]
 
 
@@ -109,6 +121,53 @@ def _as_call(node: ast.Call, data: ast.expr) -> ast.Call:
         for key, value in pairs
     ]
     return ast.Call(node.func, [], keywords)
+
+
+def _dumps(names: Names) -> Iterator[tuple[Class, ast.Call]]:
+    """Yield each call that dumps an object of a known class."""
+    for node in own_nodes(names.function.node):
+        match node:
+            case ast.Call(ast.Attribute(value, "model_dump" | "model_dump_json")):
+                if isinstance(owner := names.kind(value), Class):
+                    yield owner, node
+            case _:
+                pass
+
+
+def _dump_causes(
+    names: Names, serializer: Serializer, seen: set[Class]
+) -> Iterator[tuple[Serializer, str, str]]:
+    """Yield each serializer whose results differ, at any depth, with a code and a message."""
+    match serializer.code:
+        case Class() as inner:
+            for each in () if inner in seen else Model(inner, names).serializers():
+                yield from _dump_causes(names, each, {*seen, inner})
+        case Function() as method:
+            for code, cause in _causes_in(names, method):
+                yield serializer, code, f"in `{method.qualname}`, {cause}"
+        case function:
+            for code, cause in _causes(names, serializer.module, function, seen):
+                yield serializer, code, f"in the serializer of `{serializer.field}`, {cause}"
+
+
+def _is_run(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
+    """Return whether a dump runs a serializer that is in ``field``; None if its options do not show that."""
+    try:
+        options = {each.arg: ast.literal_eval(each.value) for each in dump.keywords}
+    except (ValueError, TypeError):
+        return None
+    declared = ast.unparse(serializer.node)
+    is_json = options.get("mode") == "json" or ast.unparse(dump.func).endswith("_json")
+    if "when_used='json" in declared and not is_json:
+        return False
+    if "computed_field" in declared and (
+        options.get("exclude_computed_fields") or options.get("round_trip")
+    ):
+        return False
+    included, excluded = options.get("include") or {field}, options.get("exclude") or set()
+    if not (isinstance(included, set) and isinstance(excluded, set)):
+        return None
+    return not field or field in included - excluded
 
 
 def _causes(

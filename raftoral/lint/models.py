@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.lint.kinds import Names
-    from raftoral.lint.modules import Function
+    from raftoral.lint.modules import Function, Module
 
 REQUIRED: Final = "required"
 CONSTANT: Final = "constant"
@@ -62,6 +62,18 @@ class Member(NamedTuple):
     name: str
     text: str
     sort: str
+
+
+class Serializer(NamedTuple):
+    """What dumps ``field``, or the whole object if that is empty. ``node`` declares it.
+
+    ``code`` is a method, a function in an annotation, or a nested model.
+    """
+
+    field: str
+    code: Function | ast.expr | Class
+    module: Module
+    node: ast.expr
 
 
 class Model:
@@ -111,15 +123,37 @@ class Model:
 
     def hooks(self) -> list[Function]:
         """Return the methods that a library calls when it builds an object."""
-        methods = {
-            name: each for cls in reversed(self._lineage) for name, each in cls.methods.items()
-        }
         return [
             each
-            for name, each in methods.items()
+            for name, each in self._methods().items()
             if name in ("model_post_init", "__attrs_post_init__")
             or any(_last_name(one).endswith("validator") for one in each.node.decorator_list)
         ]
+
+    def serializers(self) -> Iterator[Serializer]:
+        """Yield the code that Pydantic calls when it dumps an object."""
+        for name, method in self._methods().items():
+            for each in method.node.decorator_list:
+                if _last_name(each) == "model_serializer":
+                    yield Serializer("", method, method.module, each)
+                elif _last_name(each) == "computed_field":
+                    yield Serializer(name, method, method.module, each)
+                elif isinstance(each, ast.Call) and _last_name(each) == "field_serializer":
+                    for field in (one.value for one in each.args if isinstance(one, ast.Constant)):
+                        yield Serializer(str(field), method, method.module, each)
+        for name, (owner, statement) in self._fields().items():
+            if any(ast.unparse(each) == "exclude=True" for each in ast.walk(statement)):
+                continue
+            for node in ast.walk(_parse_annotation(statement.annotation)):
+                if isinstance(node, ast.Call) and _last_name(node).endswith("Serializer"):
+                    yield from (Serializer(name, one, owner.module, node) for one in node.args[:1])
+                elif isinstance(node, ast.Name | ast.Attribute) and isinstance(
+                    inner := self._top.top(owner.module, node), Class
+                ):
+                    yield Serializer(name, inner, owner.module, node)
+
+    def _methods(self) -> dict[str, Function]:
+        return {name: each for cls in reversed(self._lineage) for name, each in cls.methods.items()}
 
     def _fields(self) -> dict[str, tuple[Class, ast.AnnAssign]]:
         return {

@@ -86,6 +86,12 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
     return _named(digests) + extra_lines + fields, tuple(specials), listed, sources
 
 
+def classes_of(read: Sequence[Names]) -> list[Class]:
+    """Return the classes whose objects a workflow can encounter."""
+    reach = Reach(read[0], _direct_pieces(read))
+    return [*reach.specials, *(piece for piece in reach.pieces if isinstance(piece, Class))]
+
+
 @per_project
 def _members(project: Project, owner: Class) -> tuple[Member, ...] | None:
     """Return the members of a model, or None for another class."""

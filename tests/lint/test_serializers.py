@@ -1,0 +1,66 @@
+"""Computed fields and serializers run in each replay of a workflow that dumps their model."""
+
+import pytest
+
+from raftoral.lint.check import check_paths
+
+CODE = """
+import random
+from datetime import date
+from typing import Annotated
+from pydantic import BaseModel, Field, PlainSerializer, computed_field, field_serializer, model_serializer
+from raftoral import Compute, workflow
+
+def today(): return date.today()
+
+class Aged(BaseModel):
+    born: date
+    @computed_field
+    @property
+    def age(self) -> int: return today().year - self.born.year
+class Child(Aged): pass
+class Family(BaseModel): members: "list[Aged | Family]"
+class Hidden(BaseModel): member: Aged = Field(exclude=True)
+class Noisy(BaseModel):
+    n: float
+    @field_serializer("n")
+    def blur(self, n): return n + random.random()
+class Json(BaseModel):
+    n: float
+    @field_serializer("n", when_used="json")
+    def blur(self, n): return n + random.random()
+class Whole(BaseModel):
+    @model_serializer
+    def dump(self): return dict(at=date.today())
+class Marked(BaseModel): n: Annotated[int, PlainSerializer(lambda n: n + random.random())]
+class Pure(BaseModel):
+    born: date
+    @computed_field
+    def year(self) -> int: return self.born.year
+    def age(self): return today().year - self.year
+
+@workflow("w", version=1, edition={})
+def w(x: {}, y):
+    yield from Compute("s", "send", x.{})
+"""
+CERTAIN = """
+    Aged.model_dump() Aged.model_dump_json() Child.model_dump(mode='json') Family.model_dump() Noisy.model_dump()
+    Whole.model_dump() Marked.model_dump() Aged.model_dump(exclude={'born'}) Json.model_dump_json()
+"""
+POSSIBLE = """
+    Aged.model_dump(**y) Aged.model_dump(exclude=y) Family.model_dump(exclude={'members':{0}}) Json.model_dump(mode=y)
+"""
+RIGHT = """
+    Pure.model_dump() Aged.born Hidden.model_dump() Aged.model_dump(exclude={'age'}) Noisy.model_dump(exclude={'n'})
+    Aged.model_dump(include={'born'}) Aged.model_dump(exclude_computed_fields=True) Json.model_dump()
+"""
+
+
+@pytest.mark.parametrize("use", f"{CERTAIN} {POSSIBLE} {RIGHT}".split())
+def test_only_edition_2_refuses_and_only_what_is_certain(tmp_path, use):
+    """All other such code gets a warning."""
+    for edition in (1, 2):
+        (file := tmp_path / f"app{edition}.py").write_text(CODE.format(edition, *use.split(".")))
+        found = [one.severity for each in check_paths([file]).reports for one in each.diagnostics]
+        severity = "error" if edition == 2 and use in CERTAIN.split() else "warning"
+        assert found == ([] if use in RIGHT.split() else [severity])
