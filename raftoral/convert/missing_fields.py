@@ -6,7 +6,7 @@ A value that also lacks a field stays unreadable, since one field may have been 
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from raftoral.errors import InvalidInput
 from raftoral.tagged import (
@@ -22,7 +22,11 @@ from raftoral.tagged import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from raftoral.convert.layouts import Layout
+
 T = TypeVar("T")
+StoredObject: TypeAlias = "tuple[Layout, dict[str, Any], Callable[[], Any]]"
+"""An object's layout, its stored form, and a function that reads it again."""
 
 
 class LeftOut:
@@ -74,6 +78,8 @@ class LeftOut:
 
 current: Final = ContextVar[LeftOut | None]("left_out", default=None)
 """Set during `LeftOut.read`, for the reader of records."""
+collected: Final = ContextVar[list[StoredObject] | None]("collected", default=None)
+"""Set by the release check. `LeftOut.read` then adds the objects that may lack a computed attribute."""
 
 
 def _tags(stored: Any) -> Iterator[str]:

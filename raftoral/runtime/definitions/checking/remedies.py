@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack_trusted
 from raftoral.registry.unread import NEVER_RECEIVED
@@ -12,6 +12,11 @@ if TYPE_CHECKING:
     from raftoral.replay.compatibility import Verdict
     from raftoral.replay.divergence import Divergence
 
+LACKS_ATTRIBUTE: Final = "a stored object lacks"
+USE_PROPERTY: Final = (
+    "reading a stored object runs no initializer, so compute the attribute in a `@property` instead"
+)
+
 
 def remedy_for(verdict: Verdict, version: int, *, is_declared: bool) -> str:
     """Return how to release an edit. No run has ``version`` yet; it ``is_declared`` if the code already has it."""
@@ -20,6 +25,8 @@ def remedy_for(verdict: Verdict, version: int, *, is_declared: bool) -> str:
             "correct the line that raises the exception; "
             "if the previous code raises it too, let the run park there first"
         )
+    if verdict.reason.startswith(LACKS_ATTRIBUTE):
+        return USE_PROPERTY
     if verdict.is_compensation:
         return (
             "keep the deployed function unchanged until those runs have left their sagas; meanwhile, edit a "

@@ -1,0 +1,88 @@
+"""Finds the attributes that an initializer computes and a stored object lacks, since a read runs no initializer.
+
+The release check collects the objects that a replay reads, and then runs their initializers on copies.
+"""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from raftoral.convert.exact import write_unverified
+from raftoral.convert.layouts import POST_INIT, Layout
+from raftoral.convert.missing_fields import collected
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterator
+
+    from raftoral.convert.missing_fields import StoredObject
+
+
+@contextmanager
+def collecting() -> Iterator[list[StoredObject]]:
+    """Yield a list that gets the stored objects that the block reads."""
+    objects: list[StoredObject] = []
+    token = collected.set(objects)
+    try:
+        yield objects
+    finally:
+        collected.reset(token)
+
+
+def computed_attributes(objects: list[StoredObject], declared: Container[str]) -> dict[str, bool]:
+    """Return the attributes, named like ``Order.total``. False means that the initializer fails, so nothing is known.
+
+    A private attribute is not stored while it holds its default. So it does not count if it is in ``declared``.
+    """
+    found: dict[str, bool] = {}
+    for layout, stored, read in objects:
+        keys = {f.attribute: key for f, key in zip(layout.fields, layout.stored_keys, strict=True)}
+        before = _state(layout, read())
+        given = {name for name, key in keys.items() if key in stored}
+        after, has_failed = _initialize(layout, read(), given)
+        for attribute in before | after:
+            name = f"{layout.name}.{attribute}"
+            if keys.get(attribute, attribute) in stored or (
+                attribute not in keys and name in declared
+            ):
+                continue
+            if _differs(before.get(attribute, ...), after.get(attribute, ...)):
+                found[name] = True
+            elif has_failed:
+                found.setdefault(name, False)
+    return found
+
+
+def _initialize(layout: Layout, value: Any, given: set[str]) -> tuple[dict[str, Any], bool]:
+    """Return the state that initializers make of a copy, and whether one cannot run. ``given`` are stored fields."""
+    kind = layout.kind
+    if hasattr(kind, "model_validate"):
+        with suppress(Exception):  # A validator may refuse its own output.
+            fields = {name: getattr(value, name) for name in given}
+            return _state(layout, kind.model_validate(fields, by_alias=False, by_name=True)), False
+    methods = [getattr(kind, name) for name in POST_INIT if hasattr(kind, name)]
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    validators = decorators.model_validators.values() if decorators else ()
+    methods += [each.func for each in validators if each.info.mode == "after"]
+    try:
+        for method in methods:
+            # A further parameter is Pydantic's context, or an `InitVar`, whose default is in the class.
+            _, *others = inspect.signature(method).parameters
+            method(value, *(getattr(kind, name, None) for name in others))
+    except Exception:
+        return _state(layout, value), True
+    return _state(layout, value), any(each.info.mode != "after" for each in validators)
+
+
+def _state(layout: Layout, value: Any) -> dict[str, Any]:
+    """Return an object's fields and other attributes."""
+    fields = {each.attribute: getattr(value, each.attribute, ...) for each in layout.fields}
+    private = getattr(value, "__pydantic_private__", None) or {}
+    return {**fields, **layout.attributes(value), **private}
+
+
+def _differs(one: Any, other: Any) -> bool:
+    with suppress(Exception):  # The stored forms decide for a class without `__eq__`.
+        return bool(one != other and write_unverified(one) != write_unverified(other))
+    return True
