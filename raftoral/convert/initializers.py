@@ -14,7 +14,7 @@ from raftoral.convert.layouts import POST_INIT, Layout
 from raftoral.convert.missing_fields import collected
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
+    from collections.abc import Container, Iterable, Iterator
 
     from raftoral.convert.missing_fields import StoredObject
 
@@ -30,7 +30,9 @@ def collecting() -> Iterator[list[StoredObject]]:
         collected.reset(token)
 
 
-def computed_attributes(objects: list[StoredObject], declared: Container[str]) -> dict[str, bool]:
+def computed_attributes(
+    objects: Iterable[StoredObject], declared: Container[str]
+) -> dict[str, bool]:
     """Return the attributes, named like ``Order.total``. False means that the initializer fails, so nothing is known.
 
     A private attribute is not stored while it holds its default. So it does not count if it is in ``declared``.

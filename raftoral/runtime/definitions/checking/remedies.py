@@ -56,12 +56,12 @@ def remedy_for(verdict: Verdict, version: int, *, is_declared: bool) -> str:
 
 
 def _has_other_arguments(divergence: Divergence) -> bool:
-    """Return whether a completed step calls the same activity with other arguments."""
+    """Return whether a completed step calls the same activity with other arguments. A mark also needs a name."""
     if divergence.cause != "arguments" or not divergence.rows:
         return False
     row = divergence.rows[divergence.at]
     was, now = row.recorded, row.yielded
-    if was is None or now is None or was.kind != "compute":
+    if was is None or now is None or was.kind != "compute" or "#" in now.path.rpartition("/")[2]:
         return False
     calls: list[Any] = [unpack_trusted(step.arguments) for step in (was, now)]
     return len({str(activity) for activity, *_ in calls}) == 1
