@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 
 import pytest
 
@@ -14,9 +15,12 @@ from raftoral import (
     HistoryIsLong,
     Log,
     Parallel,
+    RaftoralError,
     Registry,
+    Update,
     WorkflowFailed,
     activity,
+    current_attempt,
     remember,
     workflow,
 )
@@ -26,6 +30,7 @@ from raftoral.replay import rules
 from raftoral.replay.rewording import reword
 from raftoral.testing import run
 from raftoral.testing import world as worlds
+from tests import virtual
 from tests.runtime import executors
 from tests.runtime.virtual_node import virtual_node
 
@@ -220,3 +225,52 @@ def test_a_full_history_advises_it(monkeypatch, chosen):
     assert ("HistoryIsLong" in message) == (chosen is rules.CURRENT)
     advice = h.too_long_failure(knows_long_history=True)[1]
     assert reword(f"{name}: {message}") == f"HistoryTooLong: {advice}"
+
+
+def check_amount(amount: int) -> None:
+    """Refuse a negative amount."""
+    if amount < 0:
+        raise WorkflowFailed("Negative", "x" * 1000)
+
+
+def bill() -> Flow[int]:
+    """Return how many amounts were billed before the history was long."""
+    count = 0
+    while not (yield from HistoryIsLong()):
+        yield from Update("amount", int, check_amount)
+        yield from Compute(None, "charge").retry(9, first="1ms")
+        count += 1
+    return count
+
+
+@pytest.mark.parametrize("trouble", ["outage", "refusals"])
+@pytest.mark.parametrize("limit", ["length", "size"])
+@pytest.mark.parametrize("edition", [1, 2])
+def test_in_edition_2_a_repeated_run_finds_its_history_long_at_the_same_step(
+    monkeypatch, edition, limit, trouble
+):
+    """After a restore, neither the failed attempts nor the refused updates are repeated."""
+    limits = {"length": lambda length, _: length <= 20, "size": lambda _, size: size <= 5_500}
+    monkeypatch.setattr(capacity, "is_short", limits[limit])
+
+    @activity("charge")
+    async def charge() -> str:
+        if current_attempt().run_id == "outage" and current_attempt().attempt < 4:
+            raise ConnectionRefusedError("x" * 1000)
+        return "y" * 1000
+
+    async def count(node, run_id):
+        run = await node.start("bill", id=run_id)
+        while not (await node.show(run_id)).ended:
+            for amount in (-1, -1, 1) if run_id == "refusals" else (1,):
+                with suppress(RaftoralError):
+                    await node.update(run_id, "amount", amount)
+            await asyncio.sleep(1)
+        return await run.result()
+
+    async def main():
+        code = workflow("bill", version=1, edition=edition)(bill)
+        async with virtual_node(Registry(workflows=[code], activities=[charge])) as node:
+            assert (await count(node, trouble) == await count(node, "calm")) == (edition == 2)
+
+    virtual.run(main())

@@ -128,6 +128,11 @@ def failures_keep_their_share(record):
                 yield "limits/failed attempts exceed their share of a history", f"{run} {failures}"
 
 
+def _is_failure_or_refusal(event):
+    is_refusal = isinstance(event, h.UpdateAnswered) and not event.ok
+    return is_refusal or isinstance(event, h.AttemptFailed)
+
+
 def long_histories_are_reported(record):
     """`HistoryIsLong` is true only in a long history, and always if the last event of its branch made that long."""
     long_after = record.story.get("long_after", NEVER)
@@ -135,11 +140,13 @@ def long_histories_are_reported(record):
         # A retry and a fork keep results from another history.
         fresh = [histories[0], *(new for old, new in pairwise(histories) if old.continued)]
         for history in fresh:
-            length_at_log = {}
+            length_at_log, uncounted = {}, 0
             for position, event in enumerate(history.events):
                 scope = getattr(event, "path", "").rpartition("/")[0]
-                if isinstance(event, h.Logged):
-                    length_at_log[scope] = position + 1
+                if "edition" in record.story and _is_failure_or_refusal(event):
+                    uncounted += 1
+                elif isinstance(event, h.Logged):
+                    length_at_log[scope] = position + 1 - uncounted
                 elif isinstance(event, h.ValueRecorded) and event.kind == "history_is_long":
                     if not record.tally.judges(copied=record.is_copied(run, event)):
                         continue
@@ -153,7 +160,7 @@ def long_histories_are_reported(record):
                                 f"{run} {event.path}",
                             )
                         continue
-                    if event.value and position <= long_after:
+                    if event.value and position - uncounted <= long_after:
                         yield "limits/a short history is reported as long", f"{run} {event.path}"
                     if not event.value and length_at_log[scope] > long_after:
                         yield "limits/a long history is reported as short", f"{run} {event.path}"
