@@ -1,7 +1,7 @@
 """After a restore, a timer does not win against a message that was lost."""
 
 import time
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -171,16 +171,33 @@ def test_paused_timers_include_those_that_are_due_after_the_restore(tmp_path):
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
     assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
     with node_of(new, pause_timers=True) as node:
-        node.start(wait, "new", id="new")
-        until(lambda: has_started_timer(node.history("new")))
         node.advance_clock("3h")
         until(lambda: all(node.show(run).reason == TIMER_REASON for run in runs))
         node.signal("paid", "paid", 5)
         node.resume("resumed")
-        until(lambda: all(node.show(run).ended for run in ("paid", "resumed", "new")))
+        until(lambda: all(node.show(run).ended for run in ("paid", "resumed")))
         assert (node.show("paid").result, node.show("sleep").status) == (5, "parked")
     with node_of(new) as node:
         until(lambda: all(node.show(run).status == "completed" for run in runs))
+
+
+def test_a_start_that_is_repeated_while_timers_are_paused_is_marked(tmp_path):
+    """Its run waits for the lost messages that followed, and repeats no ``at_most_once`` step."""
+    new, past = str(tmp_path / "new"), datetime.fromtimestamp(time.time() - SECONDS, UTC)
+    with node_of(tmp_path / "old") as node:
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0
+    with node_of(new, pause_timers=True) as node:
+        node.start(renew, "lost", past, id="lost")
+        node.signal("once", "paid", 5, start=wait, input=["once"])
+        until(lambda: node.show("lost").reason == TIMER_REASON)
+        until(lambda: node.show("once").reason.startswith(REASON))
+        node.signal("lost", "stop")
+        until(lambda: node.show("lost").ended)
+        assert (DONE.pop("lost"), DONE.get("once")) == (["stop"], None)
+    with node_of(new) as node:
+        node.run(renew, "fresh", past, id="fresh")
+        assert DONE.pop("fresh") == ["due"] * 3
 
 
 def test_bulk_resume_fires_one_timer_after_another(tmp_path, monkeypatch):
