@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import group_time, keyspace
-from raftoral.machines.records.held_steps import HELD, IN_DOUBT
+from raftoral.machines.records.held_steps import CHECKED, HELD, IN_DOUBT
 from raftoral.replay.describe import step_name
 from raftoral.replay.history import StepEnd, decode
 
@@ -58,7 +58,7 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
             _add_cause(txn, run, _cause_of_status(txn, run))
         else:
             _remove_cause(txn, run)
-    if run.first_hold:
+    if run.first_hold and run.first_hold[0] != CHECKED:
         kind, step, error = run.first_hold
         if delta > 0:
             _add_cause(txn, run, Cause(kind, run.name, run.version, step, error), _OF_HOLD)

@@ -1,13 +1,15 @@
 """The records of the steps that need an operator's verdict, so that finding them needs no replay.
 
 A record is written when a step is held. A verdict or the step's end removes it. If the step ends in doubt, as by a
-cancellation, the record is kept as *ended*, also beyond the end of its run or generation.
+cancellation, the record is kept as *ended*, also beyond the end of its run or generation. It is not *listed* while
+the step's saga keeps trying to find out the outcome.
 
 Each function that writes returns the run with its `Run.first_hold`, for the caller to store.
 """
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
@@ -28,8 +30,8 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
     from raftoral.replay.history import Event
 
-HELD, IN_DOUBT = "held", "in_doubt"
-"""The kinds of `Run.first_hold`: the step is open, or has ended."""
+HELD, IN_DOUBT, CHECKED = "held", "in_doubt", "checked"
+"""The kinds of `Run.first_hold`: the step is open, has ended, or is not listed."""
 
 _OPEN: Final = b"H/"
 _ENDED: Final = b"D/"
@@ -47,6 +49,8 @@ class Hold(NamedTuple):
     in_doubt: bool
     once: bool
     has_ended: bool = False
+    is_checked: bool = False
+    """Whether its saga is retrying the step to find out its outcome, so that no verdict is needed yet."""
 
     def name(self, run: Run) -> str:
         """Return the name by which operators know the step."""
@@ -70,12 +74,17 @@ def of_run(reader: Reader, run: Run) -> Iterator[Hold]:
             yield Hold(*unpack_record(data))
 
 
+def listed(reader: Reader, run: Run) -> Iterator[Hold]:
+    """Like `of_run`, but only the records of steps that need a verdict now."""
+    return (each for each in of_run(reader, run) if not each.is_checked)
+
+
 def summarized(reader: Reader, run: Run) -> Run:
     """Return the run with the `Run.first_hold` of its records."""
-    first = next(of_run(reader, run), None)
+    first = next(chain(listed(reader, run), of_run(reader, run)), None)
     if first is None:
         return run._replace(first_hold=())
-    kind = IN_DOUBT if first.has_ended else HELD
+    kind = CHECKED if first.is_checked else IN_DOUBT if first.has_ended else HELD
     return run._replace(first_hold=(kind, first.activity, first.error))
 
 
@@ -102,6 +111,15 @@ def _last_resolved(reader: Reader, run: Run) -> int:
     return keyspace.number_of(reader.get(keyspace.run_prefix(run.id) + _LAST_RESOLVED))
 
 
+def on_attempt_failed(txn: Transaction, run: Run, path: str) -> Run:
+    """Stop listing a step if the attempt, which will be retried, was to find out that step's outcome."""
+    hold = find(txn, run, _subject(path)) if path.endswith(OUTCOME) else None
+    if hold is None or hold.is_checked:
+        return run
+    _put(txn, run, hold._replace(is_checked=True))
+    return summarized(txn, run)
+
+
 def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded) -> Run:
     """Remove the record of a step whose outcome is now known, and otherwise keep it as ended."""
     for path in dict.fromkeys((event.path, _subject(event.path))):
@@ -120,8 +138,8 @@ def on_skipped(txn: Transaction, run: Run, path: str) -> Run:
 
 
 def on_run_ended(txn: Transaction, run: Run) -> Run:
-    """End the steps that are still held."""
-    for hold in [each for each in of_run(txn, run) if not each.has_ended]:
+    """End the steps that are still held, and list those again that were being checked."""
+    for hold in [each for each in of_run(txn, run) if each.is_checked or not each.has_ended]:
         _end(txn, run, hold, in_doubt=hold.in_doubt)
     return summarized(txn, run)
 
@@ -154,7 +172,7 @@ def _subject(path: str) -> str:
 def _end(txn: Transaction, run: Run, hold: Hold, *, in_doubt: bool) -> None:
     txn.delete(_key(run, hold))
     if in_doubt:
-        _put(txn, run, hold._replace(in_doubt=True, has_ended=True))
+        _put(txn, run, hold._replace(in_doubt=True, has_ended=True, is_checked=False))
 
 
 def _put(txn: Transaction, run: Run, hold: Hold) -> None:

@@ -394,14 +394,35 @@ def test_an_encrypted_hold_outlasts_crashes():
 
 @virtual
 async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
-    """The run is cancelled during an outage."""
+    """The run is cancelled during an outage. It needs no verdict while its saga retries the step."""
+    async with serving(card="lost") as node:
+        await node.start(pay, "undo", id="r")
+        await state(node)
+        FAULTS["card"] = "slow"
+        await node.cancel("r")
+        await state(node)
+        assert resolve_commands(await node.show("r"))[0].startswith("do not undo step card")
+        FAULTS.clear()
+        assert await state(node, after=3600) == "cancelled"
+        assert ([*DONE.values()], await causes(node)) == (["card", "revert card"], [])
+
+
+@pytest.mark.parametrize("end", ["recovery", "terminate", "bug"])
+@virtual
+async def test_a_step_that_its_saga_retries_needs_no_verdict(end):
+    """It does once the run is terminated, or the saga's own attempt is held."""
     async with serving(card="lost") as node:
         await node.start(pay, "undo", id="r")
         await state(node)
         FAULTS["card"] = "down"
         await node.cancel("r")
-        await state(node)
-        assert resolve_commands(await node.show("r"))[0].startswith("do not undo step card")
+        await state(node, after=10)
+        assert (await causes(node), await node.list(where="held == true")) == ([("failing", 1)], [])
+        if end != "recovery":
+            FAULTS["card"] = "bug"
+            await (node.terminate("r") if end == "terminate" else state(node, after=60))
+            assert await causes(node) == [("in_doubt" if end == "terminate" else "held", 1)]
+            return
         FAULTS.clear()
-        assert await state(node, after=10) == "cancelled"
+        assert await state(node, after=60) == "cancelled"
         assert ([*DONE.values()], await causes(node)) == (["card", "revert card"], [])
