@@ -150,14 +150,10 @@ def read_source(path: Path) -> str:
             f"Start them with --app {path}:registry"
         )
     from raftoral.cli.sources import decode_source
-    from raftoral.registry.files import import_loader, read_file
+    from raftoral.registry.files import read_file, with_imports
 
     try:
         source = decode_source(str(path), read_file(path))
     except OSError as error:
         refuse(f"cannot read {path}: {error.strerror}")
-    if "import" not in source.text:
-        return source.text
-    from raftoral.lang.imports import bundle_imports
-
-    return bundle_imports(source, import_loader(path)).text
+    return with_imports(path, source.text)

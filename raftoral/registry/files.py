@@ -41,6 +41,15 @@ def import_loader(file: Path) -> Callable[[str], Source | None]:
     return load
 
 
+def with_imports(file: Path, text: str) -> str:
+    """Return the ``text`` of a file, bundled with the files that it imports."""
+    if "import" not in text:
+        return text
+    from raftoral.lang.imports import bundle_imports
+
+    return bundle_imports(Source(str(file), text), import_loader(file)).text
+
+
 def workflow_files(paths: Iterable[Path]) -> dict[str, Path]:
     """Return the file with the newest version of each workflow in some files and folders.
 
