@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import CorruptionError, WorkflowFailed
 from raftoral.lang.evaluate import effects
-from raftoral.lang.evaluate.errors import Caught
+from raftoral.lang.evaluate.errors import Caught, noting_handler
 from raftoral.lang.evaluate.expressions import items_of
 from raftoral.lang.evaluate.flows import iteration_key
 from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, ErrorBoundary, fork_frame
@@ -81,7 +81,7 @@ def branch(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Any]:
 def _branch(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Any]:
     meter: Meter = frame[0]
     with ErrorBoundary(meter):
-        jump = yield from body(frame)
+        jump = yield from noting_handler(body(frame), meter)
     return meter.result if jump == GIVE else None
 
 
@@ -111,6 +111,13 @@ class Bounds:
             else None
         )
         self.tolerant = self.returns_outcomes or least is not None or tolerate is not None
+
+    def fork(self, frame: Frame) -> Frame:
+        """Return the frame of a branch. The errors of a tolerant group's branches may never reach an outer `catch`."""
+        forked = fork_frame(frame)
+        if self.tolerant:
+            forked[0].catches = ()
+        return forked
 
     def apply(self, frame: Frame, group: Any) -> Effect[Any]:
         """Apply these options to a group effect."""
@@ -179,7 +186,7 @@ def parallel(key: str | None, bounds: Bounds, flows: list[tuple[str, Flow]]) -> 
     """Return the closure that builds a `Parallel` of named branches."""
 
     def step(frame: Frame) -> Effect[Any]:
-        branches: dict[str, Any] = {name: branch(flow, fork_frame(frame)) for name, flow in flows}
+        branches: dict[str, Any] = {name: branch(flow, bounds.fork(frame)) for name, flow in flows}
         return bounds.apply(frame, Parallel(key, **branches))
 
     return step
@@ -224,7 +231,7 @@ def for_each(
         seen: set[str] = set()
         iterations: list[tuple[str, Frame]] = []
         for number, (name, item) in enumerate(items):
-            branch_frame = fork_frame(frame)
+            branch_frame = bounds.fork(frame)
             branch_frame[slot] = item
             if index is not None:
                 branch_frame[index] = name
@@ -336,7 +343,7 @@ def saga(body: Flow) -> Flow:
     """Return the flow of a saga. A failure that escapes it compensates its completed steps."""
 
     def run(frame: Frame) -> Steps:
-        return (yield from Saga(body(frame)))
+        return (yield from Saga(noting_handler(body(frame), frame[0])))
 
     return run
 
