@@ -15,6 +15,7 @@ def story(script, *actions, kind="work", **options):
     return {"edition": 2, "runs": runs, "actions": [{"gap": 1, **each} for each in actions]}
 
 
+SLOW_STEPS = [["work", f"work{n}", {"takes": 2}] for n in (1, 2, 3)]
 STORIES = {
     "ignore retry": story("bug", tries=2),
     "ignore best_effort": story("lost", best_effort=True),
@@ -41,6 +42,12 @@ STORIES = {
     ),
     "keep the record of a step that has ended": story("bug", {"do": "look"}, deadline=0.5),
     "ignore the outcome that a saga finds": story("lost bug", {"do": "cancel"}, kind="book"),
+    "start a fork outside its source's queue": {
+        "edition": 2,
+        "run_queue": {"concurrency": 1},
+        "runs": [{"generations": [["generation", "g", {}, *SLOW_STEPS]], "queue": "k"}],
+        "actions": [{"gap": 1, "do": "fork"}],
+    },
     "mark no run": story("bug", {"do": "look"}),
 }
 

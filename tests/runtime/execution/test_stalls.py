@@ -333,7 +333,7 @@ async def test_a_run_without_an_owner_is_counted_and_says_how_it_can_be_ended():
             ("elsewhere", 1)
         ]
         assert _suggested_commands(view) == [
-            "`raftoral cancel r` compensates the completed steps and ends the run"
+            "`raftoral cancel r` ends the run, and compensates the sagas that are still open"
         ]
         await node.cancel("r")
         await node.reaches("r", "cancelled")
