@@ -125,7 +125,9 @@ WITH_HAZARDS = 3_000_000_000
 WITH_HOLDS, ONLY_HOLDS = 5_000_000_000, 7_000_000_000
 """From these seeds on, every second story and every story is in edition 2; see `tests.harness.runs.holds`."""
 WITH_LOOPS = 9_000_000_000
-"""From this seed on, every story is one of `tests.harness.runs.loops`."""
+"""From this seed on, and below `WITH_BUGS`, every story is one of `tests.harness.runs.loops`."""
+WITH_BUGS = WITH_LOOPS + 1_000_000
+"""From this seed on, every second story is in edition 2, and stories may have `tests.harness.runs.bugs`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -133,7 +135,7 @@ GROUPS_UNTIL = 10
 
 def generate(seed, without=()):
     """Return the story of a seed. ``without`` names features that a place cannot play."""
-    if seed >= WITH_LOOPS:
+    if WITH_LOOPS <= seed < WITH_BUGS:
         return looping_story(Random(f"loops {seed}"))
     story = _Generator(Random(f"story {seed}"), {*without}).story()
     _add_expiring_child(story, Random(f"expiry {seed}"))
@@ -148,7 +150,7 @@ def generate(seed, without=()):
         add_coordination(story, Random(f"coordination {seed}"))
     if seed >= WITH_HAZARDS:
         add_hazards(story, Random(f"hazards {seed}"))
-    if seed >= (WITH_HOLDS if seed % 2 else ONLY_HOLDS):
+    if seed >= WITH_HOLDS and (seed % 2 or ONLY_HOLDS <= seed < WITH_BUGS):
         return with_holds(story, Random(f"holds {seed}"))
     return story
 
