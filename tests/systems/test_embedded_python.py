@@ -33,6 +33,16 @@ def test_a_module_runs_with_the_hosts_import_path(executable, monkeypatch, tmp_p
     assert output == f"__main__ 7 {sys.prefix}\n"
 
 
+def test_a_python_outside_the_environment_is_not_trusted(monkeypatch, tmp_path):
+    """Under pyuwsgi, `sys.executable` is such a Python, although the process has arguments."""
+    (tmp_path / "python3").write_text("#!/bin/sh\necho another environment")
+    (tmp_path / "python3").chmod(0o755)
+    (tmp_path / "helper.py").write_text("import sys; print(sys.prefix)")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python3"))
+    assert subprocess.check_output(python_command("helper"), text=True) == f"{sys.prefix}\n"
+
+
 def test_a_missing_interpreter_is_named(monkeypatch):
     """The host is not started in its place."""
     for name in ("executable", "exec_prefix", "base_exec_prefix"):
