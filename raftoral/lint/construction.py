@@ -44,7 +44,7 @@ def findings(project: Project, function: Function) -> tuple[list[Diagnostic], li
             is_named = isinstance(names.top(base.module, factory), Function)
             if is_named and base is owner and call is node:
                 continue  # The function itself is reported.
-            for code, cause in _causes(names, base.module, factory, {owner}):
+            for code, cause in _causes(names, base.module, factory, owner):
                 (certain if is_exact else possible).report(
                     code,
                     f"the default of `{name}.{ast.unparse(field.target)}` differs in each replay: {cause}",
@@ -62,8 +62,8 @@ def findings(project: Project, function: Function) -> tuple[list[Diagnostic], li
                     help=("build the object in an activity, whose result is recorded",),
                 )
     for owner, call in _dumps(names):
-        for outer in Model(owner, names).serializers():
-            for serializer, code, cause in _dump_causes(names, outer, {owner}):
+        for outer in _serializers(project, owner):
+            for serializer, code, cause in _dump_causes(names, outer, owner):
                 if (runs := _is_run(serializer, outer.field, call)) is not False:
                     (certain if runs else possible).report(
                         code,
@@ -134,20 +134,28 @@ def _dumps(names: Names) -> Iterator[tuple[Class, ast.Call]]:
                 pass
 
 
+@per_project
+def _serializers(project: Project, owner: Class) -> list[Serializer]:
+    return [*Model(owner, Names.at_top(project, owner.module)).serializers()]
+
+
 def _dump_causes(
-    names: Names, serializer: Serializer, seen: set[Class]
+    names: Names, outer: Serializer, owner: Class
 ) -> Iterator[tuple[Serializer, str, str]]:
     """Yield each serializer whose results differ, at any depth, with a code and a message."""
-    match serializer.code:
-        case Class() as inner:
-            for each in () if inner in seen else Model(inner, names).serializers():
-                yield from _dump_causes(names, each, {*seen, inner})
-        case Function() as method:
-            for code, cause in _causes_in(names, method):
-                yield serializer, code, f"in `{method.qualname}`, {cause}"
-        case function:
-            for code, cause in _causes(names, serializer.module, function, seen):
-                yield serializer, code, f"in the serializer of `{serializer.field}`, {cause}"
+    pending, seen = [outer], {owner}
+    for serializer in pending:  # The list grows during iteration.
+        match serializer.code:
+            case Class() as inner:
+                if inner not in seen:
+                    seen.add(inner)
+                    pending += _serializers(names.project, inner)
+            case Function() as method:
+                for code, cause in _causes_in(names, method):
+                    yield serializer, code, f"in `{method.qualname}`, {cause}"
+            case function:
+                for code, cause in _causes(names, serializer.module, function, owner):
+                    yield serializer, code, f"in the serializer of `{serializer.field}`, {cause}"
 
 
 def _is_run(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
@@ -171,26 +179,31 @@ def _is_run(serializer: Serializer, field: str, dump: ast.Call) -> bool | None:
 
 
 def _causes(
-    names: Names, module: Module, factory: ast.expr, seen: set[Class]
+    names: Names, module: Module, factory: ast.expr, owner: Class
 ) -> Iterator[tuple[str, str]]:
-    """Yield the code and the message of each reason why a factory's results differ."""
-    calls = (each for each in ast.walk(factory) if isinstance(each, ast.Call))
-    for call in (ast.Call(factory, [], []), *calls):
-        match names.top(module, call.func):
-            case External("functools.partial") if call.args:
-                yield from _causes(names, module, call.args[0], seen)
-            case External(dotted) if (rule := rules.rule_of(dotted)) is not None:
-                if rule.code in _DIFFERENT_RESULTS:
-                    yield rule.code, f"`{ast.unparse(call.func)}` {rule.does}"
-            case Function() as function:
-                yield from _causes_in(names, function)
-            case Class() as inner if inner not in seen:
-                model = Model(inner, names)
-                for base, field, each in model.factories():
-                    if not model.is_passed(field, call):
-                        yield from _causes(names, base.module, each, {*seen, inner})
-            case _:
-                pass
+    """Yield the code and the message of each reason why the results of a factory in ``owner`` differ."""
+    pending, seen = [(module, factory)], set[ast.expr]()
+    for module, factory in pending:  # The list grows during iteration.
+        if factory in seen:
+            continue
+        seen.add(factory)
+        calls = (each for each in ast.walk(factory) if isinstance(each, ast.Call))
+        for call in (ast.Call(factory, [], []), *calls):
+            match names.top(module, call.func):
+                case External("functools.partial") if call.args:
+                    pending.append((module, call.args[0]))
+                case External(dotted) if (rule := rules.rule_of(dotted)) is not None:
+                    if rule.code in _DIFFERENT_RESULTS:
+                        yield rule.code, f"`{ast.unparse(call.func)}` {rule.does}"
+                case Function() as function:
+                    yield from _causes_in(names, function)
+                case Class() as inner if inner is not owner:
+                    model = Model(inner, names)
+                    for base, field, each in model.factories():
+                        if not model.is_passed(field, call):
+                            pending.append((base.module, each))
+                case _:
+                    pass
 
 
 def _causes_in(names: Names, function: Function) -> Iterator[tuple[str, str]]:
@@ -201,8 +214,9 @@ def _causes_in(names: Names, function: Function) -> Iterator[tuple[str, str]]:
 
 
 def _with_callees(names: Names, function: Function) -> list[Function]:
-    reached = [function]
+    reached, seen = [function], {function}
     for each in reached:  # The list grows during iteration.
         callees = findings_of(names.project, each, False).callees
-        reached += [callee for callee in callees if callee not in reached]
+        reached += [callee for callee in callees if callee not in seen]
+        seen.update(callees)
     return reached

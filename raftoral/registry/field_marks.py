@@ -3,50 +3,78 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any
+import typing
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.convert import has_fields
 from raftoral.convert.annotations import resolve
+from raftoral.convert.classes import conversion_of
 from raftoral.convert.field_marks import REMOVED_FIELDS, STORED_NAMES, has_marks
-from raftoral.convert.hints import parts_of
+from raftoral.convert.hints import underlying_type
 from raftoral.convert.layouts import is_root, layout_of
 from raftoral.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+_PYDANTIC: Final = "__pydantic_root_model__"
+_OF_RECORDS: Final = (
+    _PYDANTIC,
+    "__dataclass_fields__",
+    "__attrs_attrs__",
+    "__struct_fields__",
+    "__required_keys__",
+)
+"""Each class with fields has one of these attributes."""
 
-def check_marks(function: Callable[..., Any], seen: set[int]) -> set[str]:
+
+def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[str]:
     """Raise `UsageError` for an invalid mark in the function's annotations or its module's classes.
 
-    ``seen`` has the ids of the classes and namespaces that have passed. Returns a description of the others' marks.
+    ``seen`` has the types and namespaces that have passed, by id. Returns a description of the others' marks.
     """
-    kinds, visited = [*resolve(function).hints.values()], set[int]()
-    marks: set[str] = set()
+    pending, visited = [*resolve(function).hints.values()], dict[int, object]()
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     if namespace and id(namespace) not in seen:
-        visited.add(id(namespace))
-        classes = (each for each in [*namespace.values()] if issubclass(type(each), type))
-        kinds += filter(has_fields, classes)
-
-    def check(kind: Any) -> dict[str, Any]:
-        """Check a class, and return the types of its fields."""
+        visited[id(namespace)] = namespace
+        pending += (each for each in [*namespace.values()] if _inherits(each, *_OF_RECORDS))
+    marks: set[str] = set()
+    while pending:
+        kind = pending.pop()
         if id(kind) in seen or id(kind) in visited:
-            return {}
-        visited.add(id(kind))
-        if has_marks(kind) and (layout_of(kind) is None or is_root(kind)):
-            raise UsageError(
-                f"`{kind.__name__}` cannot have `{STORED_NAMES}` or `{REMOVED_FIELDS}`; they are for "
-                "dataclasses, Pydantic models, attrs classes, msgspec structs and named tuples"
-            )
-        if has_marks(kind) and (layout := layout_of(kind)):
-            marks.add(f"{kind.__name__} {sorted(layout.renamed.items())} {sorted(layout.removed)}")
-        if hasattr(kind, "__pydantic_root_model__"):
-            return {name: info.annotation for name, info in kind.model_fields.items()}
-        return resolve(kind).hints if has_fields(kind) else {}
-
-    for kind in kinds:
-        for _ in parts_of(kind, check):
-            pass
+            continue
+        visited[id(kind)] = kind
+        if has_marks(kind):
+            marks.add(_describe_marks(kind))
+        # No run can store a type that cannot be evaluated, such as an alias of names under `TYPE_CHECKING`.
+        with suppress(Exception):
+            pending += _inner_types(kind)
     seen |= visited
     return marks
+
+
+def _describe_marks(kind: Any) -> str:
+    layout = layout_of(kind)
+    if layout is None or is_root(kind):
+        raise UsageError(
+            f"`{kind.__name__}` cannot have `{STORED_NAMES}` or `{REMOVED_FIELDS}`; they are for "
+            "dataclasses, Pydantic models, attrs classes, msgspec structs and named tuples"
+        )
+    return f"{kind.__name__} {sorted(layout.renamed.items())} {sorted(layout.removed)}"
+
+
+def _inner_types(kind: Any) -> list[Any]:
+    """Return the types that a type is directly made of."""
+    if not issubclass(type(kind), type):
+        return [underlying_type(kind), typing.get_origin(kind), *typing.get_args(kind)]
+    if (custom := conversion_of(kind)) is not None:
+        return [custom.stored]
+    if _inherits(kind, _PYDANTIC):
+        return [info.annotation for info in kind.model_fields.values()]
+    return [*resolve(kind).hints.values()] if _inherits(kind, *_OF_RECORDS) else []
+
+
+def _inherits(kind: Any, *names: str) -> bool:
+    """Return whether a class has one of some attributes. Unlike `hasattr`, this runs no code of its metaclass."""
+    bases = kind.__mro__ if issubclass(type(kind), type) else ()
+    return any(name in vars(base) for base in bases for name in names)

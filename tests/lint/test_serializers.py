@@ -64,3 +64,24 @@ def test_only_edition_2_refuses_and_only_what_is_certain(tmp_path, use):
         found = [one.severity for each in check_paths([file]).reports for one in each.diagnostics]
         severity = "error" if edition == 2 and use in CERTAIN.split() else "warning"
         assert found == ([] if use in RIGHT.split() else [severity])
+
+
+@pytest.mark.parametrize("use", ["x.model_dump()", "M0()"])
+def test_related_models_are_not_read_along_every_path(tmp_path, use):
+    """The 40 models have about a trillion paths, and the last one's clock is still found."""
+    lines = ["from datetime import date", "from pydantic import BaseModel, Field, computed_field"]
+    lines += ["from raftoral import Compute, workflow", "class M40(BaseModel):"]
+    lines += ["    at: date = Field(default_factory=lambda: date.today())"]
+    lines += ["    @computed_field", "    def now(self) -> date: return date.today()"]
+    for number in reversed(range(40)):
+        inner = f"M{number + 1}"
+        lines += [f"class M{number}(BaseModel):"]
+        lines += [
+            f"    {name}: {inner} = Field(default_factory=lambda: {inner}())" for name in "ab"
+        ]
+    lines += ["@workflow('w', version=1)", "def w(x: M0):"]
+    (tmp_path / "w.py").write_text(
+        "\n".join([*lines, f"    yield from Compute('s', 'send', {use})"])
+    )
+    reports = check_paths([tmp_path / "w.py"]).reports
+    assert {each.code for report in reports for each in report.diagnostics} == {"RPY10"}
