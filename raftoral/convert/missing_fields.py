@@ -6,7 +6,7 @@ A value that also lacks a field stays unreadable, since one field may have been 
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raftoral.errors import InvalidInput
 from raftoral.tagged import (
@@ -98,21 +98,32 @@ def _maybe_renamed(old: str, new: str) -> str:
     )
 
 
+class FurtherField(NamedTuple):
+    """A filled field that only the first (``side`` 0) or the second of two compared values has."""
+
+    side: int
+    tag: str
+    name: str
+
+
 def has_same_fields(one: Any, other: Any) -> bool:
     """Like `is_equivalent`, but the records in one of the two stored values may have more fields."""
-    larger: set[int] = set()
-    return _agree(one, other, larger) and len(larger) < 2
+    larger: set[FurtherField] = set()
+    return _agree(one, other, larger) and len({each.side for each in larger}) < 2
 
 
-def lacks_only_fields(value: Any, stored: Any) -> bool:
-    """Return whether ``value`` is ``stored`` without some filled fields of its records."""
-    larger: set[int] = set()
-    return _agree(value, stored, larger) and larger == {1}
+def lacked_fields(value: Any, stored: Any) -> set[tuple[str, str]]:
+    """If ``value`` is ``stored`` without some filled fields of its records, return their tags and stored names."""
+    larger: set[FurtherField] = set()
+    if _agree(value, stored, larger) and all(each.side == 1 for each in larger):
+        return {(each.tag, each.name) for each in larger}
+    return set()
 
 
-def _agree(one: Any, other: Any, larger: set[int]) -> bool:
-    """Compare the common fields, and add 0 or 1 to ``larger`` if ``one`` or ``other`` has a further filled field."""
-    is_one_class = outer_tag(one) == outer_tag(other) and outer_tag(one)[:1] == RECORD
+def _agree(one: Any, other: Any, larger: set[FurtherField]) -> bool:
+    """Compare the common fields, and add the other filled fields to ``larger``."""
+    tag = outer_tag(one)
+    is_one_class = tag == outer_tag(other) and tag[:1] == RECORD
     if is_one_class:
         one, other = _by_name(one), _by_name(other)
     if isinstance(one, dict) and isinstance(other, dict):
@@ -120,7 +131,7 @@ def _agree(one: Any, other: Any, larger: set[int]) -> bool:
             if further := dict(omit_marked(own, IMPLIED)).keys() - rest.keys():
                 if not (is_one_class and further <= dict(omit_marked(own, UNDECLARED)).keys()):
                     return False
-                larger.add(side)
+                larger.update(FurtherField(side, tag, name) for name in further)
         filled = {key for each in (one, other) for key, _ in omit_marked(each, IMPLIED)}
         return all(_agree(one[key], other[key], larger) for key in filled & {*one} & {*other})
     if isinstance(one, list) and isinstance(other, list) and len(one) == len(other):

@@ -1,6 +1,7 @@
 """Compares a refused start or update with the earlier one that has its id.
 
 A request *repeats* the earlier one if it lacks only fields that its classes have lost, as after a rollback.
+The classes must show that: a field that may be `msgspec.UNSET` is also absent from a request that omits it.
 The trailing zeros of decimals do not count.
 """
 
@@ -12,8 +13,12 @@ from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from raftoral.codec import unpack_trusted
-from raftoral.convert.missing_fields import lacks_only_fields
+from raftoral.convert.hints import hints_of, parts_of
+from raftoral.convert.layouts import declared_types, layout_of
+from raftoral.convert.missing_fields import lacked_fields
 from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
 from raftoral.replay.history import RunStarted, UpdateAccepted, UpdateAnswered, decode
@@ -24,6 +29,7 @@ from raftoral.values import Money
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from raftoral.convert.layouts import Layout
     from raftoral.errors import RunConflict
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
@@ -53,7 +59,9 @@ async def is_repeated_start(
             fields = _differences("input", normalize(stored), normalize(now))
             if named := ", ".join(visible(each[:200]) for each in islice(fields, FIELDS_MAX)):
                 error.quoting(f"this start differs in {named}")
-            if lacks_only_fields(now, stored):
+            code = starts.loader.local_workflow(name, started.version)
+            declared = hints_of(code.function).values() if code else ()
+            if _lacks_only_lost_fields(now, stored, [*declared, *_classes_of(given)]):
                 return True
             # Today's classes may store the first input differently, such as 2.0 for 2.
             first = await starts.command(RunId(run_id), name, started.version, started.input)
@@ -70,9 +78,40 @@ async def repeated_payload(starts: Starts, histories: Histories, update: Update)
         for event in (decode(data) for data in history.events if update_id in data):
             if isinstance(event, UpdateAnswered | UpdateAccepted) and event.update_id == update.id:
                 stored = _trim_zeros(event.value)
-                is_repeat = lacks_only_fields(now, stored) or is_equivalent(now, stored)
-                return event.value if is_repeat else None
+                mailboxes = starts.loader.registry.mailboxes.get((history.name, history.version))
+                declared = mailboxes.accepted("update").kinds if mailboxes else {}
+                kinds = [*declared.get(update.update, ()), *_classes_of(update.payload)]
+                if is_equivalent(now, stored) or _lacks_only_lost_fields(now, stored, kinds):
+                    return event.value
+                return None
     return None
+
+
+def _classes_of(given: object) -> set[type]:
+    """Return the classes of a request's objects, for a node that lacks the workflow's code."""
+    if isinstance(given, dict):
+        given = [*given.values()]
+    return {type(given), *map(type, given if isinstance(given, list | tuple) else ())}
+
+
+def _lacks_only_lost_fields(value: Value, stored: Value, kinds: list[Any]) -> bool:
+    """Return whether ``value`` is ``stored`` without some fields that the classes in ``kinds`` cannot omit."""
+    if not (lacked := lacked_fields(value, stored)):
+        return False
+    parts = (part for kind in kinds for part in parts_of(kind, declared_types))
+    layouts = [*filter(None, (layout_of(part) for part in parts if isinstance(part, type)))]
+    optional = {(each.tag, name) for each in layouts for name in _optional_fields(each)}
+    known = {each.tag for each in layouts}
+    return all(tag in known for tag, _ in lacked) and optional.isdisjoint(lacked)
+
+
+def _optional_fields(layout: Layout) -> Iterator[str]:
+    """Yield the stored names of the fields that may be `msgspec.UNSET`."""
+    types = layout.types()
+    for field, name in zip(layout.fields, layout.stored_keys, strict=True):
+        members = parts_of(types.get(field.attribute), lambda _: {})
+        if field.default is msgspec.UNSET or msgspec.UnsetType in members:
+            yield name
 
 
 def _trim_zeros(value: Any) -> Any:

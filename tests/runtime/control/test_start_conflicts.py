@@ -1,8 +1,10 @@
 """A refused start names what differs from the run with its id."""
 
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 
+import msgspec
 import pytest
 from pydantic import BaseModel
 
@@ -78,3 +80,40 @@ async def test_trailing_zeros_make_no_other_request():
             await node.start(quote, price("5.00"), "n", id="q")
         with pytest.raises(RunConflict):
             await node.start_run("quote", [price("5.00")], id="q", policy="reject")
+
+
+class Change(msgspec.Struct):
+    """A request that may omit each field."""
+
+    plan: str | msgspec.UnsetType = msgspec.UNSET
+    seats: int | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="seatCount")
+
+
+@dataclass
+class Changes:
+    """The same inside a class of another library."""
+
+    each: list[Change]
+
+
+@workflow("typed", version=1)
+def typed(given: Change | Changes):
+    """Declare the classes."""
+    yield from Update("u", Change | Changes, lambda _: "done")
+    yield from Sleep("1d")
+    return given
+
+
+@pytest.mark.parametrize("wrap", [lambda one: one, lambda one: Changes([one])])
+@in_virtual_time
+async def test_an_omitted_field_is_not_taken_for_a_lost_one(wrap):
+    """The class still has it, so the second request is another one."""
+    first, second = wrap(Change("pro", 50)), wrap(Change("pro"))
+    async with virtual_node(Registry(workflows=[typed])) as node:
+        for _ in range(2):
+            await node.start(typed, first, id="t")
+            assert await node.update("t", "u", first, id="u") == "done"
+        with pytest.raises(RunConflict):
+            await node.start(typed, second, id="t")
+        with pytest.raises(RunConflict):
+            await node.update("t", "u", second, id="u")
