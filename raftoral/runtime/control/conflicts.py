@@ -13,8 +13,6 @@ from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from raftoral.codec import unpack_trusted
 from raftoral.convert.hints import hints_of, parts_of
 from raftoral.convert.layouts import declared_types, layout_of
@@ -29,7 +27,6 @@ from raftoral.values import Money
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftoral.convert.layouts import Layout
     from raftoral.errors import RunConflict
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
@@ -100,18 +97,9 @@ def _lacks_only_lost_fields(value: Value, stored: Value, kinds: list[Any]) -> bo
         return False
     parts = (part for kind in kinds for part in parts_of(kind, declared_types))
     layouts = [*filter(None, (layout_of(part) for part in parts if isinstance(part, type)))]
-    optional = {(each.tag, name) for each in layouts for name in _optional_fields(each)}
+    optional = {(each.tag, name) for each in layouts for name in each.optional_keys()}
     known = {each.tag for each in layouts}
     return all(tag in known for tag, _ in lacked) and optional.isdisjoint(lacked)
-
-
-def _optional_fields(layout: Layout) -> Iterator[str]:
-    """Yield the stored names of the fields that may be `msgspec.UNSET`."""
-    types = layout.types()
-    for field, name in zip(layout.fields, layout.stored_keys, strict=True):
-        members = parts_of(types.get(field.attribute), lambda _: {})
-        if field.default is msgspec.UNSET or msgspec.UnsetType in members:
-            yield name
 
 
 def _trim_zeros(value: Any) -> Any:
