@@ -148,20 +148,23 @@ def resume(
     These runs have an overdue timer after a restore, or a message whose target needs a migration. First repeat the
     lost requests, or migrate the targets. Runs that are parked for other reasons are left out.
     """
-    from raftoral.machines.asks.asks import PARK_REASON
-    from raftoral.machines.runs.restored_runs import TIMER_REASON
+    from raftoral.errors import Forbidden
 
-    reasons = TIMER_REASON, PARK_REASON
+    codes = "restored_timer", "target_version"
 
     def select(_http: Client, runs: list[RunView]) -> list[RunView]:
-        chosen = [run for run in runs if run.reason.startswith(reasons)]
+        if any(run.hidden and not run.park_code for run in runs):
+            raise Forbidden(
+                "a node before release 0.8 needs the scope values to say why a run is parked"
+            )
+        chosen = [run for run in runs if run.park_code in codes]
         if others := len(runs) - len(chosen):
             print(f"{others:>7,}  left out: parked for another reason; see `raftoral attention`")
         return chosen
 
     def action(http: Client, run: RunView) -> None:
         # A message may have taken the run to an at_most_once step since the preview.
-        if http.show(run.id).reason.startswith(reasons):
+        if http.show(run.id).park_code in codes:
             http.resume(run.id)
 
     def rounds(runs: list[RunView]) -> Iterator[list[RunView]]:
@@ -175,7 +178,7 @@ def resume(
                 runs = [
                     run
                     for run in iter_runs(http, ("parked",))
-                    if run.reason == TIMER_REASON
+                    if run.park_code == "restored_timer"
                     and any(0 < each.due <= last_due for each in run.standing)
                     and seen.get(run.id) not in (None, (run.generation, run.events))
                 ]

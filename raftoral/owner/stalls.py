@@ -36,6 +36,8 @@ REASON: Final = "it has stalled: "
 
 LOST_FIELD_REASON: Final = "its next generation would lose the stored field "
 
+SLOW_REASON: Final = "a step computes for "
+
 CRASH_REASON: Final = "its workflow code may be what ends the nodes' processes: "
 """The prefix of the reason of a run that no node replays; see `raftoral.runtime.execution.replays.replay_crashes`."""
 

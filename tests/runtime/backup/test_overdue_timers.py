@@ -200,7 +200,8 @@ def test_a_start_that_is_repeated_while_timers_are_paused_is_marked(tmp_path):
         assert DONE.pop("fresh") == ["due"] * 3
 
 
-def test_bulk_resume_fires_one_timer_after_another(tmp_path, monkeypatch):
+@pytest.mark.parametrize("scopes", ["all", "read,act"])
+def test_bulk_resume_fires_one_timer_after_another(scopes, tmp_path, monkeypatch):
     """Its pause between two rounds lasts here until the run has parked again."""
     new = str(tmp_path / "new")
     with node_of(tmp_path / "old") as node:
@@ -214,8 +215,9 @@ def test_bulk_resume_fires_one_timer_after_another(tmp_path, monkeypatch):
 
     clock = SimpleNamespace(time=lambda: time.time() + 3 * SECONDS, sleep=settle)
     monkeypatch.setattr(bulk, "time", clock)
-    with node_of(new, pause_timers=True) as node:
+    with node_of(new, pause_timers=True, http="127.0.0.1:0") as node:
         node.advance_clock("3h")
         until(lambda: node.show("late").reason == TIMER_REASON)
-        assert main(["bulk", "resume", "--yes", "--node", new]) == 0
+        monkeypatch.setenv("RAFTORAL_TOKEN", node.create_token(scopes))
+        assert main(["bulk", "resume", "--yes", "--node", node.node.url]) == 0
         assert DONE.pop("late") == ["due"] * 3

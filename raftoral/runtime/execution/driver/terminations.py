@@ -22,12 +22,11 @@ from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.machines.retry import reuse
 from raftoral.owner.core import RunOwner
-from raftoral.owner.stalls import CRASH_REASON
+from raftoral.owner.stalls import CRASH_REASON, SLOW_REASON
 from raftoral.replay import transactional
 from raftoral.replay.history import extend_chain
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.driver.driver import CachedRun
-from raftoral.runtime.execution.replays.replayer import SLOW_REASON
 from raftoral.runtime.execution.replays.vault import Vault
 
 if TYPE_CHECKING:

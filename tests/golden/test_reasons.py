@@ -1,0 +1,142 @@
+"""The sentences that code still reads. Stored runs and nodes of earlier releases have them, so they never change."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftoral import codec
+from raftoral.formats import upgrade_required_message
+from raftoral.machines import outbox
+from raftoral.machines.asks import asks
+from raftoral.machines.legacy import state
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records import runs
+from raftoral.machines.retry import effectless
+from raftoral.machines.runs import mail, restored_runs
+from raftoral.owner import decisions, interruptions, protocol, stalls
+from raftoral.registry import calls, loader, unread
+from raftoral.replay import code_changes, failures
+from raftoral.runtime import park_codes
+from raftoral.runtime.base import long_requests
+from raftoral.runtime.definitions.checking import remedies
+from raftoral.runtime.execution.replays import replay_errors
+from raftoral.runtime.operations import lanes
+from raftoral.runtime.redaction import redact
+from raftoral.runtime.views import RunView, run_of
+from raftoral.transport import base, handshake
+
+TIMER = (
+    "the cluster was restored, and a timer is due that a lost message or change of version may have preceded. "
+    "Repeat those from before that timer. Then resume the run, which fires the timer. Repeat later ones only after that"
+)
+ONCE = "the cluster was restored, and this at_most_once step may have been done already: pay (a/b)"
+UNREGISTERED = (
+    "activity pay (step `a`) is not registered. Add it to the node's Registry; "
+    "the run resumes when a node restarts with the fix"
+)
+LOST_OWNERS = (
+    "pay (a) lost 5 owners in a row; it may be what ends their processes. "
+    "If it crashes or holds the GIL, declare it with process=True"
+)
+WAIT = SimpleNamespace(
+    path="a",
+    owners_lost=range(1, 6),
+    cancelling=False,
+    effect=SimpleNamespace(call=SimpleNamespace(activity="pay")),
+)
+
+TEXTS = [
+    (runs.NOBODY_YET, "no member of the group is up yet"),
+    (state._NOBODY_UP, "no member of the group is up"),
+    (restored_runs.ANY_REASON, "the cluster was restored, and "),
+    (restored_runs.TIMER_REASON, TIMER),
+    (restored_runs.park_reason("pay", "a/b"), ONCE),
+    (asks.PARK_REASON, "the target of a message is on a version that refuses it: "),
+    (queued_runs.REASON, "it waits in queue "),
+    (outbox.CLOSED, "its parent ended, or waits for it no longer"),
+    (mail.MAILBOX_FULL, "which is the limit; try again when the run has received some"),
+    (effectless.REFUSAL, "in edition 2, a retry never goes back past work"),
+    (stalls.REASON, "it has stalled: "),
+    (stalls.SLOW_REASON, "a step computes for "),
+    (stalls.CRASH_REASON, "its workflow code may be what ends the nodes' processes: "),
+    (stalls.LOST_FIELD_REASON, "its next generation would lose the stored field "),
+    (decisions.crash_loop_reason(WAIT, 0), LOST_OWNERS),
+    (protocol.WITHHELD, "the reason is not stored, since the run is encrypted"),
+    (calls.refusal("pay", "a", calls._NOT_REGISTERED), UNREGISTERED),
+    (
+        calls.offer_refusal("pay", "a", calls.NOT_OFFERED),
+        "activity pay (step `a`) has remote=True, but no worker or node registers it; "
+        "the run resumes when a worker or node starts whose activity takes this call",
+    ),
+    (loader.NOT_REGISTERED, "is a Python workflow that this application does not register"),
+    (loader.AWAITS_AMENDED_CODE, "was amended, and this process still has the old code"),
+    (replay_errors._COMMANDS, "to investigate: "),
+    (failures.UNSTARTED_AT_DEADLINE, "no result within the deadline: attempt"),
+    (code_changes.FAILS_AT_ONCE, "it would fail at once"),
+    (code_changes.PARKS_AT_ONCE, "it would be parked at once"),
+    (unread.NEVER_RECEIVED, "the code would never receive its unread"),
+    (remedies.LACKS_ATTRIBUTE, "a stored object lacks"),
+    (lanes.WAITS_FULL, "too many requests are waiting at this node"),
+    (long_requests.STILL_RUNNING, "the run's history is still being checked; try again"),
+    (base.REMOVED, "it was removed from the cluster"),
+    (handshake.STARTING, "the called node is still starting"),
+    (codec.TAGS_REJECTED_TEXT, "extension 6"),
+    (
+        upgrade_required_message(6).partition(" on ")[2],
+        "every node, followed by `raftoral upgrade --finish`; `raftoral upgrade` shows what is missing",
+    ),
+]
+
+PARKS = [
+    ("bug", 1, "KeyError: 'pay (a) lost 5 owners in a row'"),
+    ("bug", 1, "the reason is not stored, since the run is encrypted"),
+    ("slow_code", 1, "a step computes for 2 s"),
+    ("crashing_code", 1, "its workflow code may be what ends the nodes' processes: it was running"),
+    ("interrupted_step", 1, LOST_OWNERS),
+    ("interrupted_step", 1, "pay (all[0]/a) was interrupted 5 times in a row: it was killed"),
+    ("missing_activity", 0, UNREGISTERED),
+    ("missing_code", 0, UNREGISTERED.replace("`a`", "`undo/a`")),
+    ("missing_code", 0, "the reason is not stored, since the run is encrypted"),
+    ("unassigned", 0, "no member of the group is up yet"),
+    ("lost_field", 1, "its next generation would lose the stored field `a`"),
+    ("target_version", 1, "the target of a message is on a version that refuses it: `add`"),
+    ("restored_step", 1, ONCE),
+    ("restored_timer", 1, TIMER),
+    ("restored", 1, "the cluster was restored, and the lost one took another path"),
+    ("stalled", 1, "it has stalled: it waits for nothing"),
+]
+
+
+def test_no_text_that_code_reads_has_changed():
+    """To reword one for people, translate it in `raftoral.replay.rewording`."""
+    assert [(now, pinned) for now, pinned in TEXTS if now != pinned] == []
+
+
+def test_a_step_that_keeps_being_interrupted_has_its_code(monkeypatch):
+    """Its reason is built from the step, so it has no constant."""
+    wait = SimpleNamespace(**vars(WAIT), failure=["Interrupted", "killed"], not_before=2)
+    monkeypatch.setattr(interruptions, "ComputeWait", SimpleNamespace)
+    monkeypatch.setattr(interruptions, "interruptions_of", lambda _: 99)
+    replay = SimpleNamespace(waits={"a": wait}, interrupted=["a"], started=SimpleNamespace(at=1))
+    reason = interruptions.park_reason(SimpleNamespace(resumed_at=0), replay)
+    assert park_codes.park_code(reason, is_refused=False) == "interrupted_step"
+
+
+@pytest.mark.parametrize(("code", "owner", "reason"), PARKS)
+def test_a_stored_reason_has_a_public_code(code, owner, reason):
+    """Redaction keeps it, and a node of an earlier release need not send it."""
+    view = run_of(["a", "w", 1, "parked", 1, owner, 1, 1, 0, None, None, None, reason])
+    assert view.park_code == redact(view).park_code == code
+    assert replace(view, park_code="later").park_code == "later"
+    assert not RunView("a", "w", 1, "paused", 1, owner, 1, 1, 0, reason=reason).park_code
+
+
+def test_the_manual_lists_every_code():
+    """So does this file."""
+    page = (Path(__file__).parents[2] / "docs/reference/runs.md").read_text()
+    table = page.partition("## Why a run is parked")[2].partition("\n## ")[0]
+    listed = {*re.findall(r"`(\w+)`", " ".join(re.findall(r"(?m)^\| (.*?) \|", table)))}
+    assert listed == {code for code, _, _ in PARKS} >= {*park_codes._BY_PREFIX.values()}
