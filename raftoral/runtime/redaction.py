@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_origin, get_typ
 from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records.runs import NOBODY_YET
+from raftoral.machines.runs import held_runs
 from raftoral.runtime.execution.driver.step_counts import PENDING_STEPS_MAX
 from raftoral.runtime.explanations import ask_text
 from raftoral.runtime.marks import Mark, PublicKeys
@@ -131,6 +132,8 @@ def _rebuild_run(view: RunView) -> RunView:
     if view.ended:
         return view
     reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"
+    if view.turn and not reason:
+        reason = held_runs.TURN_REASON
     return replace(view, reason=reason, waiting_for=_waiting_for(view.standing))
 
 

@@ -32,6 +32,8 @@ EVERY: list[Command] = [
     commands.MarkHeld(RunId("r-1"), 1, 3, ["r-1"]),
     commands.ChildHeld(RunId("r-1"), "child", 7, 1, "r-1/0/child"),
     commands.SuspendPermit("session"),
+    commands.ForcePermit("session"),
+    commands.ForceTurn("nightly", RunId("nightly@1")),
     commands.SkipStep(RunId("r-1"), "undo/pay", "refunded by hand", "q-1"),
     commands.Pause(RunId("r-1"), "because", "q-1"),
     commands.Park(RunId("r-1"), Epoch(9), "KeyError: 5"),
