@@ -60,6 +60,19 @@ def causes_of(error: BaseException, *, contexts: bool = True) -> list[BaseExcept
     return [link.error for link in _walk_chain(error, contexts=contexts)]
 
 
+def members_of(group: BaseExceptionGroup[BaseException]) -> str:
+    """Return the names and messages of the exceptions in a group and its nested groups, without repetitions."""
+    lines: dict[str, None] = {}
+    stack: list[BaseException] = [group]
+    while stack:
+        if isinstance(error := stack.pop(), BaseExceptionGroup):
+            stack += reversed(error.exceptions)
+        else:
+            lines[_last_line(error)] = None
+    more = [f"and {len(lines) - ERRORS_MAX} more"] if len(lines) > ERRORS_MAX else []
+    return "; ".join([*lines][:ERRORS_MAX] + more)
+
+
 def _walk_chain(error: BaseException, *, contexts: bool = True) -> list[_Link]:
     """Return an exception with its causes and group members, each before its own causes and members."""
     links: dict[int, _Link] = {}

@@ -160,6 +160,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.answer": _row(),
     "run.migrate_as_new": _map(),
     "run.check_verdict": _row(),
+    "run.occupants": _row(),
     "run.count": _ROWS,
     "run.causes": _each(_row(_row(), None, _ROWS)),
     "run.waits": _each(_row(_row(), None, _ROWS)),
@@ -191,7 +192,7 @@ WITHOUT_FIELDS = """
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
-    group.lost_period run.uncompensated cluster.format run.queue
+    group.lost_period run.uncompensated cluster.format run.queue run.awaited_children
     run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
@@ -355,8 +356,9 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             assert {(each.done, each.problem) for each in await outsider.compact()} == {(True, "")}
 
     asyncio.run(main())
-    # These are called only with TLS, with data folders, for another member's runs, and after a refusal.
+    # These are called only with TLS, with data folders, for another member's runs, and after a refusal or a hold.
     assert EXTEND.keys() - responses.keys() <= {
+        "run.occupants",
         "cluster.names",
         "log.remembered",
         "check.states",

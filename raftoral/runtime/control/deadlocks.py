@@ -73,7 +73,9 @@ class Deadlocks:
             state = self._routing.state(group)
             names = queues.waiting_sessions(state, queued_runs.AFTER_HOLD)
             limits += [(group, "queue", name) for name in names]
-            limits += [(group, "schedule", name) for name in scheduled_runs.with_waiting_runs(state)]
+            limits += [
+                (group, "schedule", name) for name in scheduled_runs.with_waiting_runs(state)
+            ]
         suspected, self._suspected = self._suspected, {}
         if limits:
             self._task = loop.create_task(self._check_all(limits, suspected))
