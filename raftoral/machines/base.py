@@ -8,13 +8,16 @@ the same results.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.ids import Index, Millis
     from raftoral.kv import Reader, Transaction
+
+PACED_BYTES: Final = 64 * 1024
+"""A larger request, or a settlement with a larger event, waits for its turn; see `raftoral.groups.pacing`."""
 
 Result: TypeAlias = list[Any]
 """The result of one command, as a plain record: ``["ok", ...]`` or ``["refused", code, message]``."""

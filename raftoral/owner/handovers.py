@@ -28,6 +28,8 @@ class Handovers(Attempts):
     def _hand_over(self, why: str) -> Ready:
         """Stop acting for the run, and return the action that passes it to another node."""
         self.stuck = self.stuck or ("" if self.missing else why)
+        if self._in_flight.is_paced:
+            return NOTHING
         self.leaving = True
         return Ready(hand_over=why)
 
@@ -40,6 +42,8 @@ class Handovers(Attempts):
             is_stopping = any(wait.cancelling or wait.due for wait in self._attempts.values())
             if self._answers or (self._attempts and not (self._parts or is_stopping)):
                 return NOTHING
+        if self._in_flight.is_paced:
+            return NOTHING
         self.leaving = True
         return Ready(hand_over=self.lacks_field)
 

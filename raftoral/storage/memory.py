@@ -121,6 +121,10 @@ class MemoryDisk(MemoryView):
         self._may_fail()
         self._undo.clear()
 
+    def is_behind(self) -> bool:
+        """Return False: there is no background work."""
+        return False
+
     def has_outdated_views(self) -> bool:
         """Return False: there are no files."""
         return False

@@ -107,6 +107,10 @@ class Port:
         """Put a command into the log, or lose it or its answer."""
         self._cluster.submit(command, tell)
 
+    def submit_large(self, command, tell) -> None:
+        """Submit it at once."""
+        self.submit(command.encode(), tell)
+
     def now(self) -> Millis:
         """Return the group's clock, as this node guesses it: it may be ahead of the log's."""
         return Millis(self._cluster.clock() + self._cluster.clock_error)

@@ -8,7 +8,7 @@ import signal
 import stat
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from random import Random
 from shutil import copy2, copytree, which
@@ -654,3 +654,22 @@ def test_a_failed_sync_stops_the_store(tmp_path: Path) -> None:
         check=False,
     )
     acknowledged_are_there(done, path)
+
+
+@pytest.mark.rocksdb
+def test_the_engine_is_behind_before_it_would_delay_a_write(in_memory: Path) -> None:
+    """A compaction ends that."""
+    from raftoral.storage import rocks  # It needs rocksdict.
+
+    with closing(rocks.RocksDisk(str(in_memory / "data"))) as disk:
+        disk._db.set_options({"disable_auto_compactions": "true"})
+        for number in range(rocks.BEHIND_FILES):
+            assert not disk.is_behind()
+            batch = disk.batch()
+            batch.put(b"key", b"%d" % number)
+            disk.write(batch, sync=False)
+            disk._db.flush()
+        assert disk.is_behind()
+        assert int(disk._db.property_int_value("rocksdb.actual-delayed-write-rate") or 0) == 0
+        disk.compact()
+        assert not disk.is_behind()

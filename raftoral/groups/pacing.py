@@ -1,0 +1,61 @@
+"""Paces the large entries that a node proposes, so that they slow their own writers and nothing else.
+
+Small entries and heartbeats share the loop, the sync and the connections with them. So a node has few large entries in
+flight, and proposes none while its disk is behind. All members store the same bytes, so its disk stands for theirs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+WINDOW_BYTES: Final = 512 * 1024
+"""How many bytes of paced entries a node has in flight."""
+
+PAUSE_AFTER_S: Final = 0.06
+"""After a longer sync, paced entries wait for as long as it took."""
+
+PAUSE_MAX_S: Final = 1.0
+"""The longest that an entry waits for the disk. A full disk never catches up, and must not stop the runs in flight."""
+
+_POLL_S: Final = 0.01
+
+
+class Pacer:
+    """Admits one node's large entries in the order of their arrival."""
+
+    def __init__(self, is_disk_behind: Callable[[], bool], monotonic: Callable[[], float]) -> None:
+        self._is_disk_behind = is_disk_behind
+        self._monotonic = monotonic
+        self._line = asyncio.Lock()
+        self._has_shrunk = asyncio.Event()
+        self._in_flight = 0
+        self._paused_until = 0.0
+
+    def pause(self, seconds: float) -> None:
+        """Admit nothing for that long."""
+        self._paused_until = self._monotonic() + min(seconds, PAUSE_MAX_S)
+
+    @asynccontextmanager
+    async def turn(self, size: int) -> AsyncIterator[None]:
+        """Wait until an entry of ``size`` bytes may be proposed. It is in flight until the block ends."""
+        async with self._line:
+            while self._in_flight and self._in_flight + size > WINDOW_BYTES:
+                self._has_shrunk.clear()
+                await self._has_shrunk.wait()
+            deadline = self._monotonic() + PAUSE_MAX_S
+            while self._monotonic() < deadline and self._must_wait():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+            self._in_flight += size
+        try:
+            yield
+        finally:
+            self._in_flight -= size
+            self._has_shrunk.set()
+
+    def _must_wait(self) -> bool:
+        return self._monotonic() < self._paused_until or self._is_disk_behind()

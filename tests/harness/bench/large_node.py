@@ -1,0 +1,179 @@
+"""One node of the benchmark `large`. It reads a JSON call of a `Member` method from each line, and prints the result.
+
+It imports nothing of the tests, so that it also runs on an installed earlier release.
+"""
+
+import array
+import asyncio
+import json
+import logging
+import sys
+import time
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from random import Random
+from statistics import median
+from uuid import uuid4
+
+from pydantic import BaseModel
+
+from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, workflow
+from raftoral.errors import Unavailable
+
+VALUES = {}
+
+
+class Row(BaseModel):
+    """A record of five fields, which counts as nine items."""
+
+    id: int
+    sku: str
+    name: str
+    count: int
+    price: float
+
+
+KINDS = {"text": str, "vectors": list[list[float]], "models": list[Row]}
+
+
+def build(kind, size):
+    """Return a text of ``size`` bytes, or that many vectors or models."""
+    random = Random(size)
+    if kind == "text":
+        return random.randbytes(size // 2).hex()
+    if kind == "vectors":
+        vector = array.array("f", (random.gauss(0, 0.03) for _ in range(1536)))
+        return [vector.tolist() for _ in range(size)]
+    return [
+        Row(id=n, sku=f"sku-{n:07}", name="a lamp of brass", count=n % 9, price=n + 0.25)
+        for n in range(size)
+    ]
+
+
+def flows_for(name, kind):
+    """Return the workflows that take a value of a kind by each path, and their activities."""
+
+    @activity(f"make.{name}", idempotent=True)
+    def make() -> kind:
+        return VALUES[name]
+
+    @activity(f"use.{name}", idempotent=True)
+    def use(value: kind) -> int:
+        return len(value)
+
+    @workflow(f"result.{name}", version=1, since=1, edition=2)
+    def as_result() -> Flow[int]:
+        return (yield from Compute("use", use, (yield from Compute("make", make))))
+
+    @workflow(f"input.{name}", version=1, since=1, edition=2)
+    def as_input(value: kind) -> Flow[int]:
+        return (yield from Compute("use", use, value))
+
+    @workflow(f"signal.{name}", version=1, since=1, edition=2)
+    def as_signal() -> Flow[int]:
+        return (yield from Compute("use", use, (yield from ReceiveSignal("value", kind))))
+
+    return [as_result, as_input, as_signal], [make, use]
+
+
+@activity("tiny", idempotent=True)
+async def tiny() -> int:
+    """Return a small value."""
+    return 1
+
+
+@workflow("small", version=1, since=1, edition=2)
+def small() -> Flow[int]:
+    """Run one small step."""
+    return (yield from Compute("tiny", tiny))
+
+
+def figure(file, name):
+    """Return a number from a file of /proc/self."""
+    lines = Path("/proc/self", file).read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith(name))
+
+
+class Member:
+    """The calls of the benchmark."""
+
+    def __init__(self, node):
+        self._node, self._before = node, {}
+
+    async def terms(self):
+        """Return the sum of all groups' terms, or None until each has three members."""
+        groups = (await self._node.status()).groups
+        return (
+            sum(each.term for each in groups)
+            if all(len(each.members) == 3 for each in groups)
+            else None
+        )
+
+    async def prepare(self, kind, size):
+        """Build the value, and start to measure."""
+        VALUES.clear()
+        VALUES[kind] = await asyncio.to_thread(build, kind, size)
+        await asyncio.to_thread(Path("/proc/self/clear_refs").write_text, "5")
+        self._before = await self._totals("VmRSS")
+
+    async def used(self):
+        """Return the growth of each total since `prepare`."""
+        return {
+            name: total - self._before[name]
+            for name, total in (await self._totals("VmHWM")).items()
+        }
+
+    async def _totals(self, memory):
+        return {
+            "terms": await self.terms(),
+            "cpu": time.process_time(),
+            "memory": figure("status", memory) * 1024 / 1e6,
+            "written": figure("io", "wchar") / 1e6,
+        }
+
+    async def play(self, path, kind, count):
+        """Run ``count`` runs at once, beside small ones. Return the seconds, and the small runs' median."""
+        started, small_s = time.monotonic(), []
+        load = asyncio.gather(*(self._run(path, kind) for _ in range(count)))
+        while not small_s or not load.done():
+            before = time.monotonic()
+            await self._node.run(small)
+            small_s.append(time.monotonic() - before)
+            await asyncio.wait([load], timeout=0.1)
+        assert await load == [len(VALUES[kind])] * count
+        return time.monotonic() - started, median(small_s)
+
+    async def _run(self, path, kind):
+        value, run_id = VALUES[kind], uuid4().hex
+        inputs = [value] if path == "input" else []
+        run = None
+        while run is None:
+            with suppress(Unavailable):
+                run = await self._node.start(f"{path}.{kind}", *inputs, id=run_id)
+        if path == "signal":
+            await self._node.signal(run_id, "value", value)
+        return await run.result()
+
+
+async def main(listen, seeds, storage):
+    """Serve the calls."""
+    logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
+    flows, activities = zip(*(flows_for(*each) for each in KINDS.items()), strict=True)
+    registry = Registry(workflows=[small, *chain(*flows)], activities=[tiny, *chain(*activities)])
+    settings = {
+        "data": "data",
+        "storage": storage,
+        "listen": listen,
+        "join": seeds.split(","),
+        "expect": 3,
+    }
+    async with Node(registry, **settings) as node:
+        member = Member(node)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            name, *arguments = json.loads(line)
+            print(json.dumps(await getattr(member, name)(*arguments)), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))
