@@ -13,6 +13,7 @@ from raftoral.machines.asks import asks
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
 from raftoral.owner import stalls
+from raftoral.replay.text import CLEANUP_HAS_RUN
 
 _BY_PREFIX: Final = {
     runs.NOBODY_YET: "unassigned",
@@ -42,4 +43,6 @@ def park_code(reason: str, *, is_refused: bool) -> str:
             return code
     if is_refused:
         return "missing_activity" if _REFUSED_STEP.match(reason) else "missing_code"
+    if reason.endswith(CLEANUP_HAS_RUN):
+        return "bug_after_cleanup"
     return "interrupted_step" if _INTERRUPTED_STEP.match(reason) else "bug"

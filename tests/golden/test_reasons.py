@@ -93,6 +93,8 @@ TEXTS = [
 PARKS = [
     ("bug", 1, "KeyError: 'pay (a) lost 5 owners in a row'"),
     ("bug", 1, "the reason is not stored, since the run is encrypted"),
+    ("bug", 1, "KeyError: 1 at app.py:7; its clean-up has not run"),
+    ("bug_after_cleanup", 1, "KeyError: 1 at app.py:7; its clean-up has already run"),
     ("slow_code", 1, "a step computes for 2 s"),
     ("crashing_code", 1, "its workflow code may be what ends the nodes' processes: it was running"),
     ("interrupted_step", 1, LOST_OWNERS),

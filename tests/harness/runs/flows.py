@@ -175,11 +175,18 @@ def _book(name, options, parts, version):
 
 
 def _lease(name, options, parts, version):
-    """Open a resource, use it, and close it in ``finally``."""
+    """Open a resource, use it, and close it in ``finally``, after the effect that ``closing`` names."""
     try:
         yield from _step(f"{name}-open", "open", options)
         return (yield from _steps(name, options, parts, version))
     finally:
+        match options.get("closing"):
+            case "cell":
+                yield from _cell(f"{name}-cell", {}, [], version)
+            case "nap":
+                yield from _nap(f"{name}-nap", {"s": 1}, [], version)
+            case "group":
+                yield from Parallel(f"{name}-group", Sleep("1s"))
         yield from Compute(f"{name}-close", "service.close", {"takes": options.get("takes", 0)})
 
 

@@ -11,6 +11,7 @@ from random import Random
 from typing import get_args
 
 from raftoral.runtime.views import Overlap, Policy
+from tests.harness.runs.bugs import add_bugs, twin_story
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards
 from tests.harness.runs.holds import with_holds
@@ -137,6 +138,8 @@ def generate(seed, without=()):
     """Return the story of a seed. ``without`` names features that a place cannot play."""
     if WITH_LOOPS <= seed < WITH_BUGS:
         return looping_story(Random(f"loops {seed}"))
+    if seed >= WITH_BUGS and seed % 5 == 0:
+        return twin_story(Random(f"twins {seed}"))
     story = _Generator(Random(f"story {seed}"), {*without}).story()
     _add_expiring_child(story, Random(f"expiry {seed}"))
     _add_failing_sagas(story, Random(f"sagas {seed}"))
@@ -151,7 +154,9 @@ def generate(seed, without=()):
     if seed >= WITH_HAZARDS:
         add_hazards(story, Random(f"hazards {seed}"))
     if seed >= WITH_HOLDS and (seed % 2 or ONLY_HOLDS <= seed < WITH_BUGS):
-        return with_holds(story, Random(f"holds {seed}"))
+        story = with_holds(story, Random(f"holds {seed}"))
+    if seed >= WITH_BUGS and seed % 5 in (1, 2):
+        add_bugs(story, Random(f"bugs {seed}"))
     return story
 
 

@@ -31,7 +31,7 @@ from raftoral.owner import capacity, decisions, endings, updates
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
-from raftoral.replay import context, failures, idle_loops
+from raftoral.replay import bugs, context, failures, idle_loops
 from raftoral.replay.effects.sagas import Undo
 from raftoral.replay.history import AttemptOutcome, TimerFired, decode
 from raftoral.replay.joins import Join
@@ -60,6 +60,7 @@ from tests.harness.runs.generator import (
     COORDINATED,
     ONLY_HOLDS,
     WITH_BATCHES,
+    WITH_BUGS,
     WITH_HAZARDS,
     WITH_LOOPS,
 )
@@ -390,6 +391,10 @@ MUTANTS = (
     *(Planted(law, mutant, needs, COORDINATED) for law, needs, mutant in coordination_bugs.BUGS),
     *(Planted(law, mutant, needs, WITH_HAZARDS, place) for law, needs, place, mutant in hazard_bugs.BUGS),
     *(Planted(law, mutant, needs, ONLY_HOLDS) for law, needs, mutant in hold_bugs.BUGS),
+    Planted("accounting/a fixed run ends otherwise than without its bug",
+            Mutant("clean up after a bug", bugs, "bug_in_flight", _returning((None, False))), first=WITH_BUGS),
+    Planted("resources/a run parks after its clean-up",
+            Mutant("repeat no cancellation", RunOwner, "_repeated_cancel", _returning(None)), first=WITH_BUGS),
     Planted("accounting/a move drops a step",
             Mutant("move a busy loop", idle_loops, "_why_busy", _returning("")), first=WITH_LOOPS),
     Planted("limits/a move changes the end of a timer",

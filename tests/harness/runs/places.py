@@ -41,6 +41,7 @@ def _without_bugs(story):
     for tree in trees(story):
         if tree[0] == "bug":
             tree[0] = "log"
+        tree[2].pop("closing", None)
     return story
 
 

@@ -145,7 +145,8 @@ class Usage:
 
     def _executing(self, iterate):
         def execute(effect):
-            if isinstance(effect, raftoral.ContinueAsNew):  # It never has a result.
+            # It never has a result. Naming the class would make every clean-up look as if it continued as new.
+            if type(effect).__name__ == "ContinueAsNew":
                 self._used |= self._parts_of(effect)
             result = yield from iterate(effect)
             self._used |= self._parts_of(effect)

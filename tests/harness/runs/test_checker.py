@@ -15,7 +15,13 @@ from raftoral import errors
 from raftoral.replay.history import Event
 from tests.harness.runs import checks, reading
 from tests.harness.runs.fuzzing import play_seeds
-from tests.harness.runs.generator import COORDINATED, ONLY_HOLDS, WITH_HAZARDS, WITH_LOOPS
+from tests.harness.runs.generator import (
+    COORDINATED,
+    ONLY_HOLDS,
+    WITH_BUGS,
+    WITH_HAZARDS,
+    WITH_LOOPS,
+)
 from tests.harness.runs.mutants import MUTANTS
 from tests.harness.runs.places import PLACES
 from tests.harness.runs.surface import surface
@@ -28,6 +34,7 @@ SEEDS = [
     *range(WITH_HAZARDS, WITH_HAZARDS + 125),
     *range(ONLY_HOLDS, ONLY_HOLDS + 70),
     *range(WITH_LOOPS, WITH_LOOPS + 12),
+    *range(WITH_BUGS, WITH_BUGS + 20),
 ]
 MORE_SEEDS = [
     seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 70 + n)

@@ -16,6 +16,7 @@ from tests.harness.runs.checks import (
     coordination,
     errors,
     failure_table,
+    fixes,
     holds,
     keys,
     labels,
@@ -45,6 +46,7 @@ def all_laws():
 def check_view(player, view):
     """Check a state that `show` has returned."""
     liveness.check_parking(player, view)
+    fixes.check_cleanup(player, view)
 
 
 def check_absence(player, run, error):
@@ -64,6 +66,7 @@ def check_record(player):
         keys,
         work,
         failure_table,
+        fixes,
         holds,
         obedience,
         outcomes,

@@ -1,0 +1,136 @@
+"""Track the bugs in a run's code, and withhold the clean-up that follows them.
+
+A bug that nothing can handle is reported at the first effect of its clean-up, so the owner parks the run, and starts
+and records nothing new. The code itself continues as always. A history that has the clean-up therefore replays, on this
+release and on earlier ones.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftoral.replay.effects.sagas import Broken
+from raftoral.replay.escapes import bug_in_flight
+from raftoral.replay.pending_events import Outbox
+from raftoral.replay.rules import CURRENT
+from raftoral.replay.text import CLEANUP_HAS_RUN, CLEANUP_WAITS
+from raftoral.replay.waits import CallbackWait
+
+if TYPE_CHECKING:
+    from raftoral.replay.joins import Branch
+    from raftoral.replay.scheduler import Body
+    from raftoral.replay.waits import Wait
+
+_DESCRIPTION_MAX: Final = 1_900
+"""How much of a bug's description fits into a stored reason, before the words on its clean-up."""
+
+
+@dataclass(slots=True)
+class _Unwinding:
+    """An undeclared ``error`` after which a branch is cleaning up, ``since`` a position of the history.
+
+    While the clean-up is withheld, ``withheld_from`` is the sequence number of its first event, and otherwise 0.
+    ``cancel`` is the reason of the cancellation that has released it.
+    """
+
+    error: BaseException
+    since: int
+    withheld_from: int = 0
+    cancel: str | None = None
+
+
+class BugTracker:
+    """The base class of `raftoral.replay.scheduler.Scheduler` that knows which branches have a bug."""
+
+    __slots__ = ("_branch_of", "_pending", "_unwindings", "body", "bugs", "rules")
+
+    def __init__(self) -> None:
+        self.rules = CURRENT
+        self.body: Body | None = None
+        self.bugs: dict[Branch, tuple[str, BaseException]] = {}
+        """The branches that a bug has stopped, each with a description and the exception."""
+        self._pending = Outbox()
+        self._branch_of: dict[str, Branch] = {}
+        self._unwindings: dict[Branch, _Unwinding] = {}
+
+    def is_bug(self, error: BaseException) -> bool:
+        """Return whether ``error`` is a bug in the workflow, rather than raised on purpose."""
+        return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
+
+    def is_withheld(self, wait: Wait) -> bool:
+        """Return whether the code reached a wait after a bug whose clean-up is withheld, so no owner acted on it."""
+        branch = self._branch_of.get(wait.path)
+        if not self._pending.withheld_from or branch is None or isinstance(wait, CallbackWait):
+            return False
+        since = branch.blocked_since
+        return any(each.withheld_from and each.since <= since for each in self._unwindings.values())
+
+    @property
+    def cancel_to_repeat(self) -> str | None:
+        """The reason of the cancellation that has released some clean-up, if only the bugs before that remain."""
+        reason = None
+        for branch, (_, error) in self.bugs.items():
+            unwinding = self._unwindings.get(branch)
+            if unwinding is None or unwinding.error is not error or unwinding.cancel is None:
+                return None
+            reason = unwinding.cancel
+        return reason
+
+    def _suspend_on_bug(self, branch: Branch, error: BaseException) -> None:
+        """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
+        branch.blocked = Broken(error)
+        self._report_bug(branch, error)
+
+    def _report_bug(self, branch: Branch, error: BaseException) -> None:
+        assert self.body is not None
+        text, unwinding = self.body.bug(error, branch.generator), self._unwindings.get(branch)
+        if unwinding is not None and unwinding.error is error:
+            text = text[:_DESCRIPTION_MAX]
+            text += CLEANUP_WAITS if unwinding.withheld_from else CLEANUP_HAS_RUN
+        self.bugs[branch] = text, error
+
+    def _check_for_bug(self, branch: Branch, *, is_unwinding: bool) -> None:
+        """Withhold the effect that a branch has just yielded, if it is clean-up after a bug that nothing can handle."""
+        assert self.body is not None
+        if not is_unwinding:
+            error, escapes = None, False
+        elif self.body.is_python:
+            error, escapes = bug_in_flight(branch.generator, self.is_bug)
+        else:
+            error, escapes = branch.scopes.bug_in_flight
+        withheld_from = self._pending.sequence + 1
+        if (known := self._unwindings.get(branch)) is not None:
+            if not escapes:
+                self._release_cleanup(branch)  # The clean-up itself has replaced the exception.
+            if is_unwinding and (known.error is error or not escapes):
+                return
+            # If the clean-up has a bug of its own, its earlier events stay withheld.
+            withheld_from = self._unwindings.pop(branch).withheld_from or withheld_from
+        if error is None:
+            return
+        unwinding = self._unwindings[branch] = _Unwinding(error, self._pending.last_input)
+        if escapes:
+            unwinding.withheld_from = withheld_from
+            self._pending.withheld_from = self._pending.withheld_from or withheld_from
+            self._report_bug(branch, error)
+
+    def _release_cleanup(self, branch: Branch, *, cancel: str | None = None) -> None:
+        """Stop withholding a branch's clean-up: the history has some of it, or the run is cancelled for this reason."""
+        branch = branch.caller or branch
+        unwinding = self._unwindings.get(branch)
+        if unwinding is None or not unwinding.withheld_from:
+            return
+        unwinding.withheld_from, unwinding.cancel = 0, cancel
+        withheld = filter(None, (each.withheld_from for each in self._unwindings.values()))
+        self._pending.withheld_from = min(withheld, default=0)
+        if not isinstance(branch.blocked, Broken):
+            self.bugs.pop(branch, None)
+        elif branch.blocked.error is unwinding.error:
+            self._report_bug(branch, unwinding.error)
+
+    def _release_if_recorded(self, branch: Branch) -> None:
+        """Release a branch's clean-up if its oldest pending event, which the history has next, is a part of that."""
+        unwinding = self._unwindings.get(branch)
+        if unwinding is not None and branch.outbox and branch.outbox[0] >= unwinding.withheld_from:
+            self._release_cleanup(branch)
