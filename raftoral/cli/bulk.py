@@ -81,12 +81,24 @@ def resolve(
     fail: Annotated[
         bool, typer.Option("--fail", help="The steps were not done; raise their errors.")
     ] = False,
+    activity: Annotated[
+        str | None, typer.Option("--activity", help="Only steps of this activity.")
+    ] = None,
+    error: Annotated[
+        str | None, typer.Option("--error", help="Only steps that are held after this error.")
+    ] = None,
+    in_doubt: Annotated[
+        bool | None,
+        typer.Option(
+            "--in-doubt/--not-in-doubt", help="Only steps that are, or are not, in doubt."
+        ),
+    ] = None,
     reason: Reason = "",
     yes: Yes = False,
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Give one verdict on all held steps of the matching runs.
+    """Give one verdict on the held steps of the matching runs.
 
     Of the steps that are in doubt, --again leaves out those with at_most_once, and --fail leaves out all.
     """
@@ -98,11 +110,18 @@ def resolve(
         refuse("give exactly one of --again and --fail")
     chosen: dict[str, list[HoldView]] = {}
 
+    def is_selected(hold: HoldView) -> bool:
+        return (
+            activity in (None, hold.activity)
+            and error in (None, hold.error)
+            and in_doubt in (None, hold.in_doubt)
+        )
+
     def select(http: Client, runs: list[RunView]) -> list[RunView]:
         lines: dict[str, list[str]] = {}
         for run in runs:
             is_cut = len(run.holds) >= HOLDS_LISTED_MAX
-            for hold in http.show(run.id).holds if is_cut else run.holds:
+            for hold in filter(is_selected, http.show(run.id).holds if is_cut else run.holds):
                 line = f"steps of {hold.activity} after {hold.error}" + ", in doubt" * hold.in_doubt
                 if hold.ended or (hold.in_doubt and (fail or hold.at_most_once)):
                     line += ": left out, since each needs its own `raftoral resolve`"
@@ -203,6 +222,9 @@ def resume(
 def retry(
     where: Where,
     version: RetryVersion = None,
+    no_children: Annotated[
+        bool, typer.Option("--no-children", help="Leave out the runs that a parent has started.")
+    ] = False,
     other_undo: AllowChangedCompensations = False,
     yes: Yes = False,
     dry_run: Annotated[
@@ -238,6 +260,7 @@ def retry(
         node,
         action,
         check=check,
+        select=lambda _http, runs: [run for run in runs if not (no_children and "/" in run.id)],
         version=version,
         batches=_earliest_failures_first,
         note="`succeeded` counts the runs that were retried. They may fail again; this command then finds them again",

@@ -44,7 +44,7 @@ _WITH_RESULT: Final = (
 
 @dataclass(frozen=True, slots=True)
 class EventRow:
-    """One event. ``number`` counts from 1, as the slider does, and ``values`` holds JSON by name."""
+    """One event. ``number`` counts from 0, as in `raftoral history`, and ``values`` holds JSON by name."""
 
     number: Public[int]
     at: Public[int]
@@ -70,7 +70,7 @@ async def read_rows(node: Any, run_id: str, generation: int, position: int) -> l
 
 
 def _rows(steps: Steps) -> list[EventRow]:
-    timed = enumerate(zip(steps.times, steps.events, strict=True), steps.position + 1)
+    timed = enumerate(zip(steps.times, steps.events, strict=True), steps.position)
     return [_row(number, at, history.decode(data)) for number, (at, data) in timed]
 
 
@@ -87,7 +87,8 @@ def _row(number: int, at: int, event: history.Event) -> EventRow:
     if type(event) is history.ActivityEnded:
         name, values = step_name(event), _arguments(event.call) | values
     texts = {key: to_json(each).decode() for key, each in values.items()}
-    return EventRow(number, at, type(event).__name__, fields.get("path", ""), name, outcome, texts)
+    kind = "CheckpointSet" if type(event) is history.CellSet else type(event).__name__
+    return EventRow(number, at, kind, fields.get("path", ""), name, outcome, texts)
 
 
 def _arguments(call: bytes) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from raftoral.console import actions, pages
 from raftoral.convert import to_json
 from raftoral.lang.lexer import pieces
 from raftoral.runtime import canary_views, explanations
+from raftoral.runtime.views import HOLDS_LISTED_MAX
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ def _environment() -> jinja2.Environment:
         pages=pages,
         highlight=highlight,
         bars=bars,
+        HOLDS_LISTED_MAX=HOLDS_LISTED_MAX,
         query_string=query_string,
     )
     environment.globals["canaries"] = canary_views

@@ -19,6 +19,7 @@ from raftoral.machines.runs.listing import Filter, Range
 from raftoral.runtime.visibility import counts
 from raftoral.runtime.visibility.filters import Where
 from raftoral.runtime.visibility.planning import sources
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -170,6 +171,20 @@ def test_bulk_terminate_gives_no_parent_the_failure_of_its_child(client, monkeyp
 
 
 @pytest.mark.long
+def test_bulk_retry_can_leave_children_out(client, capsys):
+    """As the console's button does."""
+    client.deploy(f"{TEXT} workflow outer version 1 () {{ call bill(9) }}")
+    client.start("outer", id="p")
+    client.terminate(until(lambda: client.list(where='parent == "p"'))[0].id)
+    client.wait("p")
+    for words, number in (([], "2 runs"), (["--no-children"], "1 run")):
+        assert (
+            main(["bulk", "retry", "--where", 'id == "p" or parent == "p"', "--dry-run", *words])
+            == 0
+        )
+        assert f"{number} to retry" in capsys.readouterr().out
+
+
 def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
     """The line for scripts stays the last on stdout, and stderr says what it counts."""
     order = []

@@ -1,5 +1,9 @@
 """Verdicts by the command line, HTTP, gRPC and the console, on a real node."""
 
+import re
+import shlex
+from dataclasses import replace
+
 import grpc
 import httpx
 import pytest
@@ -18,6 +22,9 @@ from raftoral import (
 )
 from raftoral.api import proto
 from raftoral.cli import main
+from raftoral.console import actions
+from raftoral.runtime.explanations import cause_line
+from raftoral.runtime.visibility import counts
 from raftoral.sqlalchemy import Transactions
 from tests.runtime.control.hold_flows import CALLS, FAULTS, REGISTRY, many, pay, reset
 
@@ -46,7 +53,9 @@ def held(node):
 def test_show_names_the_verdicts(node, capsys):
     """A wrong command changes nothing."""
     assert main(["show", "lost"]) == 0
-    assert "raftoral resolve lost lost" in capsys.readouterr().out
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "raftoral resolve lost lost" in shown
+    assert "held because it is neither `idempotent` nor compensated" in shown
     for wrong in (
         ["lost"],
         ["lost", "--again", "--fail"],
@@ -125,3 +134,74 @@ def test_a_transactional_step_commits_once(tmp_path):
         node.resolve("r", "s", "again")
         assert node.wait("r", 60).result == 1
     engine.dispose()
+
+
+def test_steps_in_doubt_have_their_own_rows_and_commands(node):
+    """One error name has both kinds here, and one run has a step of each kind."""
+    reset(denied="denied", down="gateway", item0="denied", item1="gateway")
+    for name in ("denied", "down"):
+        with pytest.raises(RunHeld):
+            node.run(pay, "", name, id=name)
+    with pytest.raises(RunHeld):
+        node.run(many, 2, id="both")
+    reset()
+    causes = {
+        each.examples[0]: each for each in node.attention().causes if each.error == "HttpError"
+    }
+    assert {run: (each.runs, each.in_doubt, each.message) for run, each in causes.items()} == {
+        "denied": (1, False, "401"),
+        "down": (1, True, "503"),
+        "both": (1, True, "503"),
+    }
+    assert "held in doubt" in cause_line(causes["down"])
+
+    for name in ("pay", "many"):
+        command = actions.of_cause(replace(causes["denied"], runs=2, workflow=name), None).command
+        assert main([*shlex.split(command)[1:], "--yes"]) == 0
+    assert held(node) == {"bug", "lost", "once", "down", "both"}
+    assert [each.in_doubt for each in node.show("both").holds] == [True]
+
+
+def test_held_runs_that_are_not_read_count_as_in_doubt(node, monkeypatch):
+    """So a limit hides none."""
+    monkeypatch.setattr(counts, "HOLDS_READ_MAX", 0)
+    causes = node.attention().causes
+    assert (sum(each.runs for each in causes), {each.in_doubt for each in causes}) == (3, {True})
+
+
+def test_the_console_calls_a_run_held(node):
+    """In its label and in a tab, which can be combined with a filter."""
+    node.start_run(pay, [], id="fine", labels={"tenant": "a b"}).result()
+    with httpx.Client(base_url=node.node.url, trust_env=False, timeout=60) as web:
+
+        def listed(**query):
+            return {*re.findall(r'<tr id="run-(\w+)"', web.get("/", params=query).text)}
+
+        assert "</svg>Held</span>" in web.get("/runs/lost").text
+        assert "?status=held" in web.get("/").text
+        assert listed(status="held") == {"bug", "lost", "once"}
+        assert listed(status="held", where='id == "bug" or id == "fine"') == {"bug"}
+        assert listed(where="tenant=a b") == {"fine"}
+        assert "invalid filter" in web.get("/", params={"where": "status=failed"}).text
+
+
+def test_resume_reports_what_happened(node, capsys):
+    """It fails only if the run stays parked."""
+    node.deploy(
+        "activity absent() timeout 1s\n"
+        "workflow lacking version 1 () { compute absent() }\n"
+        "workflow buggy version 1 edition 2 (n: int = 0) { log 1 / n }\n"
+        "workflow idle version 1 () { sleep 1d }"
+    )
+    for name in ("lacking", "buggy"):
+        assert node.wait(node.start(name, id=name).id, or_parked=True).status == "parked"
+    node.pause(node.start("idle", id="idle").id)
+    for run, code, says in (
+        ("lacking", 1, "is still parked"),
+        ("buggy", 1, "is still parked"),
+        ("idle", 0, "continues"),
+        ("idle", 0, "was already running"),
+        ("bug", 0, "needs a verdict"),
+    ):
+        assert main(["resume", run]) == code
+        assert says in "".join(capsys.readouterr())

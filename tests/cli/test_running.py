@@ -39,7 +39,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
         ),
         (["pause", "r"], ("pause", ("r",), {"reason": ""}), "raftoral resume r"),
         (["pause", "r"], ("pause", ("r",), {"reason": ""}), "pauses one:\n  r/0/child\n"),
-        (["resume", "r"], ("resume", ("r",), {}), "run r continues"),
+        (["resume", "r"], ("resume", ("r",), {}), "run r has accepted the request"),
         (
             ["query", "r", "progress", "--consistent"],
             ("query", ("r", "progress"), {"consistent": True}),

@@ -424,12 +424,46 @@ def test_a_bulk_retry_takes_the_runs_of_its_dialog(lenient: Page, day: Shop) -> 
     lenient.get_by_role("button", name="Retry all 2").click()
     expect(lenient.locator("dialog .chosen")).to_have_text("1 run: early")
     expect(lenient.locator("dialog .children")).to_contain_text("Include 1 run")
+    for is_included in (True, False):
+        lenient.locator("dialog .children input").set_checked(is_included)
+        assert ("--no-children" in lenient.locator("dialog .cli").inner_text()) != is_included
     day.client.wait(day.client.start("payout", id="late").id)
     day.down.unlink()
     lenient.locator("dialog .first").click()
     expect(lenient.locator("#said")).to_have_text("Done for 1 of 1.")
     views = [day.client.show(each.id) for each in day.client.list(where='workflow == "payout"')]
     assert [each.id for each in views if each.generation] == ["early"]
+
+
+def test_a_payment_in_doubt_is_not_attempted_with_harmless_ones(page: Page, day: Shop) -> None:
+    """It has its own row, and its three verdicts fit on a phone's first screen."""
+    day.down.touch()
+    day.client.deploy(
+        "activity bank.take(status: int) -> string timeout 5s\n"
+        "workflow travel version 1 edition 2 (status: int) {\n  compute payment = bank.take(status)\n  log payment\n}"
+    )
+    for run_id, status in (("t-1", 401), ("t-2", 503), ("t-3", 401)):
+        day.client.wait(day.client.start("travel", status, id=run_id).id, or_parked=True)
+    day.down.unlink()
+    for width, height in ((390, 760), (1280, 1000)):
+        page.set_viewport_size({"width": width, "height": height})
+        visit(page, "/runs/t-2")
+        expect(page.locator("#state")).to_have_text("Held")
+        look(page, f"run-held-{width}")
+        last = page.get_by_role("button", name="It was not done").bounding_box()
+        assert last["y"] + last["height"] <= page.locator("#replay").bounding_box()["y"]
+        visit(page, "/?status=held")
+        expect(page.locator(".needs li").first).to_contain_text("bank.take is held in doubt")
+        expect(page.locator("#table tbody tr")).to_have_count(3)
+        look(page, f"runs-held-{width}")
+    page.get_by_role("button", name="Attempt again").click()
+    expect(page.locator("dialog .chosen")).to_have_text(re.compile("2 runs: t-[13], t-[13]"))
+    look(page, "attempt-again")
+    page.locator("dialog .first").click()
+    expect(page.locator("#said")).to_have_text("Done for 2 of 2.")
+    assert [each.id for each in day.client.list(where="held == true")] == ["t-2"]
+    day.client.terminate("t-2")
+    day.client.resolve("t-2", "payment", "fail")
 
 
 def test_the_new_owner_appears_without_a_reload(page: Page, day: Shop) -> None:
@@ -477,7 +511,7 @@ def test_the_table_of_a_long_history(page: Page, day: Shop) -> None:
     for events, each in times.items():
         print(f"\ntable of {events:,} events: first {each[0]:.0f} ms, median {median(each):.0f} ms")
     page.get_by_role("link", name="Last").click()
-    expect(page.locator("#events tr").last).to_contain_text("19,000")
+    expect(page.locator("#events tr").last).to_contain_text("18,999")
     look(page, "events-long")
 
 

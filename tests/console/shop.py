@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+from email.message import Message
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.error import HTTPError
 
 from raftoral import (
     Compute,
@@ -50,6 +53,16 @@ async def echo(number: int) -> int:
     if number < 0:
         await asyncio.sleep(3_600)
     return number
+
+
+@activity("bank.take")
+def take(status: int) -> str:
+    """Fail with an HTTP status while the gateway is down."""
+    if Path(os.environ["GATEWAY_DOWN"]).exists():
+        reason = HTTPStatus(status).phrase
+        with HTTPError("http://bank.test/", status, reason, Message(), None) as error:
+            raise error
+    return "p-1"
 
 
 @activity("talk")
@@ -102,6 +115,7 @@ registry = Registry(
         sample.dispatch,
         charge,
         echo,
+        take,
         talk,
         market.book,
         market.release,

@@ -274,18 +274,20 @@ def test_a_schedule_has_its_last_seven_runs(day: Shop) -> None:
 
 
 def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> None:
-    """Also when the version retires."""
+    """Also when the version retires. The page then opens on the active version, and starts that."""
     file = tmp_path / "order.rwf"
     file.write_text(
         shop.ORDER.replace("version 1", "version 2").replace("  try {", "  sleep 1s\n  try {")
     )
     assert main(["deploy", str(file), "--node", day.member.url]) == 0
     day.client.set_version("order", 1, "active")
-    page = day.web.get("/workflows/order", headers={"x-raftoral-fresh": "1"}).text
+    page = day.web.get("/workflows/order?version=2", headers={"x-raftoral-fresh": "1"}).text
+    assert "A run of version 1 starts" in page
+    assert "Runs of version 1 by step" in day.web.get("/workflows/order").text
     assert re.search(r"live: 1 run .* o-7724: compatible", page)
     assert re.search(r"ended: .* incompatible", page)
     assert "+  sleep 1s" in page
-    hidden = day.web.get("/workflows/order", headers=day.signed_in("read")).text
+    hidden = day.web.get("/workflows/order?version=2", headers=day.signed_in("read")).text
     assert re.search(r"live: 1 run .* o-7724: compatible", hidden)
     assert re.search(r"ended: .* incompatible</p>", hidden)
 
@@ -443,8 +445,8 @@ def test_events_are_paged_and_filtered(day: Shop) -> None:
         page = day.web.get(f"/runs/paged/events{html.unescape(links[0])}")
         numbers += _numbers(page)
         links = re.findall(r'href="([^"]*)">Next<', page.text)
-    assert numbers == [*range(2, 522)]
-    assert _numbers(day.web.get("/runs/paged/events?find=[510]")) == [512]
+    assert numbers == [*range(1, 521)]
+    assert _numbers(day.web.get("/runs/paged/events?find=[510]")) == [511]
     day.client.start("vote", id="again")
     day.client.terminate("again", reason="a mistake")
     day.client.retry("again")

@@ -15,7 +15,7 @@ from raftoral.machines.legacy import state
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
 from raftoral.machines.retry import effectless
-from raftoral.machines.runs import mail, restored_runs
+from raftoral.machines.runs import held_runs, mail, restored_runs
 from raftoral.owner import decisions, interruptions, protocol, stalls
 from raftoral.registry import calls, loader, unread
 from raftoral.replay import code_changes, failures
@@ -56,6 +56,7 @@ TEXTS = [
     (restored_runs.park_reason("pay", "a/b"), ONCE),
     (asks.PARK_REASON, "the target of a message is on a version that refuses it: "),
     (queued_runs.REASON, "it waits in queue "),
+    (held_runs.TURN_REASON, "it waits for its turn after a hold"),
     (outbox.CLOSED, "its parent ended, or waits for it no longer"),
     (mail.MAILBOX_FULL, "which is the limit; try again when the run has received some"),
     (effectless.REFUSAL, "in edition 2, a retry never goes back past work"),

@@ -104,27 +104,46 @@ async function call(url, body) {
     return text;
   }
 
-  // Returns the bodies that a bulk action sends to one run.
-  function requestsFor(form, run) {
+  // Returns the bodies that a bulk action sends to one run. For verdicts, the form names the fields that a hold must have.
+  async function requestsFor(form, run) {
     const body = JSON.parse(form.dataset.body);
     if (form.dataset.each !== "resolve") return [{ ...body, generation: run.generation }];
-    return run.holds
-      .filter(hold => hold.activity === body.activity && hold.error === body.error && !hold.ended && !(hold.in_doubt && hold.at_most_once))
+    const isCut = run.holds.length >= form.dataset.holdsListed;
+    const { holds } = isCut ? JSON.parse(await call(`${base}/v1/runs/${encodeURIComponent(run.id)}`)) : run;
+    return holds
+      .filter(hold => Object.entries(body).every(([name, value]) => hold[name] === value))
+      .filter(hold => !hold.ended && !(hold.in_doubt && hold.at_most_once))
       .map(hold => ({ step: hold.path, verdict: "again", held_since: hold.since }));
+  }
+
+  // Returns the runs that a bulk action applies to, each with its requests. It stops once it has more than the form takes.
+  async function matchingRuns(form) {
+    const found = [];
+    for (let url = form.action; url && found.length <= form.dataset.size;) {
+      const { runs, after } = JSON.parse(await call(url));
+      for (const run of runs) {
+        const requests = await requestsFor(form, run);
+        if (requests.length) found.push({ ...run, requests });
+      }
+      url = runs.length && after && `${form.action}&after=${encodeURIComponent(after)}`;
+    }
+    return found.sort((a, b) => a.ended_at - b.ended_at);
   }
 
   // Lists the runs of a bulk action in its dialog. The confirmation applies to exactly these.
   async function chooseRuns(form) {
-    const submit = $(".first", form), box = $(".children input", form);
+    const submit = $(".first", form), box = $(".children input", form), command = $(".cli", form).textContent;
     submit.disabled = true;
     const isRetry = form.dataset.each === "retry";
-    const listed = JSON.parse(await call(form.action)).runs.filter(run => requestsFor(form, run).length).sort((a, b) => a.ended_at - b.ended_at).slice(0, form.dataset.size);
+    const matching = await matchingRuns(form), listed = matching.slice(0, form.dataset.size);
+    $(".cut", form).hidden = listed.length === matching.length;
     const count = number => `${number} run${number === 1 ? "" : "s"}`;
     const topLevel = listed.filter(run => !(isRetry && run.id.includes("/")));
     $(".children", form).hidden = topLevel.length === listed.length;
     $(".children span", form).textContent = `Include ${count(listed.length - topLevel.length)} that a parent started.`;
     box.onchange = () => {
       form.runs = box.checked ? listed : topLevel;
+      $(".cli", form).textContent = box.checked ? command.replace(/ --no-children$/, "") : command;
       $(".chosen", form).textContent = count(form.runs.length) + (form.runs.length ? `: ${form.runs.map(run => run.id).join(", ")}` : "");
       submit.textContent = form.dataset.label.replace(/^Retry( all)?( [\d,]+)?/, `Retry ${form.runs.length}`);
     };
@@ -141,9 +160,7 @@ async function call(url, body) {
       toast(`${done} of ${runs.length} runs`);
       const url = `${base}/v1/runs/${encodeURIComponent(run.id)}`;
       try {
-        // A list has only the first twenty held steps of a run.
-        const whole = run.holds?.length >= 20 ? JSON.parse(await call(url)) : run;
-        for (const body of requestsFor(form, whole)) await call(`${url}/${form.dataset.each}`, json(body));
+        for (const body of run.requests) await call(`${url}/${form.dataset.each}`, json(body));
       } catch (error) {
         refused.push(`${run.id}: ${error.message}`);
       }

@@ -138,8 +138,9 @@
     }
     $$("#steps .now").forEach(line => ["x1", "x2"].forEach(x => line.setAttribute(x, `${isLast ? 100 : stop.position / axis * 100}%`)));
     $("#told").replaceChildren(make("b", {}, stop.title), " ", stop.detail);
-    $("#told").title = slider.ariaValueText = `Event ${stop.position}: ${$("#told").textContent}`;
-    $("#clock").textContent = `${new Date(stop.at).toISOString().slice(11, 19)} ${stop.position}/${events}`;
+    // A position counts events, and their numbers start at 0, as in `raftoral history`.
+    $("#told").title = slider.ariaValueText = `Event ${stop.position - 1}: ${$("#told").textContent}`;
+    $("#clock").textContent = `${new Date(stop.at).toISOString().slice(11, 19)} ${stop.position - 1}/${events - 1}`;
     $("#failure").hidden = !replay.failures.length;
     $("#failure").textContent = replay.failures.includes(stop.position) && nextFailure() > stop.position ? "Next failure" : "First failure";
     $("#ticks").replaceChildren(...replay.failures.map(at => make("rect", { x: `${(at - 1) / (events - 1) * 100}%`, width: 2, height: 5, class: "b" })));

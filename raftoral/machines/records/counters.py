@@ -45,6 +45,12 @@ class Cause(NamedTuple):
     version: int
     step: str
     detail: str
+    in_doubt: bool = False
+    """Whether a held step is in doubt. This is not stored; `attention` reads it from the runs."""
+
+    def key(self) -> bytes:
+        """Return the stored form."""
+        return pack_record([self.kind, self.workflow, self.version, self.step, self.detail])
 
 
 def add(txn: Transaction, run: Run, delta: int) -> None:
@@ -76,7 +82,7 @@ def _cause_of_status(reader: Reader, run: Run) -> Cause:
 
 def _add_cause(txn: Transaction, run: Run, why: Cause, suffix: bytes = b"") -> None:
     """Count a run under its cause, and index it in both directions: cause by run, and runs by cause and time."""
-    cause = pack_record([*why])
+    cause = why.key()
     since = run.ended_at or group_time.now(txn)
     entry = cause + keyspace.u64(since)
     txn.put(_CAUSE_OF_RUN + run.id.encode() + suffix, entry)
@@ -135,7 +141,7 @@ def held_runs(reader: Reader) -> Counter[str]:
 
 def runs_of(reader: Reader, cause: Cause) -> Iterator[tuple[int, str]]:
     """Yield ``(since, run id)`` for each run that has this cause, oldest first."""
-    prefix = _RUNS_OF_CAUSE + pack_record([*cause])
+    prefix = _RUNS_OF_CAUSE + cause.key()
     for key, _ in reader.scan(prefix):
         rest = key[len(prefix) :]
         yield keyspace.number_of(rest[:8]), rest[8:].decode()

@@ -26,6 +26,7 @@ from raftoral.replay.history import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from raftoral.ids import RunId
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.records.runs import Run
     from raftoral.replay.history import Event
@@ -77,6 +78,13 @@ def of_run(reader: Reader, run: Run) -> Iterator[Hold]:
 def listed(reader: Reader, run: Run) -> Iterator[Hold]:
     """Like `of_run`, but only the records of steps that need a verdict now."""
     return (each for each in of_run(reader, run) if not each.is_checked)
+
+
+def first_in_doubt(reader: Reader, run_id: RunId) -> Hold | None:
+    """Return the first open step of a run that is held in doubt, or None."""
+    stored = reader.scan(keyspace.run_prefix(run_id) + _OPEN)
+    holds = (Hold(*unpack_record(data)) for _, data in stored)
+    return next((each for each in holds if each.in_doubt and not each.is_checked), None)
 
 
 def summarized(reader: Reader, run: Run) -> Run:

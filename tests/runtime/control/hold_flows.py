@@ -32,6 +32,14 @@ class Declined(Exception):
     """The declared error."""
 
 
+class HttpError(Exception):
+    """A response with an HTTP status."""
+
+    def __init__(self, status):
+        super().__init__(status)
+        self.status_code = status
+
+
 @dataclass
 class Receipt:
     """The result of some work."""
@@ -47,6 +55,8 @@ async def work(what: str) -> Receipt:
     errors = {"down": ConnectionRefusedError, "bug": KeyError, "declined": Declined}
     if fault in errors:
         raise errors[fault](fault)
+    if fault in ("denied", "gateway"):
+        raise HttpError(401 if fault == "denied" else 503)
     DONE[current_attempt().idempotency_key] = what
     if fault == "lost":
         raise ConnectionResetError(fault)

@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 
 from raftoral import Registry, activity, errors
+from raftoral.registry.notation import notation_of
 from raftoral.runtime.explanations import why
 from raftoral.values import instant_of
 from tests.runtime.virtual_node import virtual_node
@@ -62,5 +63,30 @@ def test_a_failed_run_says_until_when_it_can_be_retried():
                 await node.retry("r")
             with pytest.raises(errors.UnknownRun, match=r"after the commit.*try again"):
                 await anext(node.stream("undelivered"))
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    ("body", "days"),
+    [
+        ("parallel { branch a { await yes } branch b { sleep 2d } }", 0),
+        ("parallel { branch a { await yes timeout 30d else {} } branch b { sleep 2d } }", 30),
+        ("race as _r { branch a { await yes } branch b { sleep 1d sleep 9d } after 3d {} }", 3),
+    ],
+)
+def test_a_wait_has_only_the_timer_that_ends_it(body, days):
+    """In `show` and in `attention`."""
+    source = f"workflow w version 1 () {{ signal yes() {body} }}"
+
+    async def main():
+        async with virtual_node(Registry()) as node:
+            await node.deploy(source)
+            await node.start_run("w", {}, id="r")
+            await asyncio.sleep(1)
+            now, (cause,) = node.clock.wall(), (await node.attention()).causes
+            assert round((cause.due and cause.due - now) / DAY) == days
+            text = why(await node.show("r"), now, notation_of("rwf", source, "w", 1)).then
+            assert (f"times out in {days - 1} d 23 h" in text) if days else "time" not in text
 
     run(main())

@@ -205,13 +205,19 @@ async def stored_holds(player, listed):
     found = {each.id for each in await node.list(where="held == true", limit=1000)}
     if found != {each.id for each in listed if each.holds or each.held}:
         yield "agreement/the filter of held runs differs from list", found
-    counts = Counter()
-    for cause in (await node.attention()).causes:
+    counts, causes = Counter(), (await node.attention()).causes
+    for cause in causes:
         counts[cause.kind] += cause.runs * (cause.kind in ("held", "in_doubt"))
     if counts != Counter(
         "in_doubt" if each.holds[0].ended else "held" for each in listed if each.holds
     ):
         yield "agreement/attention miscounts the held runs", counts
+    doubted = {each.id for each in listed if any(h.in_doubt and not h.ended for h in each.holds)}
+    for cause in causes:
+        if cause.kind == "held" and any(
+            (run in doubted) != cause.in_doubt for run in cause.examples
+        ):
+            yield "agreement/attention mixes steps in doubt with others", cause
 
 
 LAWS = (
