@@ -50,6 +50,11 @@ def compiled(line):
         ("log parts?[0]", "first(parts ?? [])"),
         ("try { compute fetch() } catch as e { log encode_json(e) }", "`.name` and `.message`"),
         (POLL, "end the branch with `fail`"),
+        ('schedule "0 0 * * *"', "raftoral schedules put"),
+        ('activity put(n: int)\nrecord Event { "detail-type": string }', "`json`"),
+        ('log "${DB_NAME}"', "$\\{"),
+        ('log format(self.started, "%Y-%m-%d")', "text(t)[:10]"),
+        ("fail ConnectionRefusedError()", "`error ConnectionRefusedError`"),
         ("log url_decode(s)", "not defined"),
         ('log ends_with(s, "a")', "not defined"),
         ("log ltrim(s)", "not defined"),
@@ -75,6 +80,37 @@ def test_a_fix_keeps_the_meaning(line, fixed):
     """Precedence and steps survive."""
     program = compiled(line)
     assert fixed in apply_fixes(program.source.text, program.diagnostics[0].fixes[:1])[0]
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("expect failure != none", "write `expect (failure is not none)`"),
+        ("expect failure is none", "write `expect (failure is none)`"),
+        ('at 1h callback verdict["ann"] returns 1', "cannot choose the branch"),
+        ('at 1h resolve "pay" done', "returns VALUE"),
+        ('at 1h resolve "pay" fails Timeout()', "the error of the step's last attempt"),
+    ],
+)
+def test_advice_in_a_test_block(line, advice):
+    """It is the only error."""
+    text = f'workflow w version 1 () {{}}\ntest "t" for w {{\n  {line}\n}}'
+    program = compile_source(Source("w.rwf", text))
+    assert len(program.diagnostics) == 1
+    assert advice in render_all(program.diagnostics, program.source)
+
+
+@pytest.mark.parametrize(
+    ("declared", "advice"), [("idempotent", "`best_effort retry 20"), ("", "has one attempt")]
+)
+def test_the_advice_for_a_race_names_its_cost(declared, advice):
+    """Only a step that is safe to repeat is offered a `retry`."""
+    text = (
+        f"activity mail() timeout 1s {declared}\n"
+        "workflow w version 1 edition 2 () { race { branch a { compute mail() } after 1h {} } }"
+    )
+    program = compile_source(Source("w.rwf", text))
+    assert advice in render_all(program.diagnostics, program.source)
 
 
 def test_a_bad_key_is_named():

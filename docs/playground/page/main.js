@@ -86,6 +86,8 @@ function onEdit() {
   revision++;
   $("examples").value = "";
   views.showAlert("");
+  // Until Python has loaded, the last result would stand beside other code for many seconds.
+  if (python.progress !== null) for (const id of ["problems", "verdict"]) $(id).replaceChildren();
   clearTimeout(editTimer);
   editTimer = setTimeout(() => {
     saveInAddress();

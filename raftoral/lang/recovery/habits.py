@@ -180,6 +180,37 @@ SYNTAX: Final = (
         "a parameter starts with a lowercase letter",
         r"only a field of a record or an error may be named `\1`",
     ),
+    Habit(
+        r"\bexpect +(failure +(?:is|[=!]=) .*?) *(?=\}?$)",
+        "`expect failure` takes the name of an error; a comparison with `failure` needs parentheses",
+        lambda test: "expect ({})".format(
+            test.replace("!= none", "is not none").replace("== none", "is none")
+        ),
+        safe=True,
+    ),
+    Habit(
+        r'^(?:schedule|cron)\b *[:=(]? *".*|^workflow .*\b(?:schedule|cron) +".*',
+        "a schedule is not part of a file",
+        help='create it with `raftoral schedules put NAME WORKFLOW --when "0 0 * * *"`',
+        safe=True,
+    ),
+    Habit(
+        r'^(?:(?:record|error) +\w+ *\{.*?)?"_+" *: *(?:string|int|bool|decimal|json|list|map|[A-Z]\w*)\b[^,(]*$',
+        "the name of a field cannot be quoted",
+        help='declare the value as `json`, and read such a field as `value["detail-type"]`',
+    ),
+    Habit(
+        r"\bat .* callback [\w.]+\[.*",
+        "a test cannot choose the branch of a callback",
+        help="`callback NAME returns ...` completes the latest open one with that name; repeat it for the others",
+        safe=True,
+    ),
+    Habit(
+        r'\bat \S+ +resolve (?!"_*" +(?:again *\}?$|fails *\}?$|returns .)).*',
+        'a verdict is `resolve "PATH" again`, `resolve "PATH" returns VALUE` or `resolve "PATH" fails`',
+        help="`fails` raises the error of the step's last attempt",
+        safe=True,
+    ),
     # Maps
     Habit(
         _S + r"(?:del|delete) +(\w+)\[(.+)\]" + _E,

@@ -51,6 +51,8 @@ def improve_diagnostics(
     while pending:
         diagnostic = pending.pop(0)
         best, resolved = tester.best(diagnostic, masked)
+        if diagnostic.code in _UNKNOWN and source.text.endswith("${", 0, diagnostic.span.start):
+            best = copy_with(best, help=(*best.help, "for a literal `${...}`, write `$\\{...\\}`"))
         # One declaration fixes all uses of an undefined name, but each `self` needs its own fix.
         is_undeclared = source.text[diagnostic.span.start : diagnostic.span.end] != "self"
         same = [
