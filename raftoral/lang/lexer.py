@@ -18,6 +18,7 @@ from raftoral.lang.words import (
     CONSTANTS,
     CONTEXTUAL_EFFECTS,
     CONTEXTUAL_TESTING,
+    CONTEXTUAL_VERDICTS,
     CONTROL,
     DEFINITIONS,
     EFFECTS,
@@ -72,6 +73,7 @@ class RwfLexer(RegexLexer):
                     t.Keyword.Namespace, t.Whitespace, t.Name, t.Whitespace, t.Keyword.Namespace
                 ),
             ),
+            (CONTEXTUAL_VERDICTS, t.Keyword.Namespace),
             (CAPITALIZED_FIELD, t.Name.Variable),
             (_words(EFFECTS), t.Keyword.Reserved),
             (_words(CONTROL), t.Keyword),

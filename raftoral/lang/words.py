@@ -22,6 +22,9 @@ CONTEXTUAL_EFFECTS: Final = (
 CONTEXTUAL_TESTING: Final = r"\b(mock)([ \t]+)([\w.]+)([ \t]+)(real)\b"
 """Matches the line in which `real` is a keyword."""
 
+CONTEXTUAL_VERDICTS: Final = r'\b(?:resolve(?=[ \t]+")|(?<=" )again\b)'
+"""Matches `resolve` and `again` in a test's verdict."""
+
 CAPITALIZED_FIELD: Final = r"(?<!const )(?<!\[)\b[A-Z]\w*(?=:)"
 """Matches a capitalized name that is a field or a key, and no type."""
 

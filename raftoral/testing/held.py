@@ -4,15 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.owner.hold_causes import hold_cause
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import AttemptOutcome
 
 if TYPE_CHECKING:
     from raftoral.replay.waits import ComputeWait
+    from raftoral.testing.world import World
 
 
-def explain_hold(wait: ComputeWait) -> str:
-    """Say why a step is held, and which declaration would let the code continue."""
+def explain_hold_in(world: World, run_id: str, wait: ComputeWait) -> str:
+    """Return `explain_hold` of a step in a world."""
+    return explain_hold(wait, next(h.since for h in world.holds(run_id) if h.path == wait.path))
+
+
+def explain_hold(wait: ComputeWait, held_at: int) -> str:
+    """Say why a step was held at that time, and which declaration would let the code continue."""
     error, attempts = as_error(wait.failure), wait.attempt - 1
     if wait.outcome is AttemptOutcome.UNKNOWN:
         advice = "Its work may be done, so `raises` does not apply; only a `best_effort` step raises such an error"
@@ -20,5 +27,5 @@ def explain_hold(wait: ComputeWait) -> str:
         advice = f"For the workflow to see the error, declare {error.name} in `raises`, or make the step `best_effort`"
     return (
         f"step `{wait.path}` is held after {attempts:,} attempt{'s' * (attempts != 1)}: {error}. "
-        f"On a node it would wait for `raftoral resolve`. {advice}"
+        f"On a node it would wait for `raftoral resolve`, because {hold_cause(wait, held_at)}. {advice}"
     )

@@ -481,6 +481,8 @@ class Maker:
         event = self.one(
             [
                 ast.Happen(HERE, self.one(["crash", "cancel"])),
+                ast.Resolve(HERE, "a/b", self.one(["again", "fails"])),
+                ast.Resolve(HERE, "a", "returns", answer.value),
                 ast.SendSignal(HERE, bool(self.choose(2)), self.name(), self.args(), child),
                 ast.CompleteCallback(HERE, self.name(), answer, child),
             ]
@@ -807,6 +809,7 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ast.CompleteCallback: lambda n: f"callback {_to(n)}{n.name.text} {write(n.answer)}",
     ast.ChildSelector: lambda n: f"{write(n.workflow)}{_args(n.args)}",
     ast.Happen: lambda n: n.what,
+    ast.Resolve: lambda n: f'resolve "{n.path}" {n.word} {write(n.value) if n.value else ""}',
     ast.At: lambda n: f"at {_group(n.when)} {write(n.event)}",
     ast.Expect: lambda n: f"expect {write(n.value)}",
     ast.ExpectFailure: lambda n: f"expect failure {n.name.text}",
