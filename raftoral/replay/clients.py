@@ -254,7 +254,7 @@ def _sqlite_conflict(error: Any) -> str:
 
 def _redis_refusal(error: Any) -> str:
     """Classify a reply with which Redis refuses a command for now. A pipeline has executed its other commands."""
-    is_refusal = str(error).startswith("BUSY ") or any(
+    is_refusal = str(error).startswith(("BUSY ", "CLUSTERDOWN ", "TRYAGAIN ")) or any(
         kind.__name__ in ("ClusterDownError", "ReadOnlyError", "TryAgainError")
         for kind in type(error).__mro__
     )
