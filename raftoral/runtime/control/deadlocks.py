@@ -2,7 +2,8 @@
 
 The runs that have taken its place may be waiting for it: for its result, its lock or its ``per_key`` slot. If two
 checks in a row find that all of them only wait for other runs, one waiting run gets a place beyond the limit. That
-place counts like any other, so the next run waits for it. A check reads other runs only while a run waits for its turn.
+place counts like any other, so the next run waits for it. They may also wait for a run that they have passed while that
+waited for the held run's key. A check reads other runs only while a run waits for one of these reasons.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _Limit = tuple["GroupId", str, str]
 """A group, ``queue`` or ``schedule``, and the name of that."""
 
 _Waits = dict[str, set[tuple[int, str]]]
-"""The runs that a check has visited, each with the generation and the path of its steps that wait for other runs."""
+"""The runs that a check has visited, each with the generations and paths of its waiting steps, or with its queue."""
 
 
 class Deadlocks:
@@ -71,8 +72,9 @@ class Deadlocks:
         limits: list[_Limit] = []
         for group in sorted(self._led):
             state = self._routing.state(group)
-            names = queues.waiting_sessions(state, queued_runs.AFTER_HOLD)
-            limits += [(group, "queue", name) for name in names]
+            names = {*queues.waiting_sessions(state, queued_runs.AFTER_HOLD)}
+            names |= {each.name for each in queues.queues(state) if each.has_bypassed}
+            limits += [(group, "queue", name) for name in sorted(names)]
             limits += [
                 (group, "schedule", name) for name in scheduled_runs.with_waiting_runs(state)
             ]
@@ -105,7 +107,10 @@ class Deadlocks:
         state = self._routing.state(group)
         if waits != earlier or occupants.read(state, kind, name).runs != found.runs:
             return
-        if forcing := _forcing_commands(state, kind, name):
+        forcing = _forcing_commands(state, kind, name)
+        if not (forcing or found.has_held_key) and {(0, f"queue {name}")} in waits.values():
+            forcing = _forcing_next(state, name)
+        if forcing:
             run_id = next((each for each in forcing if each in waits), next(iter(forcing)))
             await self._routing.propose(group, forcing[run_id].encode())
             log.warning(
@@ -130,6 +135,7 @@ class Deadlocks:
         if view.turn == "schedule":
             return await self._is_limit_blocked("schedule", view.parent, waits)
         if view.queue:
+            waits[view.id] = {(0, f"queue {view.queue}")}
             return await self._is_limit_blocked("queue", view.queue, waits)
         if view.status != runs.RUNNING or view.held:
             return bool(view.held)
@@ -182,3 +188,12 @@ def _forcing_commands(state: Reader, kind: str, name: str) -> dict[str, Command]
     names = queues.waiting_sessions(state, queued_runs.AFTER_HOLD).get(name, [])
     sessions = filter(None, (queues.session(state, each) for each in names))
     return {each.run_id: ForcePermit(each.name) for each in sessions}
+
+
+def _forcing_next(state: Reader, name: str) -> dict[str, Command]:
+    """Return the command that admits the next run of a queue in which runs may have passed others."""
+    queue = queues.find(state, name)
+    if queue is None or not queue.has_bypassed:
+        return {}
+    session = queues.session(state, queues.next_session(state, queue))
+    return {session.run_id: ForcePermit(session.name)} if session and session.run_id else {}

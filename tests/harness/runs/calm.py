@@ -35,7 +35,7 @@ async def calm(player):
     while now() - changed_at < QUIET_S * 1000 and now() - record.calm_at < CALM_MAX_S * 1000:
         await asyncio.sleep(delay)
         if fired is not None and (schedule := await player.node.schedule("s")).fired > fired:
-            record.schedule, fired = schedule, None
+            record.schedule, record.dropped_at, fired = schedule, now(), None
             await player.node.drop_schedule("s", revision=schedule.revision)
             continue
         listed = [view.id for view in await player.views() if not view.ended]
@@ -68,7 +68,7 @@ async def _help(player, view, tried):
     cause = parked_for(player.record, view)
     if cause == "old code":
         return  # The restart that follows each amendment must have freed it.
-    if (view.status == "paused" and not view.queue) or cause == "lost owners":
+    if (view.status == "paused" and not (view.queue or view.turn)) or cause == "lost owners":
         await actions.control(player, {"do": "resume"}, view.id)
     elif cause and (state := (view.id, view.generation, view.events)) not in tried:
         tried.add(state)

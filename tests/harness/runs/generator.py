@@ -18,6 +18,7 @@ from tests.harness.runs.holds import with_holds
 from tests.harness.runs.loops import looping_story
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
+from tests.harness.runs.turns import story_with_turns
 
 LEAVES = (
     *("work", "book", "nap", "until", "value", "long", "log", "cell", "fail", "bug"),
@@ -129,6 +130,8 @@ WITH_LOOPS = 9_000_000_000
 """From this seed on, and below `WITH_BUGS`, every story is one of `tests.harness.runs.loops`."""
 WITH_BUGS = WITH_LOOPS + 1_000_000
 """From this seed on, every second story is in edition 2, and stories may have `tests.harness.runs.bugs`."""
+WITH_TURNS = WITH_BUGS + 1_000_000
+"""From this seed on, every fourth of the other stories is one of `tests.harness.runs.turns`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -140,6 +143,8 @@ def generate(seed, without=()):
         return looping_story(Random(f"loops {seed}"))
     if seed >= WITH_BUGS and seed % 5 == 0:
         return twin_story(Random(f"twins {seed}"))
+    if seed >= WITH_TURNS and seed % 4 == 3:
+        return story_with_turns(Random(f"turns {seed}"))
     story = _Generator(Random(f"story {seed}"), {*without}).story()
     _add_expiring_child(story, Random(f"expiry {seed}"))
     _add_failing_sagas(story, Random(f"sagas {seed}"))

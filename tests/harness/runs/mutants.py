@@ -63,6 +63,7 @@ from tests.harness.runs.generator import (
     WITH_BUGS,
     WITH_HAZARDS,
     WITH_LOOPS,
+    WITH_TURNS,
 )
 from tests.harness.sim.mutants import Mutant
 from tests.harness.sim.stack.mutants import OWNER_MUTANTS
@@ -395,6 +396,7 @@ MUTANTS = (
             Mutant("clean up after a bug", bugs, "bug_in_flight", _returning((None, False))), first=WITH_BUGS),
     Planted("resources/a run parks after its clean-up",
             Mutant("repeat no cancellation", RunOwner, "_repeated_cancel", _returning(None)), first=WITH_BUGS),
+    *(Planted(law, mutant, needs, WITH_TURNS) for law, needs, mutant in hold_bugs.TURN_BUGS),
     Planted("accounting/a move drops a step",
             Mutant("move a busy loop", idle_loops, "_why_busy", _returning("")), first=WITH_LOOPS),
     Planted("limits/a move changes the end of a timer",

@@ -112,6 +112,7 @@ class Record:
     """The stream of each run that has ended, if the story emits."""
     schedule: ScheduleView | None = None
     """The schedule, just before it was dropped."""
+    dropped_at: int = NEVER
     in_order: bool = True
     """Whether calls that overlap reach the log in the order of their starts, as they do through a single node."""
     is_editable: bool = False

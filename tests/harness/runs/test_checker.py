@@ -21,6 +21,7 @@ from tests.harness.runs.generator import (
     WITH_BUGS,
     WITH_HAZARDS,
     WITH_LOOPS,
+    WITH_TURNS,
 )
 from tests.harness.runs.mutants import MUTANTS
 from tests.harness.runs.places import PLACES
@@ -35,6 +36,7 @@ SEEDS = [
     *range(ONLY_HOLDS, ONLY_HOLDS + 70),
     *range(WITH_LOOPS, WITH_LOOPS + 12),
     *range(WITH_BUGS, WITH_BUGS + 20),
+    *range(WITH_TURNS + 3, WITH_TURNS + 80, 4),
 ]
 MORE_SEEDS = [
     seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 70 + n)

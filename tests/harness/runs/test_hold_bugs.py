@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.harness.runs.hold_bugs import BUGS
+from tests.harness.runs.hold_bugs import BUGS, TURN_BUGS
 from tests.harness.runs.player import play
 from tests.harness.sim.mutants import planted
 
@@ -15,6 +15,13 @@ def story(script, *actions, kind="work", **options):
     return {"edition": 2, "runs": runs, "actions": [{"gap": 1, **each} for each in actions]}
 
 
+def queued(limits, *parts):
+    """Return a story of one run for each part, in a queue with these limits."""
+    runs = [{"generations": [["generation", "g", {}, part]], "queue": "k"} for part in parts]
+    return {"edition": 2, "run_queue": limits, "runs": runs, "actions": [{"do": "look", "gap": 8}]}
+
+
+HELD_STEP = ["work", "work1", {"script": ["bug"], "takes": 2}]
 SLOW_STEPS = [["work", f"work{n}", {"takes": 2}] for n in (1, 2, 3)]
 STORIES = {
     "ignore retry": story("bug", tries=2),
@@ -49,11 +56,29 @@ STORIES = {
         "actions": [{"gap": 1, "do": "fork"}],
     },
     "mark no run": story("bug", {"do": "look"}),
+    "continue a child without its parent's permit": queued(
+        {"concurrency": 1}, *[["call", "call2", {}, HELD_STEP]] * 2
+    ),
+    "continue a run beside its schedule's": story(
+        "bug",
+        {"do": "look", "gap": 9},
+        *[{"do": "resolve", "again": True, "held": True, "gap": 0}] * 4,
+        {"do": "look"},
+        takes=2,
+    )
+    | {"schedule": {}},
+    "give up the key's slot": queued({"concurrency": 1, "per_key": 1}, HELD_STEP, HELD_STEP),
+    "end no deadlock": queued(
+        {"concurrency": 1},
+        HELD_STEP,
+        ["try", "try3", {}, ["ask", "ask2", {"verbs": ["result"], "target": "r0"}]],
+    ),
 }
 
 
 @pytest.mark.parametrize(
-    ("law", "mutant"), [pytest.param(law, mutant, id=mutant.name) for law, _, mutant in BUGS]
+    ("law", "mutant"),
+    [pytest.param(law, mutant, id=mutant.name) for law, _, mutant in BUGS + TURN_BUGS],
 )
 def test_a_story_breaks_its_law_only_with_the_bug(law, mutant):
     """Without the bug, it keeps all laws."""

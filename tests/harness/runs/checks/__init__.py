@@ -30,6 +30,7 @@ from tests.harness.runs.checks import (
     retries,
     streams,
     traces,
+    turns,
     work,
 )
 from tests.harness.runs.tally import law_name
@@ -72,6 +73,7 @@ def check_record(player):
         outcomes,
         resources,
         limits,
+        turns,
         agreement,
         labels,
         moves,

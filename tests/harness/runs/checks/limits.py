@@ -235,7 +235,7 @@ def queues_limit_steps(record):
 
 
 def _was_queued(request):
-    return not request.before or request.before.queue
+    return not request.before or request.before.queue or request.before.turn
 
 
 def _starts(record, run):

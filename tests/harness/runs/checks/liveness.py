@@ -49,6 +49,8 @@ def runs_end(record):
         state = f"{view.status} at {waits}"
         if view.queue:
             state = "in its queue"
+        elif view.turn:
+            state = "before its turn"
         elif view.status == "parked":
             state = "parked" + " after cancel" * bool(record.accepted(view.id, "cancel"))
         yield f"liveness/a run stays {state}", f"{view.id} {view.reason} {view.standing}"
