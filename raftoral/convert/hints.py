@@ -62,10 +62,7 @@ class Hints:
 
     def _result_type(self, function: Callable[..., Any]) -> Any:
         """Return the type that an activity's result is read as: its return annotation."""
-        kind = self.of(function).get("return", Any)
-        if typing.get_origin(kind) in (Awaitable, Coroutine):
-            return typing.get_args(kind)[-1]
-        return type(None) if kind is None else kind
+        return awaited_type(self.of(function).get("return", Any))
 
     def flow_result(self, function: Callable[..., Any] | None) -> Any:
         """Return the result type of a workflow function: the ``R`` in ``Flow[R]``."""
@@ -82,6 +79,13 @@ class Hints:
     def _mentions_float(self, kind: Any) -> bool:
         """Return whether ``kind`` contains `float` at any depth, which allows floats to be stored for it."""
         return any(part is float for part in parts_of(kind, self.of))
+
+
+def awaited_type(kind: Any) -> Any:
+    """Return the type of the result of a function with this return annotation, once it is awaited."""
+    if typing.get_origin(kind) in (Awaitable, Coroutine):
+        return typing.get_args(kind)[-1]
+    return type(None) if kind is None else kind
 
 
 def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[Any]:

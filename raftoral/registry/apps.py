@@ -75,13 +75,13 @@ def load_workflows(spec: str) -> list[Workflow[Any, Any]]:
 def load_code(spec: str) -> tuple[ModuleType, Registry]:
     """Return a target's module and registry, like `load_app`. Here ``NAME`` may also be a single workflow."""
     from raftoral.registry.app import Registry
-    from raftoral.replay.effects import Workflow
+    from raftoral.replay.effects.tasks import workflow_in
 
     module, value = _resolve_spec(spec, "")
     if isinstance(value, Registry):
         return module, value
-    if isinstance(value, Workflow):
-        return module, Registry(workflows=[value])
+    if (workflow := workflow_in(value)) is not None:
+        return module, Registry(workflows=[workflow])
     target, name = split_target(spec)
     raise UsageError(
         f"{name!r} in {target} is a {type(value).__name__}; it must be a workflow or a "

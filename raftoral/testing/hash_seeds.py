@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 
 from raftoral.errors import UsageError
 from raftoral.replay.effects import Workflow
+from raftoral.replay.effects.tasks import workflow_in
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing.mocks import Takes
 from raftoral.testing.replay_process import DIVERGED, SCRIPT, CodeLocation, is_loading
@@ -121,7 +122,11 @@ def locate_workflow(workflow: Testable[Any]) -> CodeLocation:
     function = inspect.unwrap(workflow.function)
     module = sys.modules.get(function.__module__)
     file = inspect.getsourcefile(function)
-    if module is None or file is None or workflow.declared not in vars(module).values():
+    if (
+        module is None
+        or file is None
+        or workflow.declared not in map(workflow_in, vars(module).values())
+    ):
         raise UsageError(
             f"another process cannot find the workflow {workflow.name}: define it at module level, "
             f"not inside {function.__qualname__.rpartition('.')[0] or 'an interactive session'}"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral.replay.divergence import render
-from raftoral.replay.effects import Workflow
+from raftoral.replay.effects.tasks import workflow_in
 from raftoral.testing.histories import find_divergence, generation_of, load
 
 if TYPE_CHECKING:
@@ -91,12 +91,8 @@ def _load_code(where: CodeLocation) -> Code:
         )
     except ModuleNotFoundError:
         module = load_file(Path(where.file))
-    for value in vars(module).values():
-        if (
-            isinstance(value, Workflow)
-            and value.name == where.name
-            and where.version in value.versions
-        ):
+    for value in filter(None, map(workflow_in, vars(module).values())):
+        if value.name == where.name and where.version in value.versions:
             return value.declared
     raise UsageError(
         f"importing {where.file} defines no workflow {where.name} version {where.version}; "

@@ -1,0 +1,24 @@
+"""The function that stands for a task in hashes: the activity's parameters and types, without its body."""
+
+from __future__ import annotations
+
+import ast
+from copy import copy
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftoral.lint.modules import Function
+
+
+def task_function(activity: Function, source: str) -> Function:
+    """Return the function in ``source``, as if it stood in the activity's place with its annotations."""
+    node = ast.parse(source).body[0]
+    assert isinstance(node, ast.FunctionDef)
+    declared = {
+        each.arg: each for each in ast.walk(activity.node.args) if isinstance(each, ast.arg)
+    }
+    node.args.args = [copy(declared.get(each.arg, each)) for each in node.args.args]
+    node.returns = activity.node.returns
+    names = dict.fromkeys(each.arg for each in node.args.args)
+    return replace(activity, node=node, names={**names}, is_generator=True)
