@@ -157,21 +157,22 @@ def resolve(
 
 @app.command()
 def resume(
-    where: Where = 'status == "parked"',
+    where: Where = 'status in ["parked", "paused"]',
     yes: Yes = False,
     dry_run: DryRun = False,
     node: Url = DEFAULT_URL,
 ) -> None:
-    """Resume the runs that are parked before a timer or a message.
+    """Resume the runs that have stopped before a timer or a message.
 
-    These runs have an overdue timer after a restore, or a message whose target needs a migration. First repeat the
-    lost requests, or migrate the targets. Runs that are parked for other reasons are left out.
+    These runs have an overdue timer or start after a restore, or a message whose target needs a migration. First
+    repeat the lost requests, or migrate the targets. Runs that are parked for other reasons are left out.
     """
     from raftoral.errors import Forbidden
 
-    codes = "restored_timer", "target_version"
+    codes = "restored_timer", "restored_start", "target_version"
 
     def select(_http: Client, runs: list[RunView]) -> list[RunView]:
+        runs = [run for run in runs if run.status == "parked" or run.park_code]
         if any(run.hidden and not run.park_code for run in runs):
             raise Forbidden(
                 "a node before release 0.8 needs the scope values to say why a run is parked"
@@ -207,7 +208,7 @@ def resume(
     _apply_to_matching(
         "resume",
         where,
-        ("parked",),
+        ("parked", "paused"),
         yes,
         dry_run,
         node,

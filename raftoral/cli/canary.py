@@ -16,6 +16,7 @@ from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, refuse
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from raftoral import Client
     from raftoral.runtime.canary_views import ComparisonView, VersionRuns
 
 # The exit code for each verdict of a comparison; any other verdict exits with 0.
@@ -85,8 +86,8 @@ def compare(
     """Compare a version's runs with the previous version's.
 
     Runs are counted if they started on a version, or moved to it, after the share was set.
-    Held and parked runs count as failed, and other live runs as not failed. Exit code 0: within the failure limit,
-    or no limit is set; 1: above the limit; 5: too few runs to judge.
+    Held, parked and overdue runs count as failed, and other live runs as not failed. Exit code 0: within the
+    failure limit, or no limit is set; 1: above the limit; 5: too few runs to judge.
     """
     from raftoral.cli import render
     from raftoral.runtime.canary_views import pinned_callers, verdict_line
@@ -94,7 +95,7 @@ def compare(
     name, version = parse_name_and_version(name) if "@" in name else (name, None)
     with client(node) as http:
         view = http.compare_versions(name, version, max_failed=max_failed, min_runs=min_runs)
-        callers = [*pinned_callers(http.definitions(), name)]
+        callers = [*pinned_callers(http.definitions(), name), *delayed_on_retired(http, name)]
     if as_json:
         render.json(view)
     else:
@@ -104,6 +105,22 @@ def compare(
         for line in (*_failure_lines(view), *callers, verdict_line(view)):
             render.line(line)
     raise typer.Exit(EXIT_CODES.get(view.verdict, 0))
+
+
+def delayed_on_retired(http: Client, name: str = "") -> list[str]:
+    """Return a warning for each retired version of a workflow, or of any, on which delayed runs will start."""
+    from raftoral.errors import RaftoralError
+    from raftoral.runtime.explanations import cause_line, plural
+
+    try:
+        causes = http.attention().causes
+    except RaftoralError:  # The commands that add these warnings also work without them.
+        return []
+    return [
+        f"warning: {plural(each.runs, 'run')}: {cause_line(each)}"
+        for each in causes
+        if each.kind == "delayed" and name in ("", each.workflow)
+    ]
 
 
 def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftoral.cli import nodes
+from raftoral.cli.canary import delayed_on_retired
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, after_change, client, fail
 
 if TYPE_CHECKING:
@@ -66,10 +67,14 @@ def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     try:
         with client(node) as http:
             view = http.status()
+            is_up = all(each.severity != "error" for each in view.warnings)
+            delayed = delayed_on_retired(http) if is_up and not as_json else []
     except Unavailable as error:
         fail(str(error))
     from raftoral.cli import render
 
+    for line in delayed:
+        render.line(line)
     if as_json:
         render.json(view.warnings)
     elif engines := Counter(each.storage for each in view.nodes if each.storage):

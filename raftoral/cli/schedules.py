@@ -22,7 +22,7 @@ from raftoral.cli.options import (
     refuse,
     report_success,
 )
-from raftoral.cli.start_options import Labels, read_labels
+from raftoral.cli.start_options import CancelAfter, Labels, read_labels
 from raftoral.labels import encode_labels
 
 if TYPE_CHECKING:
@@ -130,6 +130,7 @@ def put(
         ),
     ] = None,
     label: Labels = None,
+    cancel_after: CancelAfter = None,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
@@ -157,6 +158,7 @@ def put(
             end=parse_optional_time(end, "--end", http),
             catch_up=catch_up,
             labels=read_labels(label),
+            cancel_after=cancel_after,
         )
     if view.warning:
         print(f"warning: {view.warning}", file=sys.stderr)
@@ -195,6 +197,8 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
             lines.append((label, _format_timestamp(at)))
     if spec.catch_up_ms:
         lines.append(("catch up", format_span(span_of(spec.catch_up_ms))))
+    if spec.cancel_after_ms:
+        lines.append(("time limit", format_span(span_of(spec.cancel_after_ms))))
     if spec.labels:
         lines.append(("labels", encode_labels(spec.labels)))
     if view.current:

@@ -34,6 +34,14 @@ Labels = Annotated[
     list[str] | None,
     typer.Option("--label", metavar="NAME=VALUE", help="A label that filters find (repeatable)."),
 ]
+CancelAfter = Annotated[
+    str | None,
+    typer.Option(
+        "--cancel-after",
+        metavar="DURATION",
+        help="Cancel a run that has not ended this long after its start, such as 1h.",
+    ),
+]
 
 
 def read_labels(options: list[str] | None) -> dict[str, str]:

@@ -104,6 +104,11 @@ class OutboxGrew:
 
 
 @dataclass(frozen=True, slots=True)
+class AlarmSet:
+    """The group has an alarm, which its leader must watch; see `raftoral.machines.runs.alarms`."""
+
+
+@dataclass(frozen=True, slots=True)
 class ScheduleChanged:
     """A schedule was created, changed, fired or deleted, so the leader must recheck when it is due."""
 
@@ -161,6 +166,7 @@ Event: TypeAlias = (
     | Forgotten
     | OutboxGrew
     | ScheduleChanged
+    | AlarmSet
     | Permitted
     | QueuesUsed
     | CallbackMarked

@@ -52,8 +52,8 @@ class Begin:
 
     ``version`` 0 means the newest. ``input`` is a packed list (positional) or map (by name). A start that is
     rejected permanently is reported to ``parent`` (`children.start_rejected`). ``then`` is what to do once the run is
-    known to have started: nothing, `CANCEL` or `TERMINATE`. ``policy``, ``restored`` and ``labels`` are as in
-    `StartRun`. ``queue``, ``key``, ``priority`` and ``limits`` are as in `history.ChildRequested`.
+    known to have started: nothing, `CANCEL` or `TERMINATE`. ``queue``, ``key``, ``priority`` and ``limits`` are as in
+    `history.ChildRequested`, and the other fields as in `StartRun`.
     """
 
     run_id: RunId
@@ -69,6 +69,8 @@ class Begin:
     priority: int = 0
     limits: str = ""
     labels: str = ""
+    cancel_after: int = 0
+    reports_waits: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,9 @@ def encode(message: Message) -> bytes:
         case Begin(run_id, parent, name, version, run_input, then, policy, restored):
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
             place = message.queue, message.key, message.priority, message.limits
+            if message.cancel_after or message.reports_waits:
+                times = message.cancel_after, message.reports_waits
+                return pack_record([*fields, restored, *place, message.labels, *times])
             if message.labels:
                 return pack_record([*fields, restored, *place, message.labels])
             if message.queue:

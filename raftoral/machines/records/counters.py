@@ -33,12 +33,14 @@ _CAUSE_OF_RUN: Final = keyspace.count_key("run/")
 _OF_HOLD: Final = b"\0"
 """Follows the id in the key of a run's second cause: a step that needs a verdict."""
 
+OVERDUE, DELAYED = "overdue", "delayed"
+
 EVENTS_SEARCHED: Final = 200
 """How many events before the end of a history are searched for the failed step."""
 
 
 class Cause(NamedTuple):
-    """Why runs are failed, parked, paused, held or in doubt (``kind``). ``detail`` is the error name or reason."""
+    """Why runs have stopped. ``kind`` is as in `CauseView`, and ``detail`` is the error name or the reason."""
 
     kind: str
     workflow: str
@@ -59,7 +61,7 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
     if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
     keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
-    if run.status in ("failed", "parked", "paused"):
+    if run.status in ("failed", "parked", "paused") or (run.overdue and run.status == "cancelled"):
         if delta > 0:
             _add_cause(txn, run, _cause_of_status(txn, run))
         else:
@@ -73,6 +75,10 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
 
 
 def _cause_of_status(reader: Reader, run: Run) -> Cause:
+    if run.status == "cancelled":
+        return Cause(OVERDUE, run.name, run.version, "", "")
+    if run.status == "paused" and run.starts_at and not run.user_paused:
+        return Cause(DELAYED, run.name, run.version, "", "")
     step, detail = "", run.reason[:200]
     if not run.live:
         detail, event = find_failure(reader, run)

@@ -25,6 +25,7 @@ from raftoral.runtime.operations.arguments import (
 )
 from raftoral.runtime.operations.base import Operation, Perform
 from raftoral.runtime.operations.runs import Reason
+from raftoral.runtime.operations.start_times import TimeLimit
 from raftoral.runtime.views import Overlap, ScheduleView
 from raftoral.values import instant_of, millis_since_epoch
 
@@ -33,7 +34,7 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     """Create or replace a schedule.
 
     Times and durations are strings; see `raftoral.Node.put_schedule`. `catch_up` is `7d` by default. Without a
-    `version` each run uses the newest one. Each run gets the `labels`.
+    `version` each run uses the newest one. Each run gets the `labels` and the time limit `cancel_after`.
     """
 
     id: NewId
@@ -47,6 +48,7 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     end: Time | None = None
     catch_up: Duration | None = None
     labels: Labels = {}
+    cancel_after: TimeLimit | None = None
 
 
 class ShowSchedule(Operation[ScheduleView], route="GET /v1/schedules/{id}", scope="read"):

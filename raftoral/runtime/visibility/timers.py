@@ -10,6 +10,7 @@ from raftoral.ids import RunId
 from raftoral.machines import group_time
 from raftoral.machines.children.children import parent_of
 from raftoral.machines.records import runs
+from raftoral.machines.runs import alarms
 from raftoral.machines.schedules import schedules
 from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, TimerWait
 from raftoral.runtime.views import DueView
@@ -38,6 +39,7 @@ class Timers:
             if run_id in self._ancestry(run):
                 times += [each.at for each in await self._of_run(group, run)]
             await asyncio.sleep(0)
+        times += [each.at for each in self._alarms() if each.id == run_id]
         return min(times, default=None)
 
     async def due_by(self, until: int) -> list[DueView]:
@@ -51,7 +53,17 @@ class Timers:
             by_due = schedules.by_due(self._routing.state(group))
             for at, schedule in takewhile(lambda each: each[0] <= until, by_due):
                 due.append(DueView(at, "schedule", schedule))
+        due += [each for each in self._alarms() if each.at <= until]
         return sorted(due, key=lambda each: (each.at, each.id, each.step))
+
+    def _alarms(self) -> Iterator[DueView]:
+        for group in self._executors:
+            state = self._routing.state(group)
+            for at, run_id in alarms.by_due(state):
+                run = runs.find(state, run_id)
+                if run is not None and at and at in (run.starts_at, run.cancels_at):
+                    kind = "start" if run.starts_at else "time limit"
+                    yield DueView(at - group_time.offset(state), kind, run_id)
 
     def _running(self) -> Iterator[tuple[GroupId, runs.Run]]:
         for group, executor in [*self._executors.items()]:

@@ -1,0 +1,57 @@
+"""Which children of a run need an operator. That suspends a time limit; see `raftoral.machines.runs.alarms`.
+
+Each child's last report is one key with the report's number, in one of two sections, so that `has_any` reads one key.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines import keyspace
+from raftoral.machines.events import AlarmSet
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader
+    from raftoral.machines.commands import ChildWaits
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+
+_SECTIONS: Final = {False: b"W/0", True: b"W/1"}
+
+
+def has_any(reader: Reader, run: Run) -> bool:
+    """Return whether a child that the run awaits needs an operator."""
+    return any(reader.scan(_key(run.id, "", waits=True)))
+
+
+def record(context: CommandContext, report: ChildWaits) -> None:
+    """Store a report, unless it is outdated."""
+    keys = {waits: _key(report.parent_id, report.path, waits=waits) for waits in _SECTIONS}
+    stored = [context.txn.get(key) for key in keys.values()]
+    if all(data is None or keyspace.number_of(data) < report.number for data in stored):
+        context.txn.delete(keys[not report.waits])
+        context.txn.put(keys[report.waits], keyspace.u64(report.number))
+        check_again(context, report.parent_id)
+
+
+def forget(context: CommandContext, run_id: RunId, path: str) -> None:
+    """Delete the report of a child that is no longer awaited; with an empty ``path``, those of all children."""
+    had_waiting = not path or context.txn.get(_key(run_id, path, waits=True)) is not None
+    for waits in _SECTIONS:
+        if path:
+            context.txn.delete(_key(run_id, path, waits=waits))
+        else:
+            keyspace.clear(context.txn, _key(run_id, "", waits=waits))
+    if had_waiting:
+        check_again(context, run_id)
+
+
+def check_again(context: CommandContext, run_id: RunId) -> None:
+    """Add an alarm that is due at once, for a change that the run's record does not show."""
+    context.txn.put(keyspace.alarm_key(0, run_id), b"")
+    context.events.append(AlarmSet())
+
+
+def _key(run_id: RunId, path: str, *, waits: bool) -> bytes:
+    return keyspace.run_prefix(run_id) + _SECTIONS[waits] + path.encode()

@@ -1,0 +1,97 @@
+"""Rings the alarms of the groups that this node leads; see `raftoral.machines.runs.alarms`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import Unavailable
+from raftoral.machines.commands import Many, RingAlarm
+from raftoral.machines.runs import alarms
+from raftoral.runtime.schedules.firing import BATCH_MAX, PAUSE_S, POLL_S
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.ids import GroupId, Millis
+    from raftoral.runtime.base.routing import Routing
+
+log = logging.getLogger("raftoral.node")
+
+SCAN_EVERY_S: Final = 0.02
+"""The shortest time between two reads of the index that find nothing due."""
+
+
+class AlarmRunner:
+    """Runs one task for each group that this node leads, while that group has alarms. Call it on the node's loop."""
+
+    def __init__(
+        self, routing: Routing, log_time: Callable[[GroupId], Millis], *, pauses_timers: bool
+    ) -> None:
+        self._routing = routing
+        self._log_time = log_time
+        self._pauses_timers = pauses_timers
+        self._led: set[GroupId] = set()
+        self._tasks: dict[GroupId, asyncio.Task[None]] = {}
+        self._changes: dict[GroupId, asyncio.Event] = {}
+
+    def on_leadership(self, group: GroupId, is_leader: bool) -> None:
+        """Start or stop ringing the alarms of a group."""
+        if is_leader:
+            self._led.add(group)
+            self.on_alarm_set(group)
+        else:
+            self._led.discard(group)
+            if group in self._tasks:
+                del self._changes[group]
+                self._tasks.pop(group).cancel()
+
+    def on_alarm_set(self, group: GroupId) -> None:
+        """Make sure that a group's alarms are watched."""
+        if group in self._led and group not in self._tasks:
+            self._changes[group] = asyncio.Event()
+            self._tasks[group] = asyncio.get_running_loop().create_task(self._run(group))
+
+    def changed(self, group: GroupId) -> None:
+        """Read a group's alarms again, if it has any: each entry may have made one due."""
+        if group in self._changes:
+            self._changes[group].set()
+
+    def close(self) -> None:
+        """Stop all tasks."""
+        for group in [*self._led]:
+            self.on_leadership(group, is_leader=False)
+
+    async def _run(self, group: GroupId) -> None:
+        changed = self._changes[group]
+        while first := next(alarms.by_due(self._routing.state(group)), None):
+            changed.clear()
+            if (left_s := (first[0] - self._log_time(group)) / 1_000) > 0:
+                await asyncio.sleep(min(left_s, SCAN_EVERY_S))
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(left_s, POLL_S) - SCAN_EVERY_S):
+                        await changed.wait()
+                continue
+            try:
+                await self._ring(group)
+            except Exception as error:
+                level = logging.DEBUG if isinstance(error, Unavailable) else logging.ERROR
+                log.log(level, "group %d: cannot ring its alarms, will retry: %s", group, error)
+                await asyncio.sleep(PAUSE_S)
+        del self._tasks[group], self._changes[group]
+
+    async def _ring(self, group: GroupId) -> None:
+        """Propose the alarms that are due. Each applies by itself, so a refused one delays no other."""
+        now, state = self._log_time(group), self._routing.state(group)
+        due = takewhile(lambda each: each[0] <= now, alarms.by_due(state))
+        run_ids = [run_id for _, run_id in islice(due, BATCH_MAX)]
+        batch = [RingAlarm(each, self._pauses_timers).encode() for each in run_ids]
+        response: Any = await self._routing.propose(group, Many(batch).encode())
+        for run_id, result in zip(run_ids, response[1], strict=True):
+            if result[:2] == ["ok", "overdue"]:
+                log.error("run %s is cancelled: %s", run_id, result[2])
+        if any(result[0] != "ok" for result in response[1]):
+            await asyncio.sleep(PAUSE_S)
