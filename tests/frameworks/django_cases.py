@@ -430,7 +430,9 @@ def test_a_run_starts_when_the_transaction_commits(project_node):
     project_node.start()
     with transaction.atomic():
         given = ["kept"]
-        kept = app.start_on_commit(contract.order, given, labels={"tenant": "acme"})
+        kept = app.start_on_commit(
+            contract.order, given, labels={"tenant": "acme"}, delay="1ms", cancel_after="1h"
+        )
         given[0] = "changed"
         with pytest.raises(InvalidInput):
             app.start_on_commit("order", [1, 2, 3, 4])
@@ -442,6 +444,7 @@ def test_a_run_starts_when_the_transaction_commits(project_node):
     assert project_node.wait(kept).result == "kept 1"
     assert [each.id for each in project_node.list()] == [kept]
     assert project_node.show(kept).labels == {"tenant": "acme"}
+    assert project_node.show(kept).cancel_after_ms == 3_600_000
 
 
 def test_starts_are_recorded_without_a_node(project_node):

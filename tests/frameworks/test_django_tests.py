@@ -111,13 +111,14 @@ FILES = {
                 node.start()
                 self.addCleanup(node.stop)
                 with transaction.atomic():
-                    start_in_transaction(count, [False], id="a", labels=dict(tenant="acme"))
+                    start_in_transaction(count, [False], id="a", labels=dict(tenant="acme"), cancel_after="1h")
                     signal_in_transaction("a", "go")
                 while not node.list(name="count"):
                     time.sleep(0.05)
                 self.assertEqual([each.id for each in node.list(name="count")], ["a"])
                 self.assertEqual(node.wait("a").result, 1)
                 self.assertEqual(node.show("a").labels, dict(tenant="acme"))
+                self.assertEqual(node.show("a").cancel_after_ms, 3_600_000)
     """,
 }
 

@@ -67,3 +67,21 @@ def test_a_restored_cluster_keeps_the_corrected_time():
         assert machine.apply(Index(1), Millis(AHEAD), command.encode(), state)[0][0] == "ok"
     reset_topology(state, Index(2), "new", "a")
     assert group_time.now(state) == RIGHT
+
+
+def test_a_delay_keeps_its_length_and_a_date_its_time():
+    """Neither run starts early."""
+    group = Group(members=1)
+    group.now = AHEAD
+    group.start("span", delay=60_000)
+    group.start("date", start_at=AHEAD + 60_000)
+    group.apply(commands.SetTimeBack(RIGHT))
+
+    def statuses_at(log_time):
+        for run_id in ("span", "date"):
+            group.apply(commands.RingAlarm(run_id, False), at=log_time)
+        return [group.run(each).status for each in ("span", "date")]
+
+    assert statuses_at(AHEAD + 59_000) == ["paused", "paused"]
+    assert statuses_at(AHEAD + 61_000) == ["running", "paused"]
+    assert statuses_at(2 * AHEAD - RIGHT + 61_000) == ["running", "running"]

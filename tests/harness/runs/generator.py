@@ -18,6 +18,7 @@ from tests.harness.runs.holds import with_holds
 from tests.harness.runs.loops import looping_story
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
+from tests.harness.runs.times import add_times
 from tests.harness.runs.turns import story_with_turns
 
 LEAVES = (
@@ -162,6 +163,8 @@ def generate(seed, without=()):
         story = with_holds(story, Random(f"holds {seed}"))
     if seed >= WITH_BUGS and seed % 5 in (1, 2):
         add_bugs(story, Random(f"bugs {seed}"))
+    if seed >= WITH_BUGS and seed % 5 in (2, 3):
+        add_times(story, Random(f"times {seed}"))
     return story
 
 

@@ -20,11 +20,12 @@ from raftoral import (
     otel,
 )
 from raftoral.machines import deduplication, keyspace, outbox, settling
-from raftoral.machines.children import children, earlier_children
+from raftoral.machines.children import children, earlier_children, waiting_children
 from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
+from raftoral.machines.records.runs import Run
 from raftoral.machines.retry import causes, deferred, finished_sagas, outcomes
-from raftoral.machines.runs import deletion, mail
+from raftoral.machines.runs import deletion, lifecycle, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
 from raftoral.owner import capacity, decisions, endings, updates
@@ -54,6 +55,7 @@ from raftoral.runtime.history import streams as stream_reading
 from raftoral.runtime.operations import cluster, runs
 from raftoral.runtime.operations.deletion import Delete
 from raftoral.runtime.operations.schedules import PauseSchedule, ShowSchedule
+from raftoral.runtime.schedules.alarms import AlarmRunner
 from tests.harness.runs import coordination_bugs, hazard_bugs, hold_bugs, regressions
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.generator import (
@@ -89,6 +91,16 @@ def _keep_causes(right):
         return found._replace(kept=sorted({*found.kept, *found.causes}))
 
     return cut
+
+
+def _end_delay(right):
+    def resume(context, run, command):
+        if run.live and run.starts_at and not run.user_paused:
+            lifecycle.end_delay(context, run)
+            return ["ok", "running"]
+        return right(context, run, command)
+
+    return resume
 
 
 def _bug(law, name, owner, attribute, make, needs=""):
@@ -593,6 +605,16 @@ MUTANTS = (
 
     _bug("accounting/an expired child is executed again", "retry: forget the earlier children",
          earlier_children, "requested_again", _returning(()), "call0 retention"),
+
+    Planted("limits/a run starts early", Mutant("delay: end it with a resume", lifecycle, "_resume", _end_delay),
+            "delay", WITH_BUGS),
+    Planted("limits/a run that waits for an operator is cancelled",
+            Mutant("time limit: ignore operators", Run, "needs_operator", lambda _: False), "limit", WITH_BUGS),
+    Planted("limits/a run that waits for an operator is cancelled",
+            Mutant("time limit: ignore children", waiting_children, "has_any", _returning(False)),
+            "limit call edition", WITH_BUGS),
+    Planted("limits/a time limit is late",
+            Mutant("time limit: watch no alarm", AlarmRunner, "on_alarm_set", _returning(None)), "limit", WITH_BUGS),
 
     DEFAULTS_AS_INPUT,
 

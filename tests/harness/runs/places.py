@@ -90,7 +90,8 @@ def in_world(story):
     story = {key: story[key] for key in kept if key in story}
     story, actions, gap = _without_bugs(story), [], 0
     for run in story["runs"]:
-        run.pop("queue", None)
+        for option in ("queue", "delay", "limit"):
+            run.pop(option, None)
     for action in story.get("actions", ()):
         gap += action.get("gap", 0)
         if action["do"] in world_stage.ACTIONS:

@@ -27,7 +27,7 @@ from raftoral.registry.definition import python_definition
 from raftoral.replay.history import decode
 from raftoral.security.keys import KeyRing, create_ring
 from tests.harness import skipped_replays
-from tests.harness.runs import actions, checks
+from tests.harness.runs import actions, checks, times
 from tests.harness.runs.archive import Archive
 from tests.harness.runs.calm import calm
 from tests.harness.runs.checks import agreement, errors, labels
@@ -53,6 +53,7 @@ def play(story, stage=None, player_class=None):
     long_after = story.get("long_after", NEVER)
     with (
         errors.logged(player.report),
+        times.recording_limits(player.record),
         skipped_replays.audited(lambda why: player.report(skipped_replays.LAW, why)) as skipped,
         patch.object(capacity, "FAILURE_EVENTS_MAX", failures),
         patch.object(capacity, "is_short", lambda length, _size: length <= long_after),
@@ -133,6 +134,8 @@ class Player:
             self.spawn(self.archive.keep_up())
         self.spawn(self.ask("follow", "r0", self._follow()))
         self.spawn(self.ask("watch", "r0", self._watch()))
+        if times.has_limits(self.story):
+            self.spawn(times.observe(self))
         if self.emits:
             self.spawn(self.ask("stream", "r0", self._read_live()))
         for action in self.story.get("actions", ()):
@@ -302,6 +305,7 @@ class Player:
     def start_run(self, number, **options):
         """Start one of the story's runs."""
         options = {"labels": labels.repeated(f"r{number}"), **options, **self.place(number)}
+        options |= times.start_options(self, number)
         return self.node.start_run(FLOW, self.input(number), id=f"r{number}", **options)
 
     def put_schedule(self):

@@ -117,6 +117,10 @@ class Record:
     """Whether calls that overlap reach the log in the order of their starts, as they do through a single node."""
     is_editable: bool = False
     """Whether version 1 has ``since``. Version 2 never has."""
+    due_at: dict[str, int] = field(default_factory=dict)
+    """The earliest start of each delayed run."""
+    observed: list[tuple[int, dict[str, RunView]]] = field(default_factory=list)
+    """The live runs at many times, if the story has a time limit."""
     calm_at: int = NEVER
     ended_at: int = NEVER
     views: dict[str, RunView] = field(default_factory=dict)

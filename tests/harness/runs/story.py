@@ -5,6 +5,7 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
 ``runs``
     The runs ``r0``, ``r1``, ... that start first. Each has ``generations``, a list of trees of the kind
     ``generation``; a run with a ``queue`` key waits in the queue ``runs``, and an ``early`` one starts first.
+    `tests.harness.runs.times` describes ``delay``, ``date`` and ``limit``.
 ``actions``
     What callers do, in order: ``do`` names the action, and ``gap`` is the delay before it in seconds. It aims
     at run number ``who`` among the runs that can take it, or among all if it is ``blind``. A ``patient`` action

@@ -29,6 +29,7 @@ from tests.harness.runs.checks import (
     restarts,
     retries,
     streams,
+    times,
     traces,
     turns,
     work,
@@ -78,6 +79,7 @@ def check_record(player):
         labels,
         moves,
         streams,
+        times,
         traces,
         errors,
     ):

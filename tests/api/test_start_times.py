@@ -1,0 +1,124 @@
+"""Tasks, delays and time limits by every path to a real node, and through a restore."""
+
+import time
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import grpc
+import httpx
+import pytest
+import sqlalchemy as sa
+
+from raftoral import BlockingNode, Client, ReceiveSignal, Registry, activity, workflow
+from raftoral.api import proto
+from raftoral.cli import bulk, main
+from raftoral.runtime.backup import rebootstrap
+from raftoral.security.keys import create_ring
+from raftoral.sqlalchemy import Transactions
+from tests.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.processes]
+
+ANYWHERE = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
+DAY_MS = 86_400_000
+
+
+@activity("square", task=True, process=True)
+def square(n: int = 3) -> int:
+    """Be a task in another process."""
+    return n * n
+
+
+@workflow("waits", version=1, since=1, edition=2)
+def waits():
+    """Wait for a signal."""
+    yield from ReceiveSignal("go")
+
+
+def test_every_path_delays_and_limits_a_task(tmp_path, monkeypatch, capsys):
+    """The cluster is encrypted, and a token with the scope `read` sees the times."""
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/app.db", poolclass=sa.NullPool)
+    sql = Transactions(engine, outbox=True)
+    sql.create_table()
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
+    with engine.begin() as connection:
+        sql.start(
+            connection, square.task, id="outbox", delay="1d", cancel_after="1h", labels={"a": "b/c"}
+        )
+    create_ring(tmp_path / "keys")
+    registry = Registry(activities=[square], databases=[sql])
+    settings = {
+        "data": tmp_path / "data",
+        "encryption": tmp_path / "keys",
+        "groups": 1,
+        "dev": True,
+    }
+    with BlockingNode(registry, **settings, **ANYWHERE) as node:
+        monkeypatch.setenv("RAFTORAL_TOKEN", token := node.create_token("all"))
+        headers = {"authorization": f"Bearer {token}"}
+        body = {"name": "square", "delay": "1d", "cancel_after": "1h"}
+        httpx.post(
+            f"{node.url}/v1/runs", json=body, headers=headers, trust_env=False
+        ).raise_for_status()
+        request = proto.message_classes("Start")[0](**body)
+        with grpc.insecure_channel(
+            node.node.grpc_address, [("grpc.enable_http_proxy", 0)]
+        ) as channel:
+            call = channel.unary_unary(f"/{proto.PACKAGE}.Raftoral/Start")
+            call(request.SerializeToString(), metadata=[*headers.items()], timeout=60)
+        with Client(node.url, token=token) as client:
+            client.start_run(square.task, id="client", start_at=tomorrow, cancel_after="1h")
+
+        def cli(command):
+            return main([*command.split(), "--node", node.url])
+
+        assert cli(f"run square --id cli --start-at {tomorrow.isoformat()} --cancel-after 1h") == 0
+        assert cli("run square --start-at 2040-01-01T09:00") != 0
+        assert "with a time zone" in capsys.readouterr().err
+        assert cli("schedules put s square --when @yearly --cancel-after 1h") == 0
+        assert cli("schedules show s") == cli("show cli") == 0
+        printed = capsys.readouterr().out
+        assert ("It starts at" in printed, printed.count("time limit")) == (True, 2)
+        assert "raftoral resume" not in printed
+        with Client(node.url, token=node.create_token("read")) as reader:
+            until(lambda: len(reader.list(status="paused")) == 5)
+            for view in reader.list():
+                assert 0 <= view.starts_at - tomorrow.timestamp() * 1000 < DAY_MS / 24
+                assert view.cancels_at - view.starts_at == DAY_MS / 24
+        assert node.show("outbox").labels == {"a": "b/c"}
+        node.advance_clock("24h30m")
+        until(lambda: [each.result for each in node.list()] == [9] * 5)
+
+
+def test_a_restore_starts_nothing_overdue_and_restarts_the_limits(tmp_path, monkeypatch):
+    """The lost cluster may have cancelled the one, and completed the other."""
+
+    def node_of(folder):
+        registry = Registry(workflows=[waits])
+        return BlockingNode(registry, data=folder, groups=1, dev=True, trust="user", **ANYWHERE)
+
+    with node_of(tmp_path / "old") as node:
+        for run, delay in (("overdue", "1h"), ("dropped", "1h"), ("future", "30d")):
+            node.start_run(waits, id=run, delay=delay)
+        node.start_run(waits, id="limited", cancel_after="4h")
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    later = time.time_ns() + 2 * 3600 * 10**9
+    monkeypatch.setattr(rebootstrap, "time", SimpleNamespace(time_ns=lambda: later))
+    monkeypatch.setattr(bulk, "NEXT_TIMER_S", 0)
+    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new")]) == 0
+    with node_of(tmp_path / "new") as node:
+        node.advance_clock("3h")
+        until(
+            lambda: (
+                {node.show(each).park_code for each in ("overdue", "dropped")} == {"restored_start"}
+            )
+        )
+        node.cancel("dropped")
+        assert main(["bulk", "resume", "--yes", "--node", node.url]) == 0
+        until(lambda: node.show("overdue").status == "running" and node.show("dropped").ended)
+        assert node.show("future").delayed
+        limited = node.show("limited")
+        assert limited.cancels_at > limited.started_at + limited.cancel_after_ms
+        node.cancel("future")
+        node.retry("future")
+        assert node.show("future").delayed
