@@ -140,6 +140,7 @@ SOME = Some()
                     "version": None,
                     "overlap": "buffer_one",
                     "labels": {},
+                    "cancel_after": None,
                     "start": NINE,
                     "end": None,
                     "catch_up": timedelta(hours=1),

@@ -65,7 +65,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
                     "start": NINE,
                     "end": None,
                     "catch_up": timedelta(hours=1),
-                    "labels": {},
+                    "labels": {}, "cancel_after": None,
                 },
             ),
             "schedule nightly fires next at 1970-01-01T00:00:09Z",

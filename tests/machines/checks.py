@@ -18,7 +18,7 @@ from raftoral.machines.starts.transitions import SECTIONS
 if TYPE_CHECKING:
     from raftoral.kv import MemoryKeyValue
 
-INDEXES = (b"a/", b"o/", b"p/", b"e/", b"l/")
+INDEXES = (keyspace.ALARMS, b"a/", b"o/", b"p/", b"e/", b"l/")
 
 
 def check_queues(state: MemoryKeyValue) -> None:
@@ -83,6 +83,7 @@ def check_indexes(state: MemoryKeyValue) -> None:
     }
     assert dues.keys() == past, "each earlier history goes some day"
     stored -= {keyspace.removable_key(due, *which) for which, due in dues.items()}
+    stored = {key for key in stored if not key.startswith(keyspace.alarm_key(0, ""))}
     assert stored == expected
     ids = {key[2:] for key, _ in state.scan(keyspace.REMOVED_IDS)}
     assert sorted(key[10:] for key, _ in state.scan(keyspace.FREE_IDS)) == sorted(ids)

@@ -31,6 +31,8 @@ EVERY: list[Command] = [
     commands.MarkRun(RunId("r-1"), 0, 1, "must_continue", True),
     commands.MarkHeld(RunId("r-1"), 1, 3, ["r-1"]),
     commands.ChildHeld(RunId("r-1"), "child", 7, 1, "r-1/0/child"),
+    commands.RingAlarm(RunId("r-1"), False),
+    commands.ChildWaits(RunId("r-1"), "child", 7, 1, True),
     commands.SuspendPermit("session"),
     commands.ForcePermit("session"),
     commands.ForceTurn("nightly", RunId("nightly@1")),

@@ -1,5 +1,6 @@
 """`SetTimeBack` in the state machines. tests/runtime/cluster/test_group_times.py has its effects on whole runs."""
 
+from raftoral.codec import pack
 from raftoral.ids import Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, group_time
@@ -73,8 +74,8 @@ def test_a_delay_keeps_its_length_and_a_date_its_time():
     """Neither run starts early."""
     group = Group(members=1)
     group.now = AHEAD
-    group.start("span", delay=60_000)
-    group.start("date", start_at=AHEAD + 60_000)
+    for run_id, time in (("span", {"delay": 60_000}), ("date", {"start_at": AHEAD + 60_000})):
+        group.apply(commands.StartRun(run_id, "w", 1, "m", pack({}), 0, **time))
     group.apply(commands.SetTimeBack(RIGHT))
 
     def statuses_at(log_time):

@@ -27,6 +27,8 @@ DATES = {
     "machines.queues.queued_runs.request_after_hold": "the queue converts it to its own log time",
     "machines.settling._on_attempt_failed": "shown; `held_steps.add` keeps a step's holds in order",
     "machines.starts.generations.store_history": "shown; `held_steps.add` keeps a step's holds in order",
+    "machines.runs.alarms.with_times": "converts it to log time",
+    "machines.runs.alarms._start": "computes the log time of a date again",
     "machines.schedules.schedules.fire": "next times are computed again",
     "machines.schedules.schedules._start_or_wait": "next times are computed again",
     "machines.schedules.schedules._is_too_late": "next times are computed again",
@@ -45,7 +47,8 @@ LOG_TIMES = {
     "runtime.control.receipts._serve_receipt": "compared only with `restored_runs.sources`",
     "machines.runs.restored_runs.add_source": "compared only with receipts",
     "runtime.group_port.now": "for the executor's alarms, and for `RunOwner.now`",
-    "runtime.wiring.__init__": "for the rates of queues",
+    "runtime.wiring.__init__": "for the rates of queues, and the alarms of runs",
+    "runtime.cluster.dev_clock._is_group_idle": "compared only with alarms",
 }
 """The functions that read the log time, each with the reason why it does no harm that this is not a date."""
 
