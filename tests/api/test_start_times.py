@@ -75,7 +75,10 @@ def test_every_path_delays_and_limits_a_task(tmp_path, monkeypatch, capsys):
         assert cli(f"run square --id cli --start-at {tomorrow.isoformat()} --cancel-after 1h") == 0
         assert cli("run square --start-at 2040-01-01T09:00") != 0
         assert "with a time zone" in capsys.readouterr().err
-        assert cli("schedules put s square --when @yearly --cancel-after 1h") == 0
+        assert (
+            cli("schedules put s square --when @yearly --start 2190-01-01T00:00Z --cancel-after 1h")
+            == 0
+        )
         assert cli("schedules show s") == cli("show cli") == 0
         printed = capsys.readouterr().out
         assert ("It starts at" in printed, printed.count("time limit")) == (True, 2)
@@ -87,7 +90,7 @@ def test_every_path_delays_and_limits_a_task(tmp_path, monkeypatch, capsys):
                 assert view.cancels_at - view.starts_at == DAY_MS / 24
         assert node.show("outbox").labels == {"a": "b/c"}
         node.advance_clock("24h30m")
-        until(lambda: [each.result for each in node.list()] == [9] * 5)
+        assert [node.wait(each.id, 60).result for each in node.list()] == [9] * 5
 
 
 def test_a_restore_starts_nothing_overdue_and_restarts_the_limits(tmp_path, monkeypatch):
