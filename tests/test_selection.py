@@ -1,49 +1,56 @@
-"""The quick set and the long set."""
+"""The three sets of tests, and the check of skips."""
 
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+from tests import selection
+
+pytestmark = pytest.mark.long
+
 TESTS = """
 import pytest
 
-def test_new(): ...
-
-@pytest.mark.long
-def test_slow(): ...
-
 @pytest.mark.sampled
-@pytest.mark.parametrize("kind", ["postgres-async", "sqlite", "memory"])
-def test_kinds(kind): ...
+@pytest.mark.in_ci(2)
+@pytest.mark.parametrize("seed", range(3))
+def test_seeds(seed): pass
 
-def test_server(mariadb): ...
+@pytest.mark.in_ci("b")
+@pytest.mark.parametrize("name", "ab")
+def test_names(name): pass
+
+def test_skipped(): pytest.skip("this clone lacks the full history")
 """
 
 
-@pytest.mark.long
-def test_the_two_targets_run_each_test_once(tmp_path):
-    """A test without a marker is quick, unless it needs a database server."""
-    file = tmp_path / "test_sample.py"
-    file.write_text(TESTS)
-    collect = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "tests.selection",
-        "--collect-only",
-        "-q",
-        file,
-    ]
-    quick, long = (
-        re.findall(
-            r"::test_(.*)", subprocess.check_output([*collect, "-m", marks], cwd=ROOT, text=True)
-        )
-        for marks in re.findall(r'\$\(TEST\) -m "?([\w ]+)', (ROOT / "Makefile").read_text())
-    )
-    assert quick == ["new", "kinds[sqlite]"]
-    assert long == ["slow", "kinds[postgres-async]", "kinds[memory]", "server"]
+def pytest_in(folder, *options):
+    """Run the tests above, and return the process."""
+    (folder / "test_them.py").write_text(TESTS)
+    environment = {"PYTHONPATH": str(Path(selection.__file__).parents[1])}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    command = [sys.executable, "-m", "pytest", "-p", "tests.selection", "-W", "ignore", *options]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize(
+    ("chosen", "names"),
+    [
+        ("not long", "test_seeds[0] test_names[b] test_skipped"),
+        ("long and not release", "test_seeds[1]"),
+        ("release", "test_seeds[2] test_names[a]"),
+    ],
+)
+def test_each_case_is_in_one_set(tmp_path, chosen, names):
+    """The markers of a test decide."""
+    lines = pytest_in(tmp_path, "--collect-only", "-q", "-m", chosen).stdout.splitlines()
+    assert [line.partition("::")[2] for line in lines if "::" in line] == names.split()
+
+
+def test_a_skip_that_is_not_listed_fails(tmp_path):
+    """It does so only with the option."""
+    assert pytest_in(tmp_path).returncode == 0
+    done = pytest_in(tmp_path, "--only-listed-skips")
+    assert (done.returncode, "UNLISTED SKIP test_them.py::test_skipped" in done.stdout) == (1, True)

@@ -19,7 +19,7 @@ from raftoral import (
 from raftoral.api import proto
 from raftoral.cli import main
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 ANYWHERE = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
 

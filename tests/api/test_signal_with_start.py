@@ -14,7 +14,7 @@ from raftoral.replay import history as h
 from raftoral.security.keys import create_ring
 from tests.api.paths import Parcel
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 ANYWHERE = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
 

@@ -19,7 +19,7 @@ from raftoral.runtime.execution import threads
 from tests.api.members import LISTEN, echo, member
 from tests.waiting import TIMEOUT_S, until, until_async
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 def blocking_member(data, **settings):

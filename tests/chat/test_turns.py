@@ -9,7 +9,7 @@ import pytest
 
 from tests.chat.site import Site, mock_model
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 TURNS = 500
 

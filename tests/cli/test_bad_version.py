@@ -11,7 +11,7 @@ from tests.cli import claims
 from tests.harness.bench.processes import Cluster
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 IDS = [f"c-{n}" for n in range(60)]
 CANARY = ["--percent", "50", "--max-failed", "10%", "--min-runs", "10"]

@@ -184,7 +184,6 @@ def test_a_rollback_needs_the_share_that_was_judged():
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_three_nodes_roll_back_once_though_the_leader_is_killed(tmp_path):
     """Under steady starts the failing version gets only its share."""
     with Cluster(tmp_path) as cluster:

@@ -82,7 +82,6 @@ def test_options_that_cannot_work(
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 @pytest.mark.parametrize("sort", ["folder", "files"])
 def test_a_node_starts_beyond_loopback_with_certificates(
     certs: Path, sort: str, capsys: pytest.CaptureFixture[str]
@@ -111,7 +110,6 @@ def test_a_node_starts_beyond_loopback_with_certificates(
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_a_joiner_of_another_authority_gets_one_message(certs: Path, tmp_path: Path) -> None:
     """Started with a certificate of another CA, a node says what is wrong and exits with 2."""
     other = tmp_path / "other"

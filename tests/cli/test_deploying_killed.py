@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from tests.harness.bench.processes import Member
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 KILLS = int(os.environ.get("RAFTORAL_KILLS", "8"))
 NAMES = ("a", "b", "c")

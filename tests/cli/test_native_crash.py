@@ -7,7 +7,7 @@ import pytest
 
 from tests.cli.processes import started
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ import pytest
 
 from tests.harness.bench.processes import free_port
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 INSTALL = "python -m pip install -q --no-index --no-deps --no-compile --ignore-installed --no-build-isolation"
 SOURCES = {"python": "free_trial/workflows.py", "rwf": "free_trial/workflows/trial.rwf"}

@@ -18,7 +18,7 @@ from tests.harness.bench.processes import Cluster
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 GUIDE = Path(__file__).parents[2] / "docs" / "test" / "debug.md"
 ITEMS = [{"sku": "lamp", "price": "49EUR"}]

@@ -72,7 +72,6 @@ def test_a_session_without_a_node(check, name, file):
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_the_session_that_deploys(check, tmp_path):
     """The node has the activities that the file declares."""
     Path("app.py").write_text(ACTIVITIES)

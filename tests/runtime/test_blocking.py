@@ -22,7 +22,7 @@ from raftoral.errors import NodeStopped, UnknownRun, UsageError, WorkflowFailed
 from raftoral.replay.history import decode
 from tests.harness.bench.processes import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 NOT_HERE = {"start", "stop", "run", "start_run", "fork", "id"}
 """Written out, or the life of the node itself."""

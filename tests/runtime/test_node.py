@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 from contextlib import AsyncExitStack
 from decimal import Decimal
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 @activity("double")

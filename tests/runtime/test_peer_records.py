@@ -283,7 +283,6 @@ def _intercept(
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without the group reads through its peers what a member reads locally."""
     responses = _intercept(monkeypatch, lambda method, data: EXTEND.get(method, lambda d: d)(data))
@@ -368,7 +367,6 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_a_node_filters_by_the_format_of_its_cluster_and_refuses_unknown_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

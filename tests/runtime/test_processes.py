@@ -13,7 +13,7 @@ import pytest
 
 from tests.harness.bench.processes import Cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 def _start(cluster: Cluster, run_id: str, turns: int, member: int = 0, gated: bool = False) -> None:

@@ -21,7 +21,7 @@ from raftoral.cli.demo.cluster import _is_free
 README = Path(__file__).parents[2] / "README.md"
 DOCS = README.with_name("docs")
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 def free_hundreds(*ends: int) -> tuple[str, str]:

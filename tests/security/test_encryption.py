@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.views import RunView
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 SECRET = "Xq7Zebra"
 KINDS = (

@@ -20,7 +20,7 @@ from tests.harness.bench.processes import free_port
 from tests.security import secrets_app as app
 from tests.waiting import until_async
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 def ids(file: Path) -> list[str]:

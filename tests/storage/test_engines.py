@@ -159,7 +159,6 @@ def test_a_conversion_warns_while_a_downgrade_is_possible(tmp_path, caplog, numb
 @pytest.mark.long
 @pytest.mark.rocksdb
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 def test_the_folder_of_each_release_converts_and_opens_whole(release, tmp_path):
     """The original that a migration keeps for a downgrade stays in RocksDB."""

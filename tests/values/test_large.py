@@ -118,7 +118,6 @@ def test_large_values_survive_retry_fork_export_and_restore(tmp_path, encrypted)
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 @pytest.mark.timeout(300)
 def test_large_values_continue_through_a_rolling_upgrade(tmp_path):
     """A run starts and one ends at each stage. Then the client and the debugger of release 0.5 read them."""

@@ -69,7 +69,6 @@ def test_each_workflow_has_its_schema_in_openapi() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_they_come_back_on_another_node_and_through_a_client() -> None:
     """One dataclass with all of them is started, signalled and read where the run is not owned."""
     value = EVERYTHING(*(value for _, value in KINDS.values()))

@@ -1,7 +1,7 @@
 """What waiting runs cost one node after a restart: CPU time until it is idle, memory, and pauses of its loop.
 
 Each size adds runs to the one before, and each restart is a new process with default settings. A run waits for a
-signal, with a time limit.
+signal, with a time limit, or with ``--delayed`` for its start.
 """
 
 import argparse
@@ -22,10 +22,14 @@ QUIET_S = (QUIET_CHECKS + 1) * CHECK_EVERY_S
 """By then, every run has its mark, and each periodic check has run."""
 
 
-async def fill(folder, first, end):
+async def fill(folder, first, end, delay):
     """Start more runs."""
     async with Node(registry, data=folder, listen="127.0.0.1:0") as node:
-        await _each(range(first, end), lambda n: node.start(doze, "14d", id=f"doze-{n:012}"), 400)
+        await _each(
+            range(first, end),
+            lambda n: node.start_run(doze, ["14d"], id=f"doze-{n:012}", delay=delay),
+            400,
+        )
         await asyncio.sleep(QUIET_S)
 
 
@@ -67,7 +71,9 @@ def main():
     """Print a Markdown table with a row for each size."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("sizes", nargs="*", type=int, default=[0, 50_000, 500_000])
-    sizes = sorted(parser.parse_args().sizes)
+    parser.add_argument("--delayed", action="store_const", const="14d", dest="delay")
+    given = parser.parse_args()
+    sizes = sorted(given.sizes)
     print(
         "| waiting runs | CPU until started | CPU until idle | replays | memory "
         f"| longest pause once started | a full collection |\n|{' ---: |' * 7}",
@@ -78,7 +84,7 @@ def main():
         ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as processes,
     ):
         for first, end in zip([0, *sizes], sizes, strict=False):
-            processes.submit(_run, fill, folder, first, end).result()
+            processes.submit(_run, fill, folder, first, end, given.delay).result()
             processes.submit(_run, restart, folder, end).result()
 
 

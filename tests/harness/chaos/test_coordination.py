@@ -4,7 +4,7 @@ import pytest
 
 from tests.harness.chaos.coordination import check
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 def test_totals_are_true_and_no_seat_is_shared_or_lost(tmp_path):

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 ELECTED_SECONDS_MAX = 5.0
 STOPPED_SECONDS = 5.0

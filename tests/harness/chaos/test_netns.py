@@ -18,7 +18,6 @@ REFUSAL = refusal()
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.xdist_group("processes"),
     pytest.mark.skipif(REFUSAL is not None, reason=str(REFUSAL)),
 ]
 

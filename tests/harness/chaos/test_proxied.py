@@ -16,7 +16,6 @@ pytestmark = [
 ]
 
 
-@pytest.mark.xdist_group("processes")
 @pytest.mark.parametrize("scheme", ["https", "grpcs"])
 def test_a_short_chaos_through_nginx_keeps_every_promise(tmp_path, scheme, capsys):
     """Kills of a node and of the proxy lose nothing, and settle nothing twice."""

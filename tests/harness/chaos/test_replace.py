@@ -5,7 +5,7 @@ import pytest
 from tests.harness.chaos.replace import replace_all
 from tests.runtime.cluster.releases import EARLIER
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 def test_nodes_of_release_0_5_are_replaced_one_by_one_with_empty_disks(tmp_path):

@@ -126,7 +126,6 @@ def test_added_groups_keep_the_laws(place, seeds):
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_a_real_node_keeps_the_laws_and_agrees():
     """The first stories that are short in real time, and have steps in worker processes."""
 

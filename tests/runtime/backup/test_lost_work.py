@@ -19,7 +19,7 @@ from raftoral import (
 from raftoral.cli import main
 from tests.waiting import until_async
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 PAID = []
 DECLINED = set()

@@ -24,7 +24,7 @@ from tests.docs.check import ROOT, Block
 from tests.harness.bench.processes import free_port
 from tests.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 PAGE = (ROOT / "docs/operate/recover.md").read_text()
 START = "raftoral start"

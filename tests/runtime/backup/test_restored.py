@@ -22,7 +22,7 @@ from raftoral.cli import main
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.security.keys import create_ring
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 DONE: list[str] = []
 

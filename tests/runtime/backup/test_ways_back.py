@@ -14,7 +14,7 @@ import pytest
 
 from tests.harness.bench.processes import Cluster, Member
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 FAMILY = Path(__file__).parents[1] / "family.py"
 

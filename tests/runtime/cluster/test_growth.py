@@ -18,7 +18,6 @@ from tests.waiting import until
 pytestmark = [
     pytest.mark.long,
     pytest.mark.processes,
-    pytest.mark.xdist_group("processes"),
 ]
 
 APP = Path(growing.__file__)

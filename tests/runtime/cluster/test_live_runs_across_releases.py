@@ -10,7 +10,7 @@ from tests.runtime import hanging
 from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with, run_upgrade
 from tests.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 JOBS = 10
 

@@ -25,7 +25,7 @@ from raftoral.cli import main
 from raftoral.runtime.backup.recovery import Recovery
 from tests.waiting import until_async
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 SEAT = 4
 TOKENS = {}

@@ -24,7 +24,7 @@ from raftoral.replay.history import TimerFired, is_kind
 from raftoral.security.keys import create_ring
 from tests.harness.bench.processes import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 @dataclass

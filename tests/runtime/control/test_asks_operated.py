@@ -158,7 +158,6 @@ def test_payloads_and_responses_are_encrypted(tmp_path, plain):
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_a_wait_continues_after_a_restore_and_a_recovery(tmp_path):
     """The console links to the target."""
 

@@ -13,7 +13,7 @@ from raftoral.errors import InvalidInput
 from raftoral.values import Money
 from tests.harness.bench.processes import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 @dataclass

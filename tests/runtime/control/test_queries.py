@@ -16,7 +16,7 @@ from tests.harness.bench.processes import free_port
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 
 def _progress(cells: Mapping[str, Any]) -> dict[str, Any]:

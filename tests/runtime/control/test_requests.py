@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.views import Policy
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 TOKENS: list[str] = []
 FAILURES: list[str] = []

@@ -37,7 +37,7 @@ from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 UP: set[str] = set()
 

@@ -44,7 +44,6 @@ workflow told version 1 () -> string {
 
 
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_an_edit_takes_effect_at_once_and_live_runs_that_fit_continue(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

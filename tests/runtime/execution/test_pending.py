@@ -420,7 +420,6 @@ async def test_a_generation_that_has_just_begun_says_that_its_cells_are_to_come(
 # ------------------------------------------------------------------ what is shown
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_any_node_shows_how_a_step_stands() -> None:
     """Its attempt, the last failure, when it is tried again; what it told, while it runs."""
 

@@ -27,7 +27,6 @@ def records(file: Path) -> list[Any]:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_a_failure_is_in_log_show_metrics_and_trace_and_a_killed_owner_loses_no_span(
     tmp_path: Path,
 ) -> None:

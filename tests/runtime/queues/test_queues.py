@@ -23,7 +23,6 @@ def set_concurrency(cluster: Cluster, limit: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.xdist_group("processes")
 def test_runs_keep_to_their_queue_while_an_owner_is_killed(tmp_path: Path) -> None:
     """Never more than ten calls run at once on three nodes, and every run ends."""
     calls = tmp_path / "calls"

@@ -18,7 +18,7 @@ from raftoral.errors import (
 )
 from tests.harness.bench.processes import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 NINE = datetime(2020, 11, 25, 9, tzinfo=UTC)
 

@@ -26,7 +26,7 @@ from raftoral.cli import main
 from raftoral.runtime.history.rhx import write_rhx
 from tests.runtime.streams.talking import Usage, computed, read, speech, values
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.processes
 
 SAID = ["é\u2028\n", "", None, 2**62, 0.1, b"\0", Money(Decimal("1.10"), "EUR"), {"a": (1, 2)}]
 AS_JSON = ["é\u2028\n", "", None, 2**62, 0.1, "AA==", "1.10EUR", {"a": [1, 2]}]
