@@ -25,6 +25,7 @@ from raftoral.codec import (
     unpack_trusted,
 )
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
+from raftoral.value_limits import LARGE_BYTES_MAX, without_large
 from raftoral.values import INT_MAX, INT_MIN, Money, Value
 
 if TYPE_CHECKING:
@@ -148,10 +149,13 @@ def test_a_float_is_stored_where_it_is_allowed() -> None:
 
 
 def test_a_value_has_a_bound_in_bytes() -> None:
-    """A value of 256 KiB is the largest; the message names both sizes."""
-    pack(b"x" * (VALUE_BYTES_MAX - 5))
+    """It is 8 MiB, or 256 KiB in older runs; the message names both sizes."""
+    pack(b"x" * (LARGE_BYTES_MAX - 5))
+    with pytest.raises(LimitExceeded, match=f"a stored value may take {LARGE_BYTES_MAX:,}"):
+        pack(b"x" * LARGE_BYTES_MAX)
+    without_large(pack, b"x" * (VALUE_BYTES_MAX - 5))
     with pytest.raises(LimitExceeded, match=r"262,149 bytes; a stored value may take 262,144"):
-        pack(b"x" * VALUE_BYTES_MAX)
+        without_large(pack, b"x" * VALUE_BYTES_MAX)
 
 
 @pytest.mark.parametrize(

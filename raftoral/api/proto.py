@@ -15,6 +15,7 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
+from raftoral.api.bodies import check_json_items
 from raftoral.api.endpoints import ENDPOINTS
 from raftoral.convert import from_json, json_schema, to_json
 from raftoral.runtime.views import StreamItem
@@ -138,7 +139,9 @@ def set_fields(request: Any) -> dict[str, Any]:
 def parse_json_fields(fields: dict[str, Any]) -> dict[str, Any]:
     """Parse the JSON fields in a result of `set_fields`. Raises `InvalidInput` for invalid JSON."""
     return {
-        name.removesuffix(JSON_SUFFIX): from_json(value) if name.endswith(JSON_SUFFIX) else value
+        name.removesuffix(JSON_SUFFIX): from_json(check_json_items(value.encode()))
+        if name.endswith(JSON_SUFFIX)
+        else value
         for name, value in fields.items()
     }
 

@@ -244,9 +244,9 @@ def read_json(text: str, option: str) -> Any:
     import json
     import shlex
 
-    from raftoral.codec import VALUE_BYTES_MAX
     from raftoral.convert import from_json
     from raftoral.errors import InvalidInput
+    from raftoral.value_limits import LARGE_BYTES_MAX
 
     def check_keys(pairs: list[tuple[str, Any]]) -> None:
         seen = set()
@@ -257,7 +257,7 @@ def read_json(text: str, option: str) -> Any:
 
     argument = text
     if text == "-" or text.startswith("@"):
-        limit = f"the limit for a value is {VALUE_BYTES_MAX // 1024} KiB"
+        limit = f"the limit for a value is {LARGE_BYTES_MAX // 2**20} MiB"
         text = read_text(text.removeprefix("@"), option, limit)
     try:
         value = from_json(text)

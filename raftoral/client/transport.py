@@ -18,7 +18,7 @@ from raftoral.convert import from_plain
 from raftoral.errors import Unavailable
 from raftoral.registry.screening import INPUT_WARNINGS, log_once
 from raftoral.runtime.operations import arguments, runs
-from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, READ, WAITS_FULL, WORK, lane_of
+from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
@@ -73,6 +73,8 @@ class HttpTransport:
 
     async def start_and_wait(self, op: runs.Start, seconds: float) -> RunView:
         """Start a run and return its view. If a slot is free, the request waits up to ``seconds`` for its end."""
+        if op.is_large:  # It waits for its slot here, and not in the node's memory.
+            return cast("RunView", await self._queued(op, LARGE))
         view = await self._wait_alone(op.replace(result_ms=math.ceil(1000 * seconds)), seconds)
         return cast("RunView", view or await self._queued(op, WORK))
 

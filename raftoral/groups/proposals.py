@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import (
     CorruptionError,
+    LimitExceeded,
     NotLeader,
     PeerError,
     ProposalDropped,
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
 
 COMMAND_BYTES_MAX: Final = 512 * 1024
-"""The largest command. It fits in one frame along with its timestamp, its format and the enclosing message."""
+"""The largest command in one entry. It fits in one frame with its timestamp, its format and the enclosing message."""
 
 _FRAME_PAYLOAD: Final = 512 * 1024
 _DROPPED: Final = b""
@@ -398,6 +399,11 @@ class _RemoteWaiter(NamedTuple):
 # ------------------------------------------------------------------ errors
 def _unknown_error(reason: str) -> ProposalUnknown:
     return ProposalUnknown(f"the proposal may or may not take effect: {reason}")
+
+
+def too_large_error(command: bytes, limit: int = COMMAND_BYTES_MAX) -> LimitExceeded:
+    """Return the error for a command above the limit."""
+    return LimitExceeded(f"a command of {len(command):,} bytes exceeds the limit of {limit:,}")
 
 
 def dropped_error() -> ProposalDropped:

@@ -22,6 +22,9 @@ PACED_BYTES: Final = 64 * 1024
 Result: TypeAlias = list[Any]
 """The result of one command, as a plain record: ``["ok", ...]`` or ``["refused", code, message]``."""
 
+STAGED: Final = ["ok", "staged"]
+"""The result of a piece whose writes a later entry will soon delete, so that they are best left in memory."""
+
 Event: TypeAlias = Any
 """A notification that `apply` emits, as a frozen dataclass. The group's host interprets only `Unreadable`."""
 

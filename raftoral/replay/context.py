@@ -17,6 +17,7 @@ from raftoral.labels import decode_labels
 from raftoral.replay.history import PARTS_TO_REDO
 from raftoral.replay.remembered import Memory
 from raftoral.replay.rules import CURRENT, Rules
+from raftoral.value_limits import without_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -254,7 +255,7 @@ def for_next_attempt(
         return failure
     extended: list[Value] = [name, message, {**details, **extra}, *where]
     try:
-        pack_value(extended)
+        without_large(pack_value, extended)
     except (InvalidInput, LimitExceeded):
         extra |= {key: value for key, value in details.items() if key == "outcome"}
         return [name, f"{message!s} (its fields are left out: they are too large)", extra, *where]

@@ -34,13 +34,16 @@ class Evidence(NamedTuple):
     """What the interpreter knows about a run's end, and the order of events does not show. All are paths.
 
     ``causes`` and ``timeouts`` are as in `RunEnded`. ``alternatives`` holds the groups whose `BranchesClosed` says so,
-    and ``winners`` the branches that such events name.
+    and ``winners`` the branches that such events name. ``interrupted`` has the activity steps that a full history found
+    open, and ``idempotent`` those of them that are declared so. Only a replay finds these two.
     """
 
     causes: Sequence[str] = ()
     timeouts: Sequence[str] = ()
     alternatives: Sequence[str] = ()
     winners: Sequence[str] = ()
+    interrupted: Sequence[str] = ()
+    idempotent: Sequence[str] = ()
 
 
 def mark(error: BaseException, origin: Origin) -> None:

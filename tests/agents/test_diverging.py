@@ -27,6 +27,7 @@ from pydantic_ai.usage import RunUsage
 
 from raftoral import UsageError, current_attempt, remember
 from raftoral.agents import Durable
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests.agents.playing import Scripted, fail_first, is_first, play, world_of
 
 BOUGHT = []
@@ -302,7 +303,7 @@ def test_an_output_function_runs_once_and_its_result_keeps_its_classes(result, m
     assert (world.result(), repr(seen), len(BOUGHT)) == (None, repr([result] * 2), 1)
 
 
-@pytest.mark.parametrize("result", [threading.Lock(), "x" * 300_000], ids=["lock", "large"])
+@pytest.mark.parametrize("result", [threading.Lock(), "x" * LARGE_BYTES_MAX], ids=["lock", "large"])
 def test_an_output_that_cannot_be_stored_works_once_and_then_parks(result):
     """The function is not called again."""
     work, seen = publishing(result)

@@ -36,6 +36,7 @@ from pydantic_ai.models.fallback import FallbackModel
 
 from raftoral import UsageError, WorkflowFailed, current_attempt, remember
 from raftoral.agents import Durable
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests.agents.playing import Scripted, fail_first, is_first, play, world_of
 
 
@@ -509,9 +510,9 @@ def test_what_is_too_large_is_done_once(shop, what):
 
     async def draw() -> BinaryContent:
         await shop.refund()
-        return BinaryContent(bytes(200_000), media_type="image/png")
+        return BinaryContent(bytes(LARGE_BYTES_MAX * 3 // 4), media_type="image/png")
 
-    model = Scripted(["draw"] if what == "result" else "x" * 300_000)
+    model = Scripted(["draw"] if what == "result" else "x" * LARGE_BYTES_MAX)
     agent = shop.agent(model, tools=[draw])
 
     async def work():

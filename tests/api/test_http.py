@@ -326,8 +326,17 @@ def test_bodies_that_a_page_can_send_are_refused(
     assert not node.runs
 
 
+def test_a_body_with_far_too_many_items_is_refused_before_it_is_parsed(ask: Ask) -> None:
+    """Commas inside a string are no items."""
+    crowded = ask("POST", "/v1/runs", json={"name": "order", "input": [[0] * 600_000]})
+    assert problem(crowded)[:2] == (413, "limit_exceeded")
+    assert "the body takes" in crowded.text
+    text = ask("POST", "/v1/runs", json={"name": "order", "input": ['",' * 600_000]})
+    assert text.status_code == 200
+
+
 def test_large_bodies_are_refused(ask: Ask) -> None:
-    """More than 1 MiB is refused by its announced length, and by counting where none is announced."""
+    """Too much is refused by its announced length, and by counting where none is announced."""
     large = b'{"source": "' + b"x" * BODY_BYTES_MAX + b'"}'
     headers = {"content-type": "application/json"}
     announced = ask("POST", "/v1/definitions", content=large, headers=headers)

@@ -5,11 +5,12 @@ import tomllib
 from datetime import timedelta
 from pathlib import Path
 
-from raftoral.codec import VALUE_BYTES_MAX, VALUE_DEPTH_MAX
+from raftoral.codec import VALUE_DEPTH_MAX
 from raftoral.owner.decisions import OWNERS_MAX
-from raftoral.replay.history import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
+from raftoral.replay.history import HISTORY_EVENTS_MAX, LARGE_HISTORY_BYTES_MAX
 from raftoral.runtime.base.backpressure import WAITING_MAX
 from raftoral.runtime.config import GROUPS, NodeConfig
+from raftoral.value_limits import LARGE_BYTES_MAX
 
 TESTS = Path(__file__).parents[1]
 INDEX = tomllib.loads((TESTS / "docs/promises.toml").read_text(encoding="utf-8"))
@@ -45,8 +46,8 @@ def test_every_named_test_exists():
 def test_the_figures_are_those_of_the_source():
     """Tests of the behaviour mostly use smaller limits."""
     config, page = NodeConfig(), " ".join(sentences_of("docs/internals/promises.md"))
-    value = f"at most {VALUE_BYTES_MAX // 2**10} KiB"
-    history = f"a history {HISTORY_EVENTS_MAX:,} events or {HISTORY_BYTES_MAX // 2**20} MiB"
+    value = f"at most {LARGE_BYTES_MAX // 2**20} MiB"
+    history = f"a history {HISTORY_EVENTS_MAX:,} events or {LARGE_HISTORY_BYTES_MAX // 2**20} MiB"
     takeover_s = config.takeover_after.total_seconds()
     for words in (
         f"for {config.retention.days} days after the end, the id for {config.id_retention.days} days",

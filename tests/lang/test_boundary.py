@@ -11,6 +11,7 @@ import pytest
 from raftoral.codec import pack, unpack
 from raftoral.errors import InvalidInput, WorkflowFailed
 from raftoral.lang.compile import decode_input, decode_mail, decode_result, input_names
+from raftoral.value_limits import LARGE_BYTES_MAX
 from raftoral.values import Money
 from tests.lang.driving import unit
 
@@ -95,7 +96,10 @@ def test_json_becomes_exact_kinds_and_defaults_are_filled() -> None:
         ({"order": ORDER, "share": Decimal("NaN")}, "input.share: expected decimal"),
         ({"order": ORDER, "share": "1" * 35}, "input.share: expected decimal"),
         ({"order": {**ORDER, "id": "\ud800"}}, "input.order.id has half a character"),
-        ({"order": {**ORDER, "id": "x" * 300_000}}, "at most 262,144 are kept"),
+        (
+            {"order": {**ORDER, "id": "x" * (LARGE_BYTES_MAX + 1)}},
+            f"at most {LARGE_BYTES_MAX:,} are kept",
+        ),
     ],
 )
 def test_what_does_not_fit_is_named_with_its_place(given: Any, says: str) -> None:

@@ -130,6 +130,7 @@ EVERY: list[Command] = [
     commands.MarkOutboxes([b"digest"], "cluster"),
     commands.Emit(RunId("r-1"), Epoch(3), 7, 2, b"batch"),
     commands.Grant(RunId("r-1"), "R1"),
+    commands.Piece(NodeId(1), 7, 2, b"part", True),
     commands.ReportKeys(NodeId(1), "file", [b"abcd"]),
 ]
 

@@ -57,6 +57,7 @@ from raftoral.replay.packing import call_bytes, pack_result
 from raftoral.replay.rules import CURRENT, EARLIER
 from raftoral.replay.scheduler import NESTED_MAX
 from raftoral.replay.waits import timer_due
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests.replay.shapes import RUN, Owner, add, start_of, started
 
 if TYPE_CHECKING:
@@ -226,7 +227,7 @@ def test_code_that_runs_ahead_is_bounded_in_events(monkeypatch: pytest.MonkeyPat
 
 def test_code_that_runs_ahead_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bytes of what was recorded and of what the code runs ahead by are bounded too."""
-    monkeypatch.setattr(pending_events, "HISTORY_BYTES_MAX", 10_000)
+    monkeypatch.setattr("raftoral.replay.history.HISTORY_BYTES_MAX", 10_000)
 
     def body() -> Flow[int]:
         for turn in range(100):
@@ -556,7 +557,7 @@ def test_results_are_checked_against_the_declared_type() -> None:
     always: list[tuple[Compute[Any], object]] = [
         (Compute("x", whole, 1), "text"),
         (Compute("x", whole, 1), True),
-        (Compute("x", untyped, 1), "x" * 300_000),
+        (Compute("x", untyped, 1), "x" * LARGE_BYTES_MAX),
         (Compute("x", untyped, 1), [0] * 200_000),
     ]
     earlier: list[tuple[Compute[Any], object]] = [

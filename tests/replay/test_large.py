@@ -28,8 +28,9 @@ from raftoral.replay.history import HISTORY_EVENTS_MAX
 from raftoral.replay.rules import EARLIER
 from raftoral.testing import InTurn, Takes, World, run, rwf
 from raftoral.testing import world as worlds
+from raftoral.value_limits import LARGE_BYTES_MAX
 
-LARGE = b"x" * 300_000
+LARGE = b"x" * LARGE_BYTES_MAX
 
 
 @activity("book")
@@ -144,7 +145,7 @@ def file(tmp_path):
 
 
 def test_the_language_knows_whether_a_compensation_reads_the_result(file):
-    mocks = {"seats.book": "x" * 300_000, "seats.free": None}
+    mocks = {"seats.book": "x" * LARGE_BYTES_MAX, "seats.free": None}
     assert ended(run(rwf(file, "by_name"), mocks=mocks)) == ("BadResult", [*mocks])
     assert ended(run(rwf(file, "by_result"), mocks=mocks)) == ("CompensationFailed", ["seats.book"])
 

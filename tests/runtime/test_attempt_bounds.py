@@ -18,6 +18,7 @@ from raftoral import (
 from raftoral.owner import capacity
 from raftoral.replay.history import AttemptFailed, Remembered
 from raftoral.testing.world import World
+from raftoral.value_limits import LARGE_BYTES_MAX, VALUE_BYTES_MAX
 
 
 def world_of(work, flow=None):
@@ -108,7 +109,7 @@ def test_a_part_that_cannot_be_stored_is_done_once(way):
 
     async def draw() -> bytes:
         calls.append(way)
-        return bytes(300_000)
+        return bytes(LARGE_BYTES_MAX)
 
     async def work() -> None:
         if way == "in a group":
@@ -130,7 +131,7 @@ def test_a_part_that_cannot_be_stored_is_done_once(way):
 
 def test_a_part_for_which_the_history_has_no_room_is_done_once(monkeypatch):
     """The refusal depends on the size of the result, so it comes after the work."""
-    monkeypatch.setattr(capacity, "PARTS_BYTES_MAX", 5_000)
+    monkeypatch.setattr("raftoral.replay.history.LARGE_HISTORY_BYTES_MAX", VALUE_BYTES_MAX + 5_000)
     calls = []
 
     async def work() -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -191,7 +192,7 @@ async def test_only_a_run_that_does_not_check_is_warned_about(caplog):
     """The warning says what to do."""
     async with virtual_node(Registry(workflows=[reader, careless], activities=[read])) as node:
         await node.run(reader, 10, [], id="careful")
-        await node.run(careless, 10, id="careless")
+        await node.run(careless, 101, id="careless")
     (warning,) = [each.getMessage() for each in caplog.records if each.levelno == logging.WARNING]
     assert warning.startswith("run careless: its history has")
     assert "as soon as `HistoryIsLong`" in warning
@@ -201,7 +202,7 @@ async def test_only_a_run_that_does_not_check_is_warned_about(caplog):
 def test_a_refused_part_advises_it():
     """Parts are refused before the history is full."""
     world = world_of(careless)
-    world.start(careless, 40)
+    world.start(careless, 140)
     world.run()
     with pytest.raises(WorkflowFailed, match=r"no more parts.*as soon as `HistoryIsLong`"):
         world.result()
@@ -223,7 +224,7 @@ def test_a_full_history_advises_it(monkeypatch, chosen):
     world.run()
     name, message, *_ = world.events()[-1].value
     assert ("HistoryIsLong" in message) == (chosen is rules.CURRENT)
-    advice = h.too_long_failure(knows_long_history=True)[1]
+    advice = h.too_long_failure(replace(chosen, knows_long_history=True))[1]
     assert reword(f"{name}: {message}") == f"HistoryTooLong: {advice}"
 
 

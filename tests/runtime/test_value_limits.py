@@ -24,10 +24,11 @@ from raftoral import (
     scope,
     workflow,
 )
-from raftoral.codec import VALUE_BYTES_MAX, VALUE_DEPTH_MAX, decoded
+from raftoral.codec import VALUE_DEPTH_MAX, decoded
 from raftoral.registry.loader import Loader
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.testing import World
+from raftoral.value_limits import LARGE_BYTES_MAX
 
 
 def nested(depth: int) -> Any:
@@ -102,7 +103,7 @@ def test_each_way_in_is_stored_or_refused_and_a_client_reads_the_deepest(tmp_pat
 
 @activity("large")
 def large() -> bytes:
-    return b"x" * (VALUE_BYTES_MAX - 5)
+    return b"x" * (LARGE_BYTES_MAX - 5)
 
 
 def inside(levels: int) -> Flow[bytes]:

@@ -12,6 +12,7 @@ import pytest
 
 from raftoral.codec import ITEMS_MAX, pack, pack_record, unpack, unpack_record
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
+from raftoral.value_limits import LARGE_BYTES_MAX
 from raftoral.values import (
     EPOCH,
     INT_MAX,
@@ -115,7 +116,7 @@ def test_what_no_history_can_hold_is_refused_by_its_place(value: Any, text: str)
 
 
 def test_nesting_and_size_are_bounded() -> None:
-    """64 levels and 256 KiB go in; more are refused, also when a list holds itself."""
+    """64 levels and 8 MiB go in; more are refused, also when a list holds itself."""
     deep: Any = None
     for _ in range(64):
         deep = [deep]
@@ -126,8 +127,8 @@ def test_nesting_and_size_are_bounded() -> None:
     loop.append(loop)
     with pytest.raises(InvalidInput, match="nested deeper"):
         pack(loop)
-    with pytest.raises(LimitExceeded, match="may take 262,144"):
-        pack("x" * 262_144)
+    with pytest.raises(LimitExceeded, match=f"may take {LARGE_BYTES_MAX:,}"):
+        pack("x" * LARGE_BYTES_MAX)
 
 
 def test_floats_only_where_they_are_allowed() -> None:

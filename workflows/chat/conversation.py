@@ -35,7 +35,7 @@ from raftoral import (
 )
 from raftoral.agents import Durable
 
-# These keep the turns that the model sees within the 256 KiB of an input.
+# These bound the turns that the model sees, which each generation stores again.
 TURNS_KEPT = 10
 QUESTION_CHARACTERS_MAX = 2_000
 RESPONSE_TOKENS_MAX = 2_000

@@ -5,7 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import WorkflowFailed
-from raftoral.lang.primitives.bounds import ITEMS_MAX, check_int, check_list, exact_primitive
+from raftoral.lang.primitives.bounds import (
+    ITEMS_MAX,
+    check_int,
+    check_list,
+    check_text,
+    exact_primitive,
+)
 from raftoral.lang.primitives.money import add_money
 from raftoral.lang.primitives.times import add_duration
 from raftoral.values import EXACT
@@ -48,6 +54,10 @@ def _at(items: list[Any], index: int) -> Any:
     if 0 <= index < len(items):
         return items[index]
     raise WorkflowFailed("OutOfRange", f"item {index} of a list of {len(items)}")
+
+
+def _slice(value: Any, start: int | None, end: int | None) -> Any:
+    return check_text(value[start:end]) if type(value) is str else value[start:end]
 
 
 def _first(items: list[Any]) -> Any:
@@ -94,7 +104,7 @@ def _concat_list(a: list[Any], b: list[Any]) -> list[Any]:
 PRIMITIVES: Final[Table] = {
     "in.map": (2, lambda key, value: key in value),
     "at.list": (2, _at),
-    "slice": (3, lambda items, start, end: items[start:end]),
+    "slice": (3, _slice),
     "at.map": (2, lambda value, key: value.get(key)),
     "len": (1, len),
     "sum.int": (1, _sum_int),

@@ -14,10 +14,13 @@ from raftoral.codec import pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, outbox
-from raftoral.machines.context import Refused, unpack_value
+from raftoral.machines.asks import waiters
+from raftoral.machines.context import Refused, is_too_large_for, unpack_value
 from raftoral.machines.events import Signalled
 from raftoral.machines.records import idle_runs, runs
 from raftoral.replay import history
+from raftoral.replay.history import AttemptOutcome
+from raftoral.value_limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -130,6 +133,9 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
     ):
         return ["ok", "dropped"]
     replied = ask._replace(ok=command.ok, value=command.value, outcome=command.outcome)
+    if context.supports(commands.Piece.tag) and is_too_large_for(context.txn, run, command.value):
+        failure = ["LimitExceeded", waiters.too_large_text(command.value, VALUE_BYTES_MAX), {}]
+        replied = ask._replace(ok=False, value=pack(failure), outcome=AttemptOutcome.PARTIAL.value)
     _put(context.txn, run, command.path, replied)
     idle_runs.wake(context.txn, run)
     context.events.append(Signalled(run.id, REPLY + command.path))

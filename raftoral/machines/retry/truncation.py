@@ -18,7 +18,9 @@ from raftoral.machines.retry import carriers, steps
 from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
     CAPACITY_MAX,
+    HISTORY_EVENTS_MAX,
     HISTORY_TOO_LONG,
+    LARGE_CAPACITY_MAX,
     ActivityEnded,
     AttemptState,
     CallbackOpened,
@@ -191,6 +193,11 @@ def next_capacity(events: Sequence[Event]) -> int:
     return capacity_of(events) * (1 if _history_full_position(events) is None else 2)
 
 
+def is_extended(events: Sequence[Event]) -> bool:
+    """Return whether a retry continues an ended run from where its history became full."""
+    return _history_full_position(events) is not None
+
+
 def _history_full_position(events: Sequence[Event]) -> int | None:
     """Return the position of the `HistoryFull` that ended a run, if a retry may raise its limits; else None."""
     match events[0], events[-1]:
@@ -200,7 +207,10 @@ def _history_full_position(events: Sequence[Event]) -> int | None:
             and capacity_of(events) < CAPACITY_MAX
         ):
             full = (at for at, event in enumerate(events) if isinstance(event, HistoryFull))
-            return next(full, None)
+            at, capacity = next(full, None), capacity_of(events)
+            has_all_bytes = rules_of(rules).large_values and capacity >= LARGE_CAPACITY_MAX
+            is_full_of_bytes = at is not None and at < capacity * HISTORY_EVENTS_MAX
+            return None if has_all_bytes and is_full_of_bytes else at
         case _:
             return None
 

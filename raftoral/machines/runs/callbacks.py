@@ -21,7 +21,7 @@ from raftoral.ids import Millis, Position, RunId
 from raftoral.machines import keyspace
 from raftoral.machines.asks import asks
 from raftoral.machines.children import children
-from raftoral.machines.context import Refused, check_sealed, unpack_canonical
+from raftoral.machines.context import Refused, check_sealed, check_size_for, unpack_canonical
 from raftoral.machines.events import CallbackMarked
 from raftoral.machines.records import runs
 from raftoral.machines.retry import outcomes
@@ -286,6 +286,7 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
     value = unpack_canonical(command.value, "the result of a callback")
+    check_size_for(context.txn, run, command.value, "the result of a callback")
     check_sealed(run, value)
     event = history.CallbackEnded(path, command.ok, value)
     try:

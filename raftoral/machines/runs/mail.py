@@ -19,18 +19,25 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import normalize_packed, pack, pack_record, trim_defaults, unpack, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace
 from raftoral.machines.asks import waiters
-from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
+from raftoral.machines.context import (
+    Refused,
+    check_sealed,
+    check_size_for,
+    get_run,
+    unpack_canonical,
+)
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.machines.records import idle_runs, runs
 from raftoral.replay import history
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, SignalReceived, TimerFired
+from raftoral.value_limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -45,6 +52,8 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 MAILBOX_MAX: Final = 1_000
+LARGE_UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
+"""How much the large messages in all mailboxes of a run may take."""
 REASON_LENGTH_MAX: Final = 500
 ID_LENGTH_MAX: Final = 200
 
@@ -189,7 +198,9 @@ def update(context: CommandContext, command: commands.Update) -> Result:
         raise Refused("run_ended", outlived_message(run.id, command.update_id))
     response = _stored_response(context.txn, run, command.update_id)
     if response is not None:
-        return ["ok", "answered", *response]
+        # A result must fit into one frame, so the caller reads a large response from the state.
+        is_large = len(response[1]) > EVENT_BYTES_MAX
+        return ["ok", "seen"] if is_large else ["ok", "answered", *response]
     if seen.unanswered:
         return ["ok", "unanswered", unanswered_message(run.id, command.update_id, seen)]
     if not run.live:
@@ -278,6 +289,7 @@ def _deliver(
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
     check_sealed(run, unpack_canonical(payload, f"the payload of a {kind.noun}"))
+    check_size_for(context.txn, run, payload, f"the payload of a {kind.noun}")
     count_key = kind.count_key(run.id, name)
     number = keyspace.number_of(context.txn.get(count_key))
     if bounded and number - _oldest_number(context.txn, run.id, kind, name, number) >= MAILBOX_MAX:
@@ -286,11 +298,28 @@ def _deliver(
             f"the mailbox `{name}` of run {run.id} holds {MAILBOX_MAX:,} unread {kind.noun}s, "
             + MAILBOX_FULL,
         )
+    if len(payload) > VALUE_BYTES_MAX:
+        _count_large(context.txn, run, [mailbox_name(kind, name), number, len(payload)], bounded)
     context.txn.put(count_key, keyspace.u64(number + 1))
     kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
     idle_runs.wake(context.txn, run)
     context.events.append(Signalled(run.id, name))
+
+
+def _count_large(txn: Transaction, run: Run, message: list[Any], bounded: bool) -> None:
+    """Record the mailbox, number and size of a large message. If ``bounded``, refuse it beyond their limit."""
+    key = SIGNAL.count_key(run.id, "")
+    earlier = unpack_record(txn.get(key) or pack_record([]))
+    numbers = {name: unread_numbers(txn, run.id, name) for name in {each[0] for each in earlier}}
+    unread = [each for each in earlier if each[1] in numbers[each[0]]]
+    if bounded and sum(size for _, _, size in [*unread, message]) > LARGE_UNREAD_BYTES_MAX:
+        raise Refused(
+            "limit_exceeded",
+            f"the unread messages of over {VALUE_BYTES_MAX:,} bytes of run {run.id} would take more than "
+            f"{LARGE_UNREAD_BYTES_MAX:,} bytes, {MAILBOX_FULL}",
+        )
+    txn.put(key, pack_record([*unread, message]))
 
 
 def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: int) -> int:

@@ -17,6 +17,7 @@ from raftoral.machines.events import Forgotten
 from raftoral.machines.records import (
     generation_counters,
     notes,
+    pieces,
     purged_runs,
     runs,
     search,
@@ -69,6 +70,7 @@ def has_expiring(reader: Reader) -> bool:
         keyspace.MIGRATED,
         keyspace.EXPIRING_NOTES,
         keyspace.STAGED_FORKS,
+        keyspace.UPLOADS,
     )
     return reader.get(keyspace.PARTIAL_DELETE) is not None or any(
         any(True for _ in reader.scan(prefix)) for prefix in prefixes
@@ -130,6 +132,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     budget -= purged_runs.release_expired(context.txn, now, max(budget, 0))
     budget -= notes.drop_expired(context.txn, now, max(budget, 0))
     budget -= staged_forks.drop_expired(context.txn, now, max(budget, 0))
+    budget -= pieces.drop_expired(context.txn, now)
     return ["ok", command.limit - budget]
 
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, get_args
 
 from raftoral.errors import UsageError
 from raftoral.machines import deduplication, keyspace
-from raftoral.machines.context import Refused, get_run, unpack_canonical
+from raftoral.machines.context import Refused, check_size_for, get_run, unpack_canonical
 from raftoral.machines.events import Parked
 from raftoral.machines.records import held_steps, runs
 from raftoral.machines.runs import held_runs, lifecycle, restored_runs
-from raftoral.machines.runs.appends import append_arrival
+from raftoral.machines.runs.appends import append_arrival, capacity_for_parts
 from raftoral.replay import history
 from raftoral.replay.effects.sagas import OUTCOME
 
@@ -54,6 +54,7 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     if (hold is None or command.verdict == "done") and not _is_as_checked(context, run, command):
         raise Refused("unavailable", f"step `{step}` of run {run.id} has just changed; try again")
     value = unpack_canonical(command.result, "a result") if command.result else None
+    check_size_for(context.txn, run, command.result, "a result")
     in_doubt = hold is not None and hold.in_doubt
     event = history.StepResolved(
         step, command.verdict, value, context.time_of(run), in_doubt, command.by, command.reason
@@ -63,6 +64,9 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
         resolved = held_steps.remove(context.txn, run, hold)
     elif restored_runs.is_parked(run):
         resolved = lifecycle.without_fault(context, run)
+    may_raise = command.verdict == "again" and context.supports("event:resolve.capacity")
+    if may_raise and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
+        event, resolved = event._replace(capacity=capacity), resolved._replace(capacity=capacity)
     append_arrival(context, run, resolved, event)
     return ["ok", "resolved"]
 

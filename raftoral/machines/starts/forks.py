@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import normalize_packed, pack, pack_record
+from raftoral.codec import DECODE_ERRORS, normalize_packed, pack, pack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Millis, Position
 from raftoral.machines import commands
@@ -33,7 +34,7 @@ from raftoral.replay.history import (
     ChildRequested,
     RunStarted,
 )
-from raftoral.replay.rules import rules_of
+from raftoral.replay.rules import is_known, rules_of
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
@@ -52,11 +53,11 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
     events, times = command.events, command.times
     starts, size = [0], 0
     for position, data in enumerate(events):
-        if size + len(data) > FORK_BYTES_MAX:
+        if size and size + len(data) > FORK_BYTES_MAX:
             starts.append(position)
             size = 0
         size += len(data) + EVENT_OVERHEAD_BYTES
-    if len(starts) == 1:
+    if len(starts) == 1 and size <= FORK_BYTES_MAX + EVENT_OVERHEAD_BYTES:
         return [command]
     digest = sha256(pack_record([command.run_id, events, times])).digest()
     parts = [
@@ -81,12 +82,20 @@ def _check_digest(digest: bytes) -> None:
 
 def check_size(events: list[bytes], *, is_staged: bool) -> None:
     """Raise `LimitExceeded` if a fork cannot copy ``events``."""
-    limit = history.HISTORY_BYTES_MAX if is_staged else FORK_BYTES_MAX
+    limit = history.bytes_max(1, is_large=_is_large(events)) if is_staged else FORK_BYTES_MAX
     if sum(map(history.counted_size if is_staged else len, events)) > limit:
         raise LimitExceeded(
             f"the first {len(events):,} events take more than {limit:,} bytes, the "
             "limit for a fork; fork at an earlier position"
         )
+
+
+def _is_large(events: list[bytes]) -> bool:
+    """Return whether the events of a fork start with rules that have large values."""
+    with suppress(*DECODE_ERRORS, CorruptionError, RecursionError):
+        if events and is_known(number := history.rules_number(events[0])):
+            return rules_of(number).large_values
+    return False
 
 
 def fork(context: CommandContext, command: commands.Adopt) -> Result:
@@ -181,8 +190,10 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
         )
     if len(command.times) not in (0, command.position):
         raise UsageError(f"expected {command.position:,} timestamps, not {len(command.times):,}")
+    # Validating megabytes would hold up every member. The events come from a stored history.
+    decode = history.decode_from_owner if _is_large(command.events) else history.decode_untrusted
     try:
-        events = [history.decode_untrusted(data) for data in command.events]
+        events = [*map(decode, command.events)]
     except CorruptionError as error:
         raise UsageError(str(error)) from None
     ends = (RunStarted, history.GenerationEnd)

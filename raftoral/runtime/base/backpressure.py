@@ -3,7 +3,7 @@
 That loop also sends heartbeats and settles steps, so a burst of requests must wait outside it, on the caller's
 side. A request's timeout starts only when it is admitted. Callers may be on any thread and loop.
 
-A *lane* is a class of requests (`WORK`, `CONTROL` or `READ`) with its own concurrency limit and waiting line.
+A *lane* is a class of requests (`WORK`, `CONTROL`, `READ` or `LARGE`) with its own concurrency limit and waiting line.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from contextvars import ContextVar
 from typing import Final
 
 from raftoral.errors import Unavailable
-from raftoral.runtime.operations.lanes import CONTROL, READ, WORK
+from raftoral.runtime.operations.lanes import CONTROL, LARGE, LARGE_ADMITTED_MAX, READ, WORK
 
 ADMITTED_MAX: Final = 256
 """The maximum number of concurrent requests in one lane."""
 
 WAITING_MAX: Final = 10_000
 """A lane rejects requests from the network once this many are waiting."""
+LARGE_WAITING_MAX: Final = 16
 
 current_ticket: Final[ContextVar[Ticket | None]] = ContextVar("current_ticket", default=None)
 """The ticket of the request that the current handler is serving."""
@@ -44,8 +45,9 @@ class Ticket:
 class Lane:
     """Admits requests in the order of their arrival."""
 
-    def __init__(self, limit: int = ADMITTED_MAX) -> None:
+    def __init__(self, limit: int = ADMITTED_MAX, waiting_max: int | None = None) -> None:
         self._limit = limit
+        self._waiting_max = waiting_max
         # The garbage collector may release a dropped caller's ticket.
         self._lock = threading.RLock()
         self._admitted: set[Ticket] = set()
@@ -66,7 +68,7 @@ class Lane:
             if len(self._admitted) < self._limit:
                 self._admitted.add(ticket)
                 return ticket
-            if may_refuse and self.waiting >= WAITING_MAX:
+            if may_refuse and self.waiting >= (self._waiting_max or WAITING_MAX):
                 raise Unavailable(
                     f"this node is overloaded: {self.waiting:,} requests are waiting. This one had no "
                     "effect; try again later, or on another node"
@@ -102,7 +104,8 @@ def _wake(admitted: asyncio.Future[None]) -> None:
 
 def lanes() -> dict[str, Lane]:
     """Create the lanes of one node. They are separate, so that a burst of starts cannot delay cancels or reads."""
-    return {name: Lane() for name in (WORK, CONTROL, READ)}
+    usual = {name: Lane() for name in (WORK, CONTROL, READ)}
+    return {**usual, LARGE: Lane(LARGE_ADMITTED_MAX, LARGE_WAITING_MAX)}
 
 
 def release_early() -> None:

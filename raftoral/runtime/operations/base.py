@@ -32,7 +32,7 @@ from typing import (
 from raftoral.errors import InvalidInput
 from raftoral.registry.screening import Screening
 from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Kind, Wire, check_argument
+from raftoral.runtime.operations.arguments import Kind, Large, Wire, check_argument
 
 if TYPE_CHECKING:
     from collections.abc import (
@@ -161,6 +161,8 @@ class Call:
     """Whether the response may take a minute longer than others."""
     screening = Screening()
     """The checks of the caller's values. This is no field: a server sets it, with `replace`."""
+    is_large = False
+    """Whether an argument is a large value. This is no field."""
     audited: ClassVar[bool] = True
     """Whether a request other than GET is written to the audit log."""
 
@@ -182,11 +184,15 @@ class Call:
                 args[position] if position < len(args) else kwargs.pop(field.name, field.default)
             )
             is_default = value is field.default is not REQUIRED
-            values[field.name] = (
-                value if is_default else field.validate(field.name, field.kind.check, value)
-            )
+            if not is_default:
+                value = field.validate(field.name, field.kind.check, value)
+            values[field.name] = self._unwrap(value) if type(value) is Large else value
         assert len(args) <= len(values), f"{type(self).__name__} has {len(values)} fields"
         assert not kwargs, f"{type(self).__name__} has no field {[*kwargs]}"
+
+    def _unwrap(self, value: Large) -> object:
+        vars(self)["is_large"] = True
+        return value.stored
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}>"  # Its fields may be secrets.
@@ -240,7 +246,8 @@ class Call:
                 value = next(segments)
             else:
                 value = getattr(request, field.place, {}).get(field.wire, REQUIRED)
-            vars(self)[field.name] = field.read(value)
+            value = field.read(value)
+            vars(self)[field.name] = self._unwrap(value) if type(value) is Large else value
         return self
 
 

@@ -44,6 +44,8 @@ def run(
     record, over = Record(), threading.Event()
     ids = mixed.MixedIds(seed) if mix else Ids(seed)
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
+    if layer == "large":
+        environment["CHAOS_LARGE"] = "1"
     app = APP.with_name("mixed_app.py") if mix else APP
     # Stopped nodes lose their runs too, so that the fencing of an owner that wakes up is tested.
     options = ("--takeover-after", "0")
@@ -125,7 +127,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
         "--layer",
-        choices=("consensus", "workflows", "coordination", *workers.LAYERS),
+        choices=("consensus", "large", "workflows", "coordination", *workers.LAYERS),
         default="consensus",
     )
     parser.add_argument(

@@ -31,13 +31,18 @@ def note(token: str) -> None:
         os.close(file)
 
 
+def inflated(token: str) -> str:
+    """Return the token. One in 64 is repeated, so that it takes between 0.3 and 2.4 MB."""
+    return token * 9_400 * (1 + int(token[2], 16) // 2) if token < "04" else token
+
+
 @activity("chaos.work")
 async def work(millis: int) -> str:
     """Take a while and return a token that nobody returned before."""
     await asyncio.sleep(millis / 1000)
     token = uuid4().hex
     note(token)
-    return token
+    return inflated(token) if os.environ.get("CHAOS_LARGE") else token
 
 
 @workflow("chaos.steps", version=1)

@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 from raftoral.convert import to_json
 from raftoral.replay.history import ActivityEnded, RunEnded, RunStarted, decode
+from tests.harness.chaos.app import inflated
 from tests.harness.chaos.record import parted, run_model
 from tests.harness.sim.linearizability import Verdict, check
 
@@ -128,7 +129,8 @@ def _steps(run_id: str, data: list[bytes], tokens: dict[str, set[str]], found: F
         if count > 1:
             found.wrong.append(f"{run_id}/{path} is settled {count} times")
     for event in done:
-        if event.value not in tokens[f"{run_id}/{generation}/{event.path}"]:
+        returned = tokens[f"{run_id}/{generation}/{event.path}"]
+        if event.value not in returned and event.value not in map(inflated, returned):
             found.wrong.append(f"{run_id}/{event.path} holds what no attempt returned")
 
 

@@ -31,6 +31,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from raftoral import WorkflowFailed, activity, current_attempt, emit, remember
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests.harness.runs.flows import cargo
 from tests.harness.runs.reading import booking_key
 
@@ -38,7 +39,7 @@ SERVICES = ("work", "book", "unbook", "open", "close")
 SECRET = "secret-"
 """The prefix of every payload."""
 HANG_S = 12
-TOO_BIG = "x" * 300_000
+TOO_BIG = "x" * LARGE_BYTES_MAX
 RETRY_AFTER_S = 3
 
 

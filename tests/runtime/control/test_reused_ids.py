@@ -27,6 +27,7 @@ from raftoral.machines import keyspace
 from raftoral.machines.records import generation_counters
 from raftoral.machines.runs import mail
 from raftoral.runtime.redaction import redact_error
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
@@ -213,7 +214,7 @@ async def test_a_full_mailbox_refuses_temporarily(node):
     with pytest.raises(LimitExceeded) as full:
         await node.signal("r", "go")
     with pytest.raises(LimitExceeded) as large:
-        await node.start_run(leaf, ["x" * 300_000])
+        await node.start_run(leaf, ["x" * LARGE_BYTES_MAX])
     assert [from_fields(to_fields(each.value)).temporary for each in (full, large)] == [True, False]
 
 

@@ -30,6 +30,7 @@ from raftoral.errors import DiskFull
 from raftoral.machines.cluster import management
 from raftoral.replay import history as h
 from raftoral.replay.rewording import reword
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
@@ -126,14 +127,14 @@ async def test_bad_input_starts_nothing(node):
         (InvalidInput, "name its workflow", "r", "item", 1, {"start": None, "input": [1]}),
         (UnknownDefinition, "absent", "r", "item", 1, {"start": "absent"}),
         (UnknownDefinition, "7", "r", "item", 1, {"start": "take", "version": 7}),
-        (LimitExceeded, "bytes", "r", "item", "x" * 300_000, {"start": other}),
+        (LimitExceeded, "bytes", "r", "item", "x" * LARGE_BYTES_MAX, {"start": other}),
         (
             LimitExceeded,
             "bytes",
             "r",
             "item",
-            "x" * 262_130,
-            {"start": other, "input": ["x" * 262_130]},
+            1,
+            {"start": other, "input": ["x" * LARGE_BYTES_MAX]},
         ),
         (DefinitionRefused, "code", "r", "item", 1, {"start": Workflow("take", 1, other.function)}),
     ]:
@@ -141,7 +142,7 @@ async def test_bad_input_starts_nothing(node):
             await node.signal(run_id, name, payload, **{"start": take, **options})
         with pytest.raises(UnknownRun):
             await node.show(run_id)
-    await node.signal("r", "item", "x" * 250_000, start=other, input=["x" * 250_000])
+    await node.signal("r", "item", "x" * 262_130, start=other, input=["x" * 262_130])
     with pytest.raises(RunConflict, match="belongs to workflow other"):
         await node.signal("r", "item", 1, start=take)
 

@@ -19,6 +19,7 @@ from raftoral.replay.history import (
     decode_untrusted,
     encode,
 )
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests.harness.runs.virtual_stage import VirtualStage
 
 KINDS = ("plain", "once", "saga")
@@ -86,7 +87,7 @@ def application(stage, script, undone):
             assert current_attempt().cancelled
         if word in ERRORS:
             raise ERRORS[word]
-        return "x" * 300_000 if word == "oversize" else "x"
+        return "x" * LARGE_BYTES_MAX if word == "oversize" else "x"
 
     @activity("task")
     async def task():

@@ -1,0 +1,71 @@
+"""The pieces of commands that exceed one log entry. They are stored until their last piece, or until they expire.
+
+A node sends one such command at a time, so its first piece replaces whatever that node has left in the group.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines import keyspace
+
+if TYPE_CHECKING:
+    from raftoral.ids import Millis
+    from raftoral.kv import Transaction
+    from raftoral.machines.commands import Piece
+
+KEEP_MS: Final = 600_000
+PIECES_MAX: Final = 160
+
+
+def _key(node: int, number: int) -> bytes:
+    return keyspace.PIECES + keyspace.u64(node) + keyspace.u64(number)
+
+
+def _head_key(node: int) -> bytes:
+    return keyspace.UPLOADS + keyspace.u64(node)
+
+
+def _head(txn: Transaction, node: int) -> tuple[int, int]:
+    """Return the id of a node's upload, and the number of its stored pieces."""
+    data = txn.get(_head_key(node)) or b""
+    return keyspace.number_of(data[8:16]), keyspace.number_of(data[16:])
+
+
+def add(txn: Transaction, piece: Piece, age: Millis) -> bool:
+    """Store a piece. Return False if an earlier one is missing. ``age`` is the group's; see `runs.retention`."""
+    upload, count = _head(txn, piece.node)
+    if upload == piece.upload and piece.number < count:
+        return True  # It is a duplicate.
+    if piece.number == 0:
+        _drop(txn, piece.node)
+    elif (upload, count) != (piece.upload, piece.number) or count >= PIECES_MAX:
+        return False
+    head = age + KEEP_MS, piece.upload, piece.number + 1
+    txn.put(_head_key(piece.node), b"".join(map(keyspace.u64, head)))
+    txn.put(_key(piece.node, piece.number), piece.data)
+    return True
+
+
+def take(txn: Transaction, last: Piece) -> bytes | None:
+    """Delete the pieces before ``last``, and return the whole command. Return None unless all of them are there."""
+    if _head(txn, last.node) != (last.upload, last.number):
+        return None
+    earlier = [txn.get(_key(last.node, number)) or b"" for number in range(last.number)]
+    _drop(txn, last.node)
+    return b"".join((*earlier, last.data))
+
+
+def _drop(txn: Transaction, node: int) -> int:
+    _, count = _head(txn, node)
+    for number in range(count):
+        txn.delete(_key(node, number))
+    txn.delete(_head_key(node))
+    return count
+
+
+def drop_expired(txn: Transaction, age: Millis) -> int:
+    """Delete the pieces of abandoned commands, and return their number."""
+    heads = [*txn.scan(keyspace.UPLOADS)]
+    expired = [key for key, data in heads if keyspace.number_of(data[:8]) <= age]
+    return sum(_drop(txn, keyspace.number_of(key[len(keyspace.UPLOADS) :])) for key in expired)

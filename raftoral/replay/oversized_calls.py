@@ -1,0 +1,51 @@
+"""Words the error for a step whose arguments exceed the limits of a value."""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import LimitExceeded
+
+if TYPE_CHECKING:
+    from raftoral.replay.effects import Work
+
+_OBJECTS_MAX: Final = 100_000
+_ITEM_BYTES: Final = 8
+
+
+def explain(step: Work[Any], error: LimitExceeded) -> LimitExceeded:
+    """Return ``error`` with the step, its activity and its largest argument."""
+    call = step.call
+    named = [(f"number {at + 1}", each) for at, each in enumerate(call.args)]
+    if call.function is not None:
+        with suppress(TypeError, ValueError):
+            bound = inspect.signature(call.function).bind_partial(*call.args)
+            named = [(f"`{name}`", each) for name, each in bound.arguments.items()]
+    named += [(f"`{name}`", each) for name, each in call.kwargs]
+    largest, _ = max(named, key=lambda pair: _weight(pair[1]))
+    subject = f"step `{step.key}`" if step.key else "a step"
+    return LimitExceeded(
+        f"the arguments of {subject} ({call.activity}) are too large. They count together as one value, "
+        f"and the largest is argument {largest}: {error}"
+    )
+
+
+def _weight(value: object) -> int:
+    """Estimate a value's size from a bounded number of its objects. Every replay must get the same number."""
+    weight, room, todo = 0, _OBJECTS_MAX, deque([value])
+    while todo:
+        each = todo.popleft()
+        if isinstance(each, str | bytes):
+            weight += len(each)
+        elif isinstance(each, set | frozenset):
+            weight += _ITEM_BYTES * len(each)
+        else:
+            inner = each if isinstance(each, list | tuple | dict) else getattr(each, "__dict__", ())
+            weight += _ITEM_BYTES * len(inner)
+            todo += islice(inner.values() if isinstance(inner, dict) else inner, room)
+            room = max(0, room - len(inner))
+    return weight

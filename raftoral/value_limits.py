@@ -1,0 +1,57 @@
+"""The limits of a value's size.
+
+A value above `VALUE_BYTES_MAX` is *large*. Runs whose rules lack ``large_values`` have none, and their code may catch
+the error. So the limit is a context variable, which is read only for a value that exceeds the usual one.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raftoral.errors import LimitExceeded
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+VALUE_BYTES_MAX: Final = 256 * 1024
+LARGE_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The limit of a large value. Runs record no number, so changing it needs new rules."""
+
+LARGE_ITEMS_MAX: Final = 40_000
+ARGUMENT_ITEMS_MAX: Final = 100_000
+"""The most items in a large value, and in large arguments of a step. A conversion's time follows items, not bytes."""
+FLOATS_PER_ITEM: Final = 10
+
+allows_large: Final = ContextVar("allows_large", default=True)
+"""Set only in the context of workflow code, or by `without_large`. A task or a callback would inherit it."""
+
+
+def limit_of(usual: int) -> int:
+    """Return the limit of something that holds one value, and may take ``usual`` bytes if that value is not large."""
+    is_raised = VALUE_BYTES_MAX <= usual < LARGE_BYTES_MAX and allows_large.get()
+    return usual + LARGE_BYTES_MAX - VALUE_BYTES_MAX if is_raised else usual
+
+
+def exceeds(data: bytes | str, usual: int) -> bool:
+    """Return whether ``data`` is longer than `limit_of` allows."""
+    return len(data) > usual and len(data) > limit_of(usual)
+
+
+def without_large(function: Callable[..., T], *args: Any) -> T:
+    """Call a function under the usual limits. It must start no task and schedule no callback."""
+    token = allows_large.set(False)
+    try:
+        return function(*args)
+    finally:
+        allows_large.reset(token)
+
+
+def too_large_error(size: int, limit: int) -> LimitExceeded:
+    """Return the error for a value that exceeds its limit. Workflow code can read this text."""
+    return LimitExceeded(
+        f"the value takes {size:,} bytes; a stored value may take {limit:,}. "
+        "Store it elsewhere and keep a reference to it in the workflow"
+    )
