@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import typing
+from collections import ChainMap
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,7 +16,7 @@ from raftoral.convert.layouts import is_root, layout_of
 from raftoral.errors import UsageError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator, MutableMapping
 
 _PYDANTIC: Final = "__pydantic_root_model__"
 _OF_RECORDS: Final = (
@@ -38,19 +39,26 @@ def check_marks(function: Callable[..., Any], seen: dict[int, object]) -> set[st
     if namespace and id(namespace) not in seen:
         visited[id(namespace)] = namespace
         pending += (each for each in [*namespace.values()] if _inherits(each, *_OF_RECORDS))
-    marks: set[str] = set()
-    while pending:
-        kind = pending.pop()
-        if id(kind) in seen or id(kind) in visited:
-            continue
-        visited[id(kind)] = kind
-        if has_marks(kind):
-            marks.add(_describe_marks(kind))
-        # No run can store a type that cannot be evaluated, such as an alias of names under `TYPE_CHECKING`.
-        with suppress(Exception):
-            pending += _inner_types(kind)
+    kinds = walk_types(pending, ChainMap(visited, seen))
+    marks = {_describe_marks(kind) for kind in kinds if has_marks(kind)}
     seen |= visited
     return marks
+
+
+def walk_types(
+    pending: list[Any], seen: MutableMapping[int, object], *, with_fields: bool = True
+) -> Iterator[Any]:
+    """Yield the ``pending`` types and all that they are made of, except those ``seen``, and add them there by id."""
+    while pending:
+        kind = pending.pop()
+        if id(kind) in seen:
+            continue
+        seen[id(kind)] = kind
+        yield kind
+        if with_fields or not issubclass(type(kind), type):
+            # No run can store a type that cannot be evaluated, such as an alias of names under `TYPE_CHECKING`.
+            with suppress(Exception):
+                pending += _inner_types(kind)
 
 
 def _describe_marks(kind: Any) -> str:

@@ -114,6 +114,7 @@ EVERY: list[Command] = [
     commands.DeployAll([b"new"], ["ab"], "ann", "for the sale"),
     commands.SetStanding("order", 2, "active", "ann", "slowly", 10),
     commands.Enact("order", 2),
+    commands.RecordNames(["Charge\nRefund"], ["order"], [b"enums"]),
     commands.AcceptCode("order", "digest", NodeId(1), 1, 2, "def order(): ...", b"", False),
     commands.RollBack("order", 2, 1_000, 3, 20),
     commands.CountRuns(2),

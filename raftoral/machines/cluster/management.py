@@ -28,6 +28,7 @@ Keys::
     o/<id>     nodes that were moved out of it and may still have its data
     i/<id>     the node that it is growing by, until that node votes or, on a seat, is up
     d/...      definitions
+    names/...  the classes and enum members that releases have had side by side
 
 A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it
 never votes. It becomes a learner in some groups, can own their runs, and stays in these groups until it leaves.
@@ -73,7 +74,7 @@ from raftoral.machines.cluster import (
     worker_outboxes,
     zones,
 )
-from raftoral.registry import accepted, catalog
+from raftoral.registry import accepted, catalog, names
 from raftoral.registry.canary import Outcomes
 from raftoral.registry.definition import Definition
 
@@ -537,6 +538,9 @@ class Management:
                     return ["ok"], ()
                 case commands.AcceptCode() as accept:
                     return _accept_code(txn, accept)
+                case commands.RecordNames(groups, workflows, enums):
+                    names.record(txn, groups, dict(zip(workflows, enums, strict=False)))
+                    return ["ok"], (TopologyChanged(),)
                 case commands.SetOffers() as offered:
                     if node(txn, offered.node) is not None:
                         offers.set_for_node(txn, offered)

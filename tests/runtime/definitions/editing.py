@@ -127,17 +127,17 @@ class Hotel(Pods):
         await asyncio.sleep(1)
         return ""
 
-    async def check(self, code, pod=0):
+    async def check(self, code, pod=0, name="stay"):
         """Return the report of `replay-check --fetch`."""
         node, batches, after = self.node(pod), {}, ""
         while not batches or after:
-            batches[after] = batch = await node.live_histories("stay", after=after)
+            batches[after] = batch = await node.live_histories(name, after=after)
             after = batch.after
         status = await node.status()
         http = SimpleNamespace(
             status=lambda: status, live_histories=lambda _name, after="", **_: batches[after]
         )
-        release_check.save_live_runs(http, "stay", self._folder)
+        release_check.save_live_runs(http, name, self._folder)
         with ThreadPoolExecutor(1) as thread:
             functions = code.declared_workflows()
             return thread.submit(release_check.check_folder, self._folder, functions, {}).result()
