@@ -43,6 +43,7 @@ from raftoral.values import Money
 if TYPE_CHECKING:
     from raftoral.lang import ast
     from raftoral.lang.check.expressions import Expressions
+    from raftoral.lang.source import Span
     from raftoral.values import Value
 
 
@@ -137,6 +138,7 @@ def check_equality(
         message = f"{show(left)} and {show(right)} are never equal"
         advice = mismatch_advice((node.left, left), (node.right, right))
         return checker.error("RWF0213", message, node.span, advice=advice)
+    check_json_number(checker, node.span, left, right)
     is_scalar = both_numbers or (isinstance(kind, Simple) and kind != JSON)
     primitive = ("eq" if node.operator == "==" else "ne") + (".plain" if is_scalar else "")
     return BOOL, do(primitive, a, b)
@@ -148,6 +150,7 @@ def check_membership(
     """Return the type and IR of ``a in b``."""
     match right:
         case ListType(item) if common_type(left, item) is not None:
+            check_json_number(checker, node.span, left, item)
             return BOOL, do("in.list", a, b)
         case MapType() if left == STRING:
             return BOOL, do("in.map", a, b)
@@ -157,6 +160,24 @@ def check_membership(
             message = f"`in` is not supported for {show(left)} and {show(right)}"
             advice = mismatch_advice((node.left, left), (node.right, right))
             return checker.error("RWF0213", message, node.span, advice=advice)
+
+
+def check_json_number(checker: Expressions, span: Span, left: Type, right: Type) -> None:
+    """Warn of a comparison between json and a number, which depends on how the JSON text has spelled its number."""
+    sides = [*map(_innermost, (left, right))]
+    if JSON in sides and any(map(is_number, sides)):
+        checker.diagnostics.warning(
+            "RWF0515",
+            "a number in json equals only a number of the same type",
+            span,
+            "here `0` and `0.00` differ",
+            help=("compare `decode(decimal, ...)` instead",),
+        )
+
+
+def _innermost(kind: Type) -> Type:
+    """Return the type of the items in nested lists, maps and optional values."""
+    return _innermost(kind.item) if isinstance(kind, ListType | MapType | OptionalType) else kind
 
 
 def check_currencies(checker: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lang import ast
 from raftoral.lang.check.coverage import WILD, Constructor, Space
+from raftoral.lang.check.operators import check_json_number
 from raftoral.lang.diagnostics import Suggestion, did_you_mean
 from raftoral.lang.ir import encode_value
 from raftoral.lang.node import copy_with, node
@@ -103,6 +104,7 @@ def _check_literal(checker: Expressions, node: ast.LiteralPattern, kind: Type) -
             f"this pattern cannot match: {show(kind)} is never {show(literal_type)}",
             node.span,
         )
+    check_json_number(checker, node.span, kind, literal_type)
     plain = encode_value(node.literal.value)
     space: Space = Constructor(
         "none" if literal_type == NOTHING else repr((type(plain).__name__, plain))
