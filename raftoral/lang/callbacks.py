@@ -1,4 +1,4 @@
-"""Checks the value of a callback when it is sent, while its holder can still correct it.
+"""Checks the value of a callback, or a result that an operator states, while its sender can still correct it.
 
 The run decodes the value again when it awaits the callback, so no replay depends on this check.
 """
@@ -27,7 +27,7 @@ def check_callback(unit: Unit, name: str, given: object, *, checks_offsets: bool
     awaits = [each[1:] for each in _awaits(unit.body, {}, is_handled=False) if each[0] == name]
     matches, problem = [], ""
     for kind, _ in awaits:
-        decoder = _Screen(unit, name, checks_offsets=checks_offsets)
+        decoder = _Screen(unit, f"callback {name}", checks_offsets=checks_offsets)
         try:
             decoder.value(given, kind, f"callback {name}")
         except TypeMismatch as mismatch:
@@ -39,17 +39,26 @@ def check_callback(unit: Unit, name: str, given: object, *, checks_offsets: bool
     return min(matches, key=len, default=[])
 
 
+def unknown_in_result(unit: Unit, activity: str, given: object) -> list[str]:
+    """Describe a field of an activity's valid result that the run will ignore, if there is one."""
+    decoder = _Screen(unit, "result", checks_offsets=False)
+    decoder.value(
+        given, next(kind for name, _, kind, *_ in unit.activities if name == activity), "result"
+    )
+    return decoder.unknown
+
+
 class _Screen(Decoder):
     """Decodes as the run does, and describes the first undeclared field.
 
     The description has no path, since the keys of maps may be secret.
     """
 
-    def __init__(self, unit: Unit, name: str, *, checks_offsets: bool) -> None:
+    def __init__(self, unit: Unit, subject: str, *, checks_offsets: bool) -> None:
         super().__init__(dict(unit.records), dict(unit.enums), strict=False)
         self.checks_offsets = checks_offsets
         self.unknown: list[str] = []
-        self._name = name
+        self._subject = subject
 
     def fields(self, given: Mapping[Any, object], fields: Node, where: str) -> dict[str, Value]:
         decoded = super().fields(given, fields, where)
@@ -57,7 +66,7 @@ class _Screen(Decoder):
         if extra is not None and not self.unknown:
             suggestion = closest_match(extra, decoded)
             hint = f"; did you mean {suggestion}?" if suggestion else ""
-            self.unknown.append(f"callback {self._name}: {extra!r:.60} is not declared{hint}")
+            self.unknown.append(f"{self._subject}: {extra!r:.60} is not declared{hint}")
         return decoded
 
 
