@@ -100,7 +100,10 @@ def test_writes_beside_compactions_are_kept(in_memory, monkeypatch):
 
 @pytest.mark.long
 def test_after_damage_each_read_is_right_or_raises(in_memory):
-    """No key vanishes and no old value returns, after a flipped bit, a zeroed page, or a short or missing file."""
+    """No key vanishes and no old value returns, after a flipped bit, a zeroed page, or a short or missing file.
+
+    That also holds for the values that are written after the damage.
+    """
     random, seen = Random(1), Counter()
     pairs = {random.randbytes(12): random.randbytes(30) for _ in range(1500)}
     with closing(open_disk(str(in_memory / "data"))) as disk:
@@ -121,6 +124,10 @@ def test_after_damage_each_read_is_right_or_raises(in_memory):
         try:
             with closing(open_disk(str(copy))) as disk:
                 assert {key: disk.get(key) for key in pairs} == pairs == dict(disk.scan(*ALL))
+                write(disk, later := dict.fromkeys(pairs, b"later"), sync=True)
+                disk.compact()
+            with closing(open_disk(str(copy))) as disk:
+                assert dict(disk.scan(*ALL)) == later
         except (CorruptionError, StorageFailed, UsageError):
             return "refused"
         return "whole"

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from raftoral.errors import CorruptionError, StorageFailed
+from raftoral.storage.disk_space import MIB, disk_space_of
 from raftoral.storage.engine import SQLITE_FILE
 from raftoral.storage.records import corruption_error
 from raftoral.switch_interval import short_switches
@@ -106,6 +107,12 @@ class Connection:
             return StorageFailed(f"another program has opened {self.file}; close it there")
         if code == sqlite3.SQLITE_FULL:
             return NoSpace(f"No space left on device for {self.file}")
+        # SQLite reports a full disk as another error if it fails to create a file, or to grow the index of its log.
+        with suppress(StorageFailed):
+            if disk_space_of(self.path).free < MIB:
+                return StorageFailed(
+                    f"No space left on device for {self.file} (SQLite reports: {error})"
+                )
         return StorageFailed(f"SQLite cannot use {self.file}: {error}")
 
 
