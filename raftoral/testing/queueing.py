@@ -66,6 +66,11 @@ class WorldQueues:
         self._admitted: dict[int, QueuedAttempt] = {}
         self._releases: list[int] = []
 
+    @property
+    def is_used(self) -> bool:
+        """Whether any queue has been declared."""
+        return bool(self._declared)
+
     def _declare(self, name: str, limits: Limits | None, run_id: str = "") -> None:
         """Give a queue the ``limits`` that a caller or the run ``run_id`` states, or else those of the registry."""
         run = runs.find(self._reader, RunId(run_id)) if run_id and limits is not None else None

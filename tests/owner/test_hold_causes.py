@@ -28,6 +28,11 @@ def one(kind: str):
     ("kind", "mock", "cause"),
     [
         ("plain", KeyError(), "KeyError is not temporary, and `raises` does not list it"),
+        (
+            "plain",
+            ExceptionGroup("", [Declined()]),
+            "`raises` does not list ExceptionGroup, and ignores",
+        ),
         ("plain", RESET, "it is neither `idempotent` nor compensated"),
         ("plain", Declined, ""),
         (

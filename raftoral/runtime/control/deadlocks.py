@@ -1,18 +1,19 @@
 """Keeps a run that was held from waiting forever for its turn in a queue or a schedule.
 
-The runs that have taken its place may be waiting for it: for its result, its lock or its ``per_key`` slot. If two
-checks in a row find that all of them only wait for other runs, one waiting run gets a place beyond the limit. That
-place counts like any other, so the next run waits for it. They may also wait for a run that they have passed while that
-waited for the held run's key. A check reads other runs only while a run waits for one of these reasons.
+The runs that have taken its place may be waiting for it: for its result, its lock or its ``per_key`` slot. They may
+also wait for a run that they have passed while that run waited for the held run's key. If two checks in a row find that
+all of them only wait for other runs, one waiting run gets a place beyond the limit. That place counts like any other,
+so the next run waits for it. A check reads other runs only while a run waits for one of these reasons.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import RaftoralError
+from raftoral.ids import RunId
 from raftoral.machines.children import children
 from raftoral.machines.commands import ForcePermit, ForceTurn
 from raftoral.machines.queues import queued_runs, queues
@@ -24,23 +25,99 @@ from raftoral.runtime.visibility import occupants
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftoral.ids import GroupId, RunId
+    from raftoral.ids import GroupId
     from raftoral.kv import Reader
     from raftoral.machines.command_codec import Command
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.views import RunView
     from raftoral.runtime.visibility.lookup import Lookup
+    from raftoral.runtime.visibility.occupants import Occupants
     from raftoral.values import Value
 
 log = logging.getLogger("raftoral.queues")
 
 CHECK_EVERY_S: Final = 3.0
 
-_Limit = tuple["GroupId", str, str]
-"""A group, ``queue`` or ``schedule``, and the name of that."""
 
-_Waits = dict[str, set[tuple[int, str]]]
-"""The runs that a check has visited, each with the generations and paths of its waiting steps, or with its queue."""
+class Cluster(Protocol):
+    """What a `Search` reads from all groups. A node and the test world each provide it."""
+
+    async def show(self, run_id: str) -> RunView:
+        """Return a run with its pending steps."""
+        ...
+
+    async def occupants_of(self, kind: str, name: str) -> Occupants:
+        """Return the result of `occupants.read`."""
+        ...
+
+    async def children_of(self, run_id: str) -> list[str]:
+        """Return the result of `awaited_children`."""
+        ...
+
+
+class Search:
+    """One check of the limit ``name``, whose ``kind`` is ``queue`` or ``schedule``."""
+
+    def __init__(self, cluster: Cluster, kind: str, name: str) -> None:
+        self._cluster, self._kind, self._name = cluster, kind, name
+        self.waits: dict[str, set[tuple[int, str]]] = {}
+        """The visited runs, each with the generations and paths of its waiting steps, or with its queue."""
+
+    async def is_deadlocked(self) -> bool:
+        """Return whether the limit's places are all taken by runs that cannot continue by themselves."""
+        found = await self._cluster.occupants_of(self._kind, self._name)
+        return found.is_full and await self._are_blocked(found.runs)
+
+    def remedy(self, state: Reader) -> tuple[str, Command] | None:
+        """Return the run to continue and the command for that, unless the group's ``state`` has changed meanwhile."""
+        found = occupants.read(state, self._kind, self._name)
+        if not (found.is_full and self.waits.keys() >= {*found.runs}):
+            return None
+        forcing = _forcing_commands(state, self._kind, self._name)
+        awaits_same_queue = {(0, f"queue {self._name}")} in self.waits.values()
+        if awaits_same_queue and not (forcing or found.has_held_key):
+            forcing = _forcing_next(state, self._name)
+        awaited_first = sorted(forcing.items(), key=lambda each: each[0] not in self.waits)
+        return next(iter(awaited_first), None)
+
+    async def _are_blocked(self, ids: Iterable[str]) -> bool:
+        """Return whether none of some runs can continue by itself."""
+        for run_id in ids:
+            if run_id not in self.waits:
+                self.waits[run_id] = set()
+                if not await self._is_blocked(await self._cluster.show(run_id)):
+                    return False
+        return True
+
+    async def _is_blocked(self, view: RunView) -> bool:
+        """Return whether a run does no work, and waits for other runs that cannot continue by themselves either."""
+        if view.turn == "parent":
+            return await self._are_blocked([view.parent])
+        if view.turn == "schedule":
+            return await self._is_limit_blocked("schedule", view.parent)
+        if view.queue:
+            self.waits[view.id] = {(0, f"queue {view.queue}")}
+            return await self._is_limit_blocked("queue", view.queue)
+        if view.status != runs.RUNNING or view.held:
+            return bool(view.held)
+        if _is_working(view):
+            return False
+        steps = [each for each in view.standing if each.kind == "ask" or each.queue]
+        self.waits[view.id] = {(view.generation, each.path) for each in steps}
+        for step in steps:
+            if step.queue and not await self._is_limit_blocked("queue", step.queue):
+                return False
+            # Nothing shows who has a lock, so any update counts as a wait for the run that was held.
+            is_result = (step.kind, step.name) == ("ask", "result")
+            if is_result and not await self._are_blocked([step.target]):
+                return False
+        awaited = await self._cluster.children_of(view.id)
+        return bool(steps or awaited) and await self._are_blocked(awaited)
+
+    async def _is_limit_blocked(self, kind: str, name: str) -> bool:
+        """Return whether the work that waits in a queue or a schedule depends on blocked or held runs."""
+        found = await self._cluster.occupants_of(kind, name)
+        return found.has_held_key or (found.is_full and await self._are_blocked(found.runs))
 
 
 class Deadlocks:
@@ -52,8 +129,8 @@ class Deadlocks:
         self._led: set[GroupId] = set()
         self._due_at = 0.0
         self._task: asyncio.Task[None] | None = None
-        self._suspected: dict[_Limit, _Waits] = {}
-        """The limits whose occupants were all blocked at the last check."""
+        self._suspected: dict[tuple[str, str], Search] = {}
+        """The limits that the last check has found deadlocked."""
         routing.serve("run.awaited_children", self._serve_children)
 
     def on_leadership(self, group: GroupId, is_leader: bool) -> None:
@@ -69,15 +146,10 @@ class Deadlocks:
         if loop.time() < self._due_at or not (self._task is None or self._task.done()):
             return
         self._due_at = loop.time() + CHECK_EVERY_S
-        limits: list[_Limit] = []
-        for group in sorted(self._led):
-            state = self._routing.state(group)
-            names = {*queues.waiting_sessions(state, queued_runs.AFTER_HOLD)}
-            names |= {each.name for each in queues.queues(state) if each.has_bypassed}
-            limits += [(group, "queue", name) for name in sorted(names)]
-            limits += [
-                (group, "schedule", name) for name in scheduled_runs.with_waiting_runs(state)
-            ]
+        state_of = self._routing.state
+        limits = [
+            (group, *each) for group in self._led for each in limits_to_check(state_of(group))
+        ]
         suspected, self._suspected = self._suspected, {}
         if limits:
             self._task = loop.create_task(self._check_all(limits, suspected))
@@ -88,89 +160,66 @@ class Deadlocks:
             self._task.cancel()
         self._led.clear()
 
-    async def _check_all(self, limits: list[_Limit], suspected: dict[_Limit, _Waits]) -> None:
-        for limit in limits:
+    async def _check_all(
+        self, limits: list[tuple[GroupId, str, str]], suspected: dict[tuple[str, str], Search]
+    ) -> None:
+        for group, kind, name in limits:
             try:
-                await self._check(limit, suspected.get(limit))
+                await self._check(group, kind, name, suspected.get((kind, name)))
             except RaftoralError as error:
                 log.debug("%s", error)  # A later check tries again.
 
-    async def _check(self, limit: _Limit, earlier: _Waits | None) -> None:
-        """Let one run continue beyond a limit if its occupants are blocked, in the same waits as ``earlier``."""
-        group, kind, name = limit
-        found = await self._lookup.occupants.of(kind, name)
-        waits: _Waits = {}
-        if not (found.is_full and await self._are_blocked(found.runs, waits)):
+    async def _check(self, group: GroupId, kind: str, name: str, earlier: Search | None) -> None:
+        """Let one run continue beyond a limit if that is deadlocked, in the same waits as ``earlier``."""
+        search = Search(self, kind, name)
+        if not await search.is_deadlocked():
             return
-        self._suspected[limit] = waits
+        self._suspected[kind, name] = search
         self._routing.check_here([group])
-        state = self._routing.state(group)
-        if waits != earlier or occupants.read(state, kind, name).runs != found.runs:
-            return
-        forcing = _forcing_commands(state, kind, name)
-        if not (forcing or found.has_held_key) and {(0, f"queue {name}")} in waits.values():
-            forcing = _forcing_next(state, name)
-        if forcing:
-            run_id = next((each for each in forcing if each in waits), next(iter(forcing)))
-            await self._routing.propose(group, forcing[run_id].encode())
-            log.warning(
-                "run %s continues beyond the limit of %s %s, whose runs only wait for other runs",
-                *(run_id, kind, name),
-                extra={"run": run_id},
+        is_confirmed = earlier is not None and earlier.waits == search.waits
+        if is_confirmed and (remedy := search.remedy(self._routing.state(group))):
+            run_id, command = remedy
+            await self._routing.propose(group, command.encode())
+            message = (
+                "run %s continues beyond the limit of %s %s, whose runs only wait for other runs"
             )
+            log.warning(message, run_id, kind, name, extra={"run": run_id})
 
-    async def _are_blocked(self, ids: Iterable[str], waits: _Waits) -> bool:
-        """Return whether none of some runs can continue by itself. Adds the runs that it visits to ``waits``."""
-        for run_id in ids:
-            if run_id not in waits:
-                waits[run_id] = set()
-                if not await self._is_blocked(await self._lookup.show(run_id), waits):
-                    return False
-        return True
+    async def show(self, run_id: str) -> RunView:
+        """As in `Cluster`."""
+        return await self._lookup.show(run_id)
 
-    async def _is_blocked(self, view: RunView, waits: _Waits) -> bool:
-        """Return whether a run does no work, and waits for other runs that cannot continue by themselves either."""
-        if view.turn == "parent":
-            return await self._are_blocked([view.parent], waits)
-        if view.turn == "schedule":
-            return await self._is_limit_blocked("schedule", view.parent, waits)
-        if view.queue:
-            waits[view.id] = {(0, f"queue {view.queue}")}
-            return await self._is_limit_blocked("queue", view.queue, waits)
-        if view.status != runs.RUNNING or view.held:
-            return bool(view.held)
-        if _is_working(view):
-            return False
-        steps = [each for each in view.standing if each.kind == "ask" or each.queue]
-        waits[view.id] = {(view.generation, each.path) for each in steps}
-        for step in steps:
-            if step.queue and not await self._is_limit_blocked("queue", step.queue, waits):
-                return False
-            # Nothing shows who has a lock, so any update counts as a wait for the run that was held.
-            is_result = (step.kind, step.name) == ("ask", "result")
-            if is_result and not await self._are_blocked([step.target], waits):
-                return False
-        group = await self._routing.find_group(view.id)
-        awaited = await self._routing.call_any(
-            group, "run.awaited_children", self._serve_children, [group, view.id]
-        )
-        return bool(steps or awaited) and await self._are_blocked(awaited, waits)
+    async def occupants_of(self, kind: str, name: str) -> Occupants:
+        """As in `Cluster`."""
+        return await self._lookup.occupants.of(kind, name)
 
-    async def _is_limit_blocked(self, kind: str, name: str, waits: _Waits) -> bool:
-        """Return whether the work that waits in a queue or a schedule depends on blocked or held runs."""
-        found = await self._lookup.occupants.of(kind, name)
-        return found.has_held_key or (found.is_full and await self._are_blocked(found.runs, waits))
+    async def children_of(self, run_id: str) -> list[str]:
+        """As in `Cluster`."""
+        group = await self._routing.find_group(run_id)
+        here = self._serve_children
+        return [*await self._routing.call_any(group, "run.awaited_children", here, [group, run_id])]
 
-    async def _serve_children(self, group: GroupId, run_id: RunId) -> Value:
-        """Return the children that a run awaits, except held ones."""
+    async def _serve_children(self, group: GroupId, run_id: str) -> Value:
         self._routing.check_here([group])
-        state = self._routing.state(group)
-        run = runs.find(state, run_id)
-        return [
-            child.id
-            for path, child in children.open_children(state, run_id)
-            if run is not None and child.awaited and not held_runs.holder_below(state, run, path)
-        ]
+        return [*awaited_children(self._routing.state(group), run_id)]
+
+
+def limits_to_check(state: Reader) -> list[tuple[str, str]]:
+    """Return the kind and the name of each of a group's limits that a hold may have deadlocked."""
+    names = {*queues.waiting_sessions(state, queued_runs.AFTER_HOLD)}
+    names |= {each.name for each in queues.queues(state) if each.has_bypassed}
+    limits = [("queue", name) for name in sorted(names)]
+    return limits + [("schedule", name) for name in scheduled_runs.with_waiting_runs(state)]
+
+
+def awaited_children(state: Reader, run_id: str) -> list[str]:
+    """Return the children that a run awaits, except held ones."""
+    run = runs.find(state, RunId(run_id))
+    return [
+        child.id
+        for path, child in children.open_children(state, RunId(run_id))
+        if run is not None and child.awaited and not held_runs.holder_below(state, run, path)
+    ]
 
 
 def _is_working(view: RunView) -> bool:
