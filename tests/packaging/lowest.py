@@ -15,6 +15,8 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 ENVIRONMENT = ROOT / "build" / "lowest"
+UNUSED = ("import-linter", "openai-agents", "langgraph", "langchain-openai")
+"""No quick test uses these, and they need newer releases of our dependencies."""
 
 
 def pins() -> dict[str, str]:
@@ -39,8 +41,7 @@ def main(arguments: list[str]) -> int:
     others = [
         each.name if each.name == "grpcio-tools" else str(each)
         for each in tools
-        if each.name
-        not in (*pinned, "import-linter")  # No test uses it, and it needs a newer rich.
+        if each.name not in (*pinned, *UNUSED)
     ]
     uv, python = [sys.executable, "-m", "uv", "--quiet"], str(ENVIRONMENT / "bin" / "python")
     for command in (
