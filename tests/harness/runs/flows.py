@@ -186,7 +186,7 @@ def _lease(name, options, parts, version):
             case "nap":
                 yield from _nap(f"{name}-nap", {"s": 1}, [], version)
             case "group":
-                yield from Parallel(f"{name}-group", Sleep("1s"))
+                yield from Parallel(name.replace("lease", "parallel"), Sleep("1s"))
         yield from Compute(f"{name}-close", "service.close", {"takes": options.get("takes", 0)})
 
 
