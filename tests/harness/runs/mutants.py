@@ -612,7 +612,7 @@ MUTANTS = (
             Mutant("time limit: ignore operators", Run, "needs_operator", lambda _: False), "limit", WITH_BUGS),
     Planted("limits/a run that waits for an operator is cancelled",
             Mutant("time limit: ignore children", waiting_children, "has_any", _returning(False)),
-            "limit call edition", WITH_BUGS),
+            "limit /0/call", WITH_BUGS),
     Planted("limits/a time limit is late",
             Mutant("time limit: watch no alarm", AlarmRunner, "on_alarm_set", _returning(None)), "limit", WITH_BUGS),
 

@@ -27,6 +27,18 @@ def add_times(story, random):
     for do in random.sample(("pause", "resume", "retry", "crash"), random.randint(0, 2)):
         action = {"do": do, "gap": random.choice((0, 0.5, 3)), "who": random.randrange(3)}
         story["actions"].insert(random.randint(0, max(0, len(story["actions"]) - 1)), action)
+    for number, run in enumerate(story["runs"]):
+        calls = [step[1] for step in run["generations"][0][3:] if step[0] == "call"]
+        if "limit" in run and calls and random.random() < 0.7:
+            story["actions"][:0] = _pause_for_a_while(f"r{number}/0/{calls[0]}", run)
+
+
+def _pause_for_a_while(child, parent):
+    """Return the actions that pause a child soon after its start, until its parent's time limit is over."""
+    return [
+        {"do": "pause", "gap": parent.get("delay", 0) + 0.05, "at": child},
+        {"do": "resume", "gap": parent["limit"] + 1, "at": child},
+    ]
 
 
 def has_limits(story):
