@@ -61,14 +61,14 @@ async def colleague(question: str) -> str:
     return (await expert.run(question)).output
 
 
-@activity("desk.ask")
+@activity("desk.ask", idempotent=True)
 async def ask(question: str) -> str:
     return (await desk.run(question)).output
 
 
-@workflow("research", version=1)
+@workflow("research", version=2, since=1, edition=2)
 def research(question: str) -> Flow[str]:
-    return (yield from Compute("answer", ask, question).retry(5))
+    return (yield from Compute("answer", ask, question))
 
 
 registry = Registry(workflows=[research], activities=[ask])

@@ -89,12 +89,12 @@ async def respond(number: int, question: str, recent: list[Turn]) -> str:
     return result.output
 
 
-@workflow("chat", version=1)
+@workflow("chat", version=2, since=1, edition=2)
 def chat(recent: list[Turn]) -> Flow[None]:
     while True:
         question = yield from ReceiveSignal("question", str, unattended=True)
         number = recent[-1].number + 1 if recent else 1
-        turn = Compute(None, respond, number, question, recent).retry(5).timeout("5m")
+        turn = Compute(None, respond, number, question, recent).best_effort().retry(5).timeout("5m")
         try:
             response = yield from turn
         except WorkflowFailed as failure:

@@ -3,7 +3,7 @@
 from raftoral import Compute, Flow, workflow
 
 
-@workflow("patterns.sequence", version=1)
+@workflow("patterns.sequence", version=2, since=1, edition=2)
 def sequence(page: str) -> Flow[str]:
     words = yield from Compute("words", "docs.scan", page)
     english = yield from Compute("english", "docs.translate", words)

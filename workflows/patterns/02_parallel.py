@@ -3,7 +3,7 @@
 from raftoral import Compute, Flow, Parallel, workflow
 
 
-@workflow("patterns.parallel", version=1)
+@workflow("patterns.parallel", version=2, since=1, edition=2)
 def parallel(id: str) -> Flow[str]:
     address, balance = yield from Parallel(
         "got",

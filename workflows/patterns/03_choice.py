@@ -19,7 +19,7 @@ class Wishes:
     gift: bool
 
 
-@workflow("patterns.choice", version=1)
+@workflow("patterns.choice", version=2, since=1, edition=2)
 def choice(to: str, wishes: Wishes) -> Flow[list[str]]:
     match wishes.first:
         case Channel.MAIL:

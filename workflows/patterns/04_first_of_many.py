@@ -1,12 +1,12 @@
-"""Enough is enough: go on with two answers of three, and cancel the rest (WCP 9, 29, 30, 32)."""
+"""Enough is enough: continue with two quotes of three, and cancel the rest (WCP 9, 29, 30, 32)."""
 
 from raftoral import Compute, Flow, ForEach, Money, workflow
 
 
-@workflow("patterns.first_of_many", version=1)
+@workflow("patterns.first_of_many", version=2, since=1, edition=2)
 def first_of_many(item: str, houses: list[str]) -> Flow[Money]:
     def ask(house: str) -> Compute[Money]:
-        return Compute("price", "quotes.ask", house, item)
+        return Compute("price", "quotes.ask", house, item).best_effort()
 
     quotes = yield from ForEach("quotes", houses, ask, by=str).enough(2)
     if quotes.reason != "enough successful":

@@ -18,7 +18,7 @@ class Outcome:
     by: str | None = None
 
 
-@workflow("patterns.deferred_choice", version=1)
+@workflow("patterns.deferred_choice", version=2, since=1, edition=2)
 def deferred_choice(patience: timedelta = timedelta(days=30)) -> Flow[Outcome]:
     first = yield from Race(
         "outcome",

@@ -9,7 +9,7 @@ def load(name: str) -> Compute[Any]:
     return Compute("part", "data.load", name)
 
 
-@workflow("patterns.fan_out", version=1)
+@workflow("patterns.fan_out", version=2, since=1, edition=2)
 def fan_out(set: str) -> Flow[int]:
     names = yield from Compute("names", "data.parts", set)
     parts = yield from ForEach("parts", names, load, by=str)

@@ -23,7 +23,7 @@ def pack(worker: int) -> Flow[int]:
     return mine
 
 
-@workflow("patterns.sliding_window", version=1)
+@workflow("patterns.sliding_window", version=2, since=1, edition=2)
 def sliding_window(workers: int = 3) -> Flow[int]:
     packed = yield from ForEach("packed", range(workers), pack)
     return sum(packed)

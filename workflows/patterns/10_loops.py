@@ -3,7 +3,7 @@
 from raftoral import Checkpoint, Compute, Flow, WorkflowFailed, scope, workflow
 
 
-@workflow("patterns.loops", version=1)
+@workflow("patterns.loops", version=2, since=1, edition=2)
 def loops(wanted: int = 7, ready: str | None = None) -> Flow[int]:
     state = yield from Checkpoint("state", "draft" if ready is None else "review")
     draft, rounds = ready, 0

@@ -3,7 +3,7 @@
 from raftoral import CallWorkflow, Compute, Flow, ForEach, WorkflowFailed, workflow
 
 
-@workflow("patterns.recursion", version=1)
+@workflow("patterns.recursion", version=2, since=1, edition=2)
 def recursion(folder: str, depth: int = 8) -> Flow[int]:
     if depth == 0:
         raise WorkflowFailed("Failed", "folders are nested deeper than expected")

@@ -5,12 +5,11 @@ from datetime import timedelta
 from raftoral import Compute, Flow, Sleep, WorkflowFailed, workflow
 
 
-@workflow("patterns.polling", version=1)
+@workflow("patterns.polling", version=2, since=1, edition=2)
 def polling(id: str, patience: timedelta = timedelta(hours=1)) -> Flow[timedelta]:
     pause, waited = timedelta(seconds=5), timedelta(0)
     while waited < patience:
-        look = Compute(None, "export.is_ready", id).retry(5, first="1s", longest="10s")
-        if (yield from look):
+        if (yield from Compute(None, "export.is_ready", id)):
             return waited
         yield from Sleep(pause)
         waited += pause

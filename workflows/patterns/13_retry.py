@@ -1,20 +1,24 @@
-"""Again, with growing pauses and a little chance in them; some failures are final at once."""
+"""A policy of your own: a declared error is retried with growing, randomized delays, and another is final.
+
+An outage needs no policy. Without one, the step is retried for a day.
+"""
 
 from datetime import timedelta
 
 from raftoral import Compute, Flow, Money, RetryPolicy, workflow
 
 PATIENT = RetryPolicy(
-    attempts=6,
+    attempts=20,
     first=timedelta(seconds=1),
-    longest=timedelta(minutes=1),
+    longest=timedelta(minutes=10),
     factor_percent=300,
     jitter_percent=20,
-    only=("Timeout", "Unavailable"),
+    never=("CardDeclined",),
 )
 
 
-@workflow("patterns.retry", version=1)
+@workflow("patterns.retry", version=2, since=1, edition=2)
 def retry(amount: Money) -> Flow[str]:
-    payment: str = yield from Compute("payment", "payments.charge", amount).with_policy(PATIENT)
+    charge = Compute("payment", "payments.charge", amount).raises("CardDeclined", "AccountLocked")
+    payment: str = yield from charge.with_policy(PATIENT)
     return payment

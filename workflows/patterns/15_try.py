@@ -13,15 +13,15 @@ class Result:
     why: str | None = None
 
 
-@workflow("patterns.attempt", version=1)
+@workflow("patterns.attempt", version=2, since=1, edition=2)
 def attempt(name: str) -> Flow[Result]:
     handle = yield from Compute("handle", "files.open", name)
     try:
-        rows = yield from Compute("rows", "files.parse", handle)
+        rows = yield from Compute("rows", "files.parse", handle).best_effort()
         return Result("Fine", rows=rows)
     except WorkflowFailed as failure:
         if failure.name == "Broken":
             return Result("Bad", why=f"line {failure.details['line']!s} of {name}")
         return Result("Bad", why=failure.message)
     finally:
-        yield from Compute(None, "files.close", handle).retry(10, first="1s", longest="1m")
+        yield from Compute(None, "files.close", handle)

@@ -11,11 +11,10 @@ class Scan:
     note: str
 
 
-@workflow("patterns.callback", version=1)
+@workflow("patterns.callback", version=2, since=1, edition=2)
 def callback(file: str) -> Flow[str]:
     scanned = yield from Callback("scanned", Scan).timeout("2d").heartbeat("1h")
-    order = Compute(None, "scanner.order", file, scanned.token)
-    yield from order.retry(5, first="1s", longest="1m")
+    yield from Compute(None, "scanner.order", file, scanned.token)
     try:
         scan = yield from scanned.wait()
     except WorkflowFailed as silence:

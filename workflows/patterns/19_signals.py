@@ -21,7 +21,7 @@ class Seen:
     fresh: str | None
 
 
-@workflow("patterns.signals", version=1)
+@workflow("patterns.signals", version=2, since=1, edition=2)
 def signals() -> Flow[Seen]:
     yield from Sleep("1h")
     kept = []

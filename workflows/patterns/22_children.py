@@ -3,7 +3,7 @@
 from raftoral import CallWorkflow, Flow, StartWorkflow, WorkflowFailed, workflow
 
 
-@workflow("patterns.children", version=1)
+@workflow("patterns.children", version=2, since=1, edition=2)
 def children(month: str) -> Flow[list[str]]:
     campaign = yield from StartWorkflow("campaign", "mail.campaign", "customers").at(3)
     watcher = yield from StartWorkflow("watcher", "watch.prices").on_close("cancel")

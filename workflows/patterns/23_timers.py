@@ -15,7 +15,7 @@ class Move:
     due: datetime
 
 
-@workflow("patterns.timers", version=1)
+@workflow("patterns.timers", version=2, since=1, edition=2)
 def timers(who: str, text: str, due: datetime) -> Flow[datetime]:
     planned = yield from Checkpoint("planned", due)
     while True:
@@ -25,5 +25,5 @@ def timers(who: str, text: str, due: datetime) -> Flow[datetime]:
         if first.name == "time":
             break
         yield from planned.set(first.value.due)
-    yield from Compute(None, "mail.remind", who, text).retry(20, first="1s", longest="1h")
+    yield from Compute(None, "mail.remind", who, text)
     return planned.value

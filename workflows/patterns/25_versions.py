@@ -1,6 +1,6 @@
 """Two versions side by side, and steps that are data.
 
-A run keeps the version that it began with. Both functions stay registered until the last run of the old one
+A run keeps the version that it started with. Both functions stay registered until the last run of the old one
 has ended.
 """
 
@@ -19,13 +19,13 @@ class Step:
     text: str = ""
 
 
-@workflow("patterns.versions", version=1)
+@workflow("patterns.versions", version=1, edition=1)
 def one_question(who: str) -> Flow[bool]:
     answer: bool = yield from Compute("answer", "chat.ask", who)
     return answer
 
 
-@workflow("patterns.versions", version=2)
+@workflow("patterns.versions", version=3, since=2, edition=2)
 def many_steps(steps: list[Step]) -> Flow[int]:
     yes = 0
     for step in steps:
