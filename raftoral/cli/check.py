@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -17,6 +17,7 @@ from raftoral.registry.targets import is_python
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from raftoral.lang import ast
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.ir import Unit
     from raftoral.lang.source import Source
@@ -42,6 +43,7 @@ class CheckResult:
     diagnostics: tuple[Diagnostic, ...]
     units: tuple[Unit, ...]
     fixed: int = 0
+    tree: ast.File | None = None
 
 
 def check(
@@ -79,6 +81,7 @@ def check(
     registry = _load_registry(apps[0]) if apps else None
     sources = read_sources([path for path in paths if path not in apps])
     results = [_check_file(source, registry, fix=fix) for source in sources]
+    results = _warn_of_missing_editions(results, registry)
     if registry is not None and not sources:
         count = _plural(len(registry.workflows), "Python workflow")
         print(
@@ -125,7 +128,25 @@ def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> Chec
         diagnostics = tuple(
             sorted(diagnostics, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code))
         )
-    return CheckResult(clean, diagnostics, analysis.units, fixed)
+    return CheckResult(clean, diagnostics, analysis.units, fixed, analysis.file)
+
+
+def _warn_of_missing_editions(
+    results: list[CheckResult], registry: Registry | None
+) -> list[CheckResult]:
+    """Add the warnings for workflows without an edition, if another one, in either language, has edition 2."""
+    from raftoral.lang.missing_edition import has_edition_2, missing_editions
+    from raftoral.replay.effects.tasks import Task
+
+    in_python = registry.workflows.values() if registry else ()
+    if not any(has_edition_2(each.tree) for each in results) and not any(
+        each.edition > 1 and not isinstance(each, Task) for each in in_python
+    ):
+        return results
+    return [
+        replace(each, diagnostics=(*each.diagnostics, *missing_editions(each.tree)))
+        for each in results
+    ]
 
 
 def _apply_fixes(source: Source, load: Callable[[str], Source | None]) -> tuple[Source, int]:

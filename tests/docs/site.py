@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_type_hints
@@ -145,6 +146,24 @@ def add_playground(built: Path, source: Path) -> None:
         page.write_text(page.read_text().replace("<!-- link to the built playground -->", link))
 
 
+def llms_txt(nav: list[Any], source: Path) -> str:
+    """Return the index of the pages for language models, in the format of llmstxt.org."""
+
+    def links(entry: Any) -> Iterator[str]:
+        if isinstance(entry, str):
+            title = (source / entry).read_text().partition("\n")[0].removeprefix("# ")
+            yield f"- [{title}]({entry})"
+        else:
+            for each in entry.values() if isinstance(entry, dict) else entry:
+                yield from links(each)
+
+    parts = ["# Raftoral", "> Durable workflows inside the processes of a Python application."]
+    for entry in nav:
+        heading = next(iter(entry)) if isinstance(entry, dict) else "Overview"
+        parts += [f"## {heading}", "\n".join(links(entry))]
+    return "\n\n".join(parts) + "\n"
+
+
 def main() -> int:
     """Build `build/site`; a warning is a failure."""
     source = ROOT / "build" / "pages"
@@ -166,7 +185,14 @@ def main() -> int:
         (source / "reference" / f"{write.__name__}.md").write_text("\n\n".join(write()) + "\n")
     shutil.copy(ROOT / "docs/zensical.toml", source.parent)
     zensical = Path(sys.executable).with_name("zensical")
-    return subprocess.call([zensical, "build", "--clean", "--strict"], cwd=source.parent)
+    if code := subprocess.call([zensical, "build", "--clean", "--strict"], cwd=source.parent):
+        return code
+    site = source.parent / "site"
+    for page in source.rglob("*.md"):
+        shutil.copy(page, site / page.relative_to(source))
+    nav = tomllib.loads((ROOT / "docs/zensical.toml").read_text())["project"]["nav"]
+    (site / "llms.txt").write_text(llms_txt(nav, source))
+    return 0
 
 
 if __name__ == "__main__":

@@ -2,7 +2,8 @@
 
     python examples_node.py start|finish EXAMPLES python|rwf DATA
 
-`start` leaves one run of each of `RUNS` at a step that does not end, or at a wait. `finish` prints how each of them ends.
+`start` leaves one run of each of `RUNS` at a step that does not end, or at a wait.
+`finish` prints how each of them ends.
 """
 
 import asyncio

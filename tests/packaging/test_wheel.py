@@ -1,5 +1,6 @@
 """What a user installs is what was built: the wheel carries the grammar, the examples and the REPL."""
 
+import re
 import subprocess
 import sys
 import sysconfig
@@ -26,6 +27,10 @@ def test_the_wheel_has_the_packages_and_their_assets_and_nothing_else(wheel: Pat
         "raftoral_repl/app.py",
     ):
         assert wanted in names
+    for_agents = zipfile.ZipFile(wheel).read("raftoral/cli/templates/common/AGENTS.md.tmpl")
+    guides = re.findall(r"`(\w+/[\w-]+\.md)`", for_agents.decode())
+    assert len(guides) > 5
+    assert {f"raftoral/_assets/docs/{each}" for each in guides} <= {*names}
     assert not [name for name in names if "/sim/" in name], "the simulator belongs to the tests"
 
 
