@@ -1,4 +1,4 @@
-"""The HTTP application over a node that is a dictionary."""
+"""The HTTP application, on a fake node that keeps its runs in a dictionary."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from tests.api.requests import Ask, asker, problem
 
 @pytest.fixture
 def node() -> FakeNode:
-    """A node with nothing on it."""
+    """An empty node."""
     return FakeNode()
 
 
 @pytest.fixture
 def ask(node: FakeNode) -> Ask:
-    """Ask that node."""
+    """Send a request to that node."""
     return asker(node)
 
 
 # ------------------------------------------------------------------ definitions
 def test_deploy_answers_the_versions(ask: Ask) -> None:
-    """Deploying a text answers each workflow's version, and whether this call added it."""
+    """A deploy returns each workflow's version, and whether this call added it."""
     first = ask("POST", "/v1/definitions", json={"source": "workflow order v1 {}"})
     again = ask("POST", "/v1/definitions", json={"source": "workflow order v1 {}"})
     assert first.status_code == 200
@@ -44,7 +44,7 @@ def test_deploy_answers_the_versions(ask: Ask) -> None:
 
 
 def test_refused_definition_is_a_conflict_with_its_diagnostics(ask: Ask) -> None:
-    """A text that does not compile answers 409 with the rendered diagnostics."""
+    """A source that does not compile gets 409, with the rendered diagnostics."""
     status, code, message = problem(
         ask("POST", "/v1/definitions", json={"source": "broken", "path": "a.rwf"})
     )
@@ -55,7 +55,7 @@ def test_refused_definition_is_a_conflict_with_its_diagnostics(ask: Ask) -> None
 
 # ------------------------------------------------------------------ runs
 def test_start_answers_the_run(ask: Ask, node: FakeNode) -> None:
-    """Starting a run answers it as it stands, and exact numbers reach the node exactly."""
+    """A start returns the run's current state, and exact numbers reach the node unchanged."""
     answer = ask(
         "POST",
         "/v1/runs",
@@ -77,7 +77,7 @@ def test_same_id_joins_and_another_input_conflicts(ask: Ask) -> None:
 
 
 def test_waiting_ends_with_the_run_as_it_stands(ask: Ask) -> None:
-    """wait_ms answers the end of a run, and a run that goes on as it stands, with status 200."""
+    """With wait_ms, the response is 200, and has the ended run or the current state of a live one."""
     ended = ask("POST", "/v1/runs", json={"name": "order", "id": "a", "wait_ms": 1_000})
     going = ask("POST", "/v1/runs", json={"name": "slow", "id": "b", "wait_ms": 10})
     assert ended.json()["status"] == "completed"
@@ -87,7 +87,7 @@ def test_waiting_ends_with_the_run_as_it_stands(ask: Ask) -> None:
 
 
 def test_a_failed_run_is_shown_as_data(ask: Ask) -> None:
-    """A run that failed answers 200: the failure is the run's, not the request's."""
+    """A failed run is returned with 200: the run has failed, not the request."""
     body = ask("POST", "/v1/runs", json={"name": "broken", "wait_ms": 100}).json()
     assert body["status"] == "failed"
     assert body["error"] == {
@@ -101,7 +101,7 @@ def test_a_failed_run_is_shown_as_data(ask: Ask) -> None:
 
 
 def test_unknown_run_and_definition_are_not_found(ask: Ask) -> None:
-    """What does not exist answers 404 with a code that tells which."""
+    """A missing run or definition gets 404, with a code that says which."""
     assert problem(ask("GET", "/v1/runs/none"))[:2] == (404, "unknown_run")
     start = ask("POST", "/v1/runs", json={"name": "nothing"})
     assert problem(start)[:2] == (404, "unknown_definition")
@@ -119,20 +119,20 @@ def test_unknown_run_and_definition_are_not_found(ask: Ask) -> None:
     ],
 )
 def test_a_wrong_body_is_told(ask: Ask, body: object, says: str) -> None:
-    """A body that lacks a field, has a wrong kind or an unknown name answers 400 and says which."""
+    """A body with a missing field, a wrong type or an unknown name gets 400, which names the problem."""
     status, code, message = problem(ask("POST", "/v1/runs", json=body))
     assert (status, code) == (400, "invalid_input")
     assert says in message
 
 
 def test_text_that_is_no_json_is_told(ask: Ask) -> None:
-    """A body that is no JSON answers 400."""
+    """A body that is not JSON gets 400."""
     answer = ask("POST", "/v1/runs", content=b"{", headers={"content-type": "application/json"})
     assert problem(answer)[:2] == (400, "invalid_input")
 
 
 def test_list_pages(ask: Ask) -> None:
-    """A full page names the run to ask on behind; the last page names none."""
+    """A full page names the run to continue after; the last page names none."""
     for n in range(3):
         ask("POST", "/v1/runs", json={"name": "order", "id": f"o-{n}"})
     first = ask("GET", "/v1/runs?limit=2").json()
@@ -143,7 +143,7 @@ def test_list_pages(ask: Ask) -> None:
 
 
 def test_list_filters(ask: Ask) -> None:
-    """Status and name select; an unknown status or a strange limit is told."""
+    """Status and name filter the list; an unknown status or an invalid limit is an error."""
     ask("POST", "/v1/runs", json={"name": "order", "id": "a"})
     ask("POST", "/v1/runs", json={"name": "slow", "id": "b"})
     assert [r["id"] for r in ask("GET", "/v1/runs?status=running").json()["runs"]] == ["b"]
@@ -171,7 +171,7 @@ def test_signal_reaches_the_node(ask: Ask, node: FakeNode) -> None:
 
 
 def test_history_has_text_and_canonical_bytes(ask: Ask) -> None:
-    """Each event comes as JSON, as a line and as the bytes that the digest is taken over."""
+    """Each event is returned as JSON, as a line, and as the bytes that the digest covers."""
     ask("POST", "/v1/runs", json={"name": "order", "id": "a"})
     body = ask("GET", "/v1/runs/a/history").json()
     data = [base64.b64decode(event["bytes"]) for event in body["events"]]
@@ -187,13 +187,13 @@ def test_history_has_text_and_canonical_bytes(ask: Ask) -> None:
 
 # ------------------------------------------------------------------ the cluster
 def test_cluster_paths(ask: Ask) -> None:
-    """Status and nodes answer what the node sees."""
+    """Status and nodes return the node's view."""
     assert ask("GET", "/v1/status").json()["cluster"] == "c1"
     assert ask("GET", "/v1/nodes").json()["nodes"][0]["role"] == "leader"
 
 
 def test_a_node_is_removed_by_number_or_name(ask: Ask, node: FakeNode) -> None:
-    """The path names the node; the body is an empty object, so that no page can ask for it."""
+    """The path names the node. The body is an empty JSON object, which a cross-origin form cannot send."""
     assert ask("POST", "/v1/nodes/2/remove", json={}).json() == {"ok": True}
     assert ask("POST", "/v1/nodes/b/remove", json={}).status_code == 200
     assert node.removed == ["2", "b"]
@@ -243,7 +243,7 @@ def test_openapi_describes_every_endpoint(ask: Ask) -> None:
 
 
 def test_unknown_path_and_method_are_json_too(ask: Ask) -> None:
-    """A path or method that is not there answers in the shape of every other refusal."""
+    """An unknown path or method gets the same form of error as every other refusal."""
     assert problem(ask("GET", "/v2/runs"))[:2] == (404, "not_found")
     assert problem(ask("GET", "/v1/runs/a/signals/b"))[:2] == (405, "method_not_allowed")
     for method in ("OPTIONS", "TRACE", "DELETE"):
@@ -273,7 +273,7 @@ def test_unknown_path_and_method_are_json_too(ask: Ask) -> None:
 def test_errors_keep_their_code(
     node: FakeNode, ask: Ask, error: Exception, status: int, code: str
 ) -> None:
-    """Each error answers with its stable code and a status that tells whose turn it is."""
+    """Each error has its stable code, and a status that says whether the caller or the node is at fault."""
     node.failing = error
     answer = ask("GET", "/v1/status")
     assert problem(answer)[:2] == (status, code)
@@ -283,7 +283,7 @@ def test_errors_keep_their_code(
 def test_unexpected_errors_are_logged_not_told(
     node: FakeNode, ask: Ask, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A bug answers 500 ``internal`` without its words; the node's log has them."""
+    """A bug gets 500 ``internal`` without its message, which is in the node's log."""
     node.failing = ZeroDivisionError("the secret of the house")
     with caplog.at_level(logging.ERROR, "raftoral.api"):
         answer = ask("GET", "/v1/status")
@@ -306,7 +306,7 @@ def test_other_hosts_are_refused(ask: Ask, host: str) -> None:
 
 
 def test_the_host_that_it_was_bound_to_is_served(node: FakeNode) -> None:
-    """Bound elsewhere on purpose, that host is served too, and with every interface any address."""
+    """A host that it was explicitly bound to is served too, and any address if it listens on all interfaces."""
     there = asker(node, "node-a.internal")
     assert there("GET", "/healthz", headers={"host": "node-a.internal:80"}).status_code == 200
     assert there("GET", "/healthz", headers={"host": "evil.example"}).status_code == 403
@@ -319,7 +319,7 @@ def test_the_host_that_it_was_bound_to_is_served(node: FakeNode) -> None:
 def test_bodies_that_a_page_can_send_are_refused(
     node: FakeNode, ask: Ask, kind: str | None
 ) -> None:
-    """What a page may send to another origin unasked is refused before it is read."""
+    """A body that a page may send cross-origin without a preflight is refused before it is read."""
     headers = {} if kind is None else {"content-type": kind}
     answer = ask("POST", "/v1/runs", content=b'{"name": "order"}', headers=headers)
     assert problem(answer)[:2] == (415, "unsupported_media_type")
@@ -336,7 +336,7 @@ def test_a_body_with_far_too_many_items_is_refused_before_it_is_parsed(ask: Ask)
 
 
 def test_large_bodies_are_refused(ask: Ask) -> None:
-    """Too much is refused by its announced length, and by counting where none is announced."""
+    """A large body is refused by its declared length, or by counting if it declares none."""
     large = b'{"source": "' + b"x" * BODY_BYTES_MAX + b'"}'
     headers = {"content-type": "application/json"}
     announced = ask("POST", "/v1/definitions", content=large, headers=headers)

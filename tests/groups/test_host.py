@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 # ------------------------------------------------------------------ without a majority
 def test_without_a_majority_requests_fail_soon_and_say_who_is_missing() -> None:
-    """Whoever asks, leader, follower or a node outside, gets a typed error long before the time limit."""
+    """A caller on the leader, a follower or a non-member gets a typed error long before the time limit."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -89,7 +89,7 @@ def test_without_a_majority_requests_fail_soon_and_say_who_is_missing() -> None:
 
 
 def test_a_cancellation_that_comes_with_the_answer_is_not_lost() -> None:
-    """Else a start that is told to stop goes on, and asks for ever."""
+    """Otherwise a cancelled start would keep retrying."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, _, _ = await cluster.three()
@@ -114,7 +114,7 @@ def test_a_cancellation_that_comes_with_the_answer_is_not_lost() -> None:
 
 # ------------------------------------------------------------------ proposals
 def test_any_member_proposes() -> None:
-    """A command proposed by leader or follower is applied on all, and answered by the machine."""
+    """A command that the leader or a follower proposes is applied everywhere, and returns the machine's result."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -131,7 +131,7 @@ def test_any_member_proposes() -> None:
 
 
 def test_who_proposed_hears_of_the_commit_before_the_leader_applies() -> None:
-    """The commit index leaves for the follower that waits for it, then the leader's machine works."""
+    """The commit index is sent to the waiting follower before the leader applies the entry."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -158,7 +158,7 @@ def test_who_proposed_hears_of_the_commit_before_the_leader_applies() -> None:
 
 @pytest.mark.long
 def test_a_node_outside_the_group_proposes() -> None:
-    """Who has no member here gets the machine's answer from the leader, whomever it asks first."""
+    """A non-member gets the machine's result from the leader, whichever node it tries first."""
 
     async def test(cluster: ToyCluster) -> None:
         await cluster.three()
@@ -173,7 +173,7 @@ def test_a_node_outside_the_group_proposes() -> None:
 
 
 def test_a_node_that_is_not_added_yet_proposes() -> None:
-    """Who has opened a group before it is made a member of it reaches the leader all the same."""
+    """A node that has opened a group reaches its leader even before it is a member."""
 
     async def test(cluster: ToyCluster) -> None:
         await cluster.three()
@@ -236,7 +236,7 @@ def test_without_a_leader_a_proposal_is_refused_in_time() -> None:
 
 
 def test_a_cut_off_leader_does_not_know() -> None:
-    """What only a minority has got may or may not commit; here it does not."""
+    """An entry that only a minority has may or may not commit; here it does not."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -255,7 +255,7 @@ def test_a_cut_off_leader_does_not_know() -> None:
 
 
 def test_an_entry_replaced_by_another_leader_is_dropped() -> None:
-    """Who waits for an index that another term takes learns that repeating is safe."""
+    """A caller whose index is taken by another term learns that a retry is safe."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -278,7 +278,7 @@ def test_an_entry_replaced_by_another_leader_is_dropped() -> None:
 
 
 def test_entries_above_the_new_leaders_log_are_dropped_at_once() -> None:
-    """Whose entry goes with the end of a deposed leader's log learns it at the next commit."""
+    """A caller whose entry is truncated from a deposed leader's log learns that at the next commit."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -306,7 +306,7 @@ def test_entries_above_the_new_leaders_log_are_dropped_at_once() -> None:
 
 
 def test_losing_the_leader_loses_no_answer() -> None:
-    """While the leader dies, every caller elsewhere gets an answer or an honest error in time."""
+    """While the leader dies, every caller elsewhere gets a response or an accurate error in time."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -342,7 +342,7 @@ def test_a_lost_answer_is_unknown_at_once() -> None:
 
 
 def test_a_lost_answer_runs_into_the_time_limit() -> None:
-    """When an answer is lost on a living connection, the time limit speaks: unknown."""
+    """If a response is lost on a live connection, the call times out with an unknown outcome."""
 
     async def test(cluster: ToyCluster) -> None:
         _leader, one, _two = await cluster.three()
@@ -375,7 +375,7 @@ def test_too_large_commands_are_refused() -> None:
 
 
 def test_stopping_answers_everyone() -> None:
-    """Whoever waits on a node that stops is told so, and later callers too."""
+    """Callers that wait on a stopping node get an error, and so do later ones."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -399,7 +399,7 @@ def test_stopping_answers_everyone() -> None:
 
 # ------------------------------------------------------------------ restart and snapshots
 def test_a_restarted_node_goes_on_from_its_disk() -> None:
-    """After a crash the node applies its log again from where its machine stood."""
+    """After a crash the node applies its log from its machine's last applied index."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -417,7 +417,7 @@ def test_a_restarted_node_goes_on_from_its_disk() -> None:
 
 
 def test_a_whole_cluster_restarts() -> None:
-    """After all nodes crashed at once, every answered command is still there."""
+    """After all nodes have crashed at once, every acknowledged command is still there."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, *_ = await cluster.three()
@@ -495,7 +495,7 @@ def test_a_node_far_behind_gets_a_snapshot() -> None:
 
 
 def test_a_snapshot_whose_chunk_is_lost_is_sent_again() -> None:
-    """A transfer that breaks off is given up, and the next one brings the state."""
+    """An interrupted transfer is abandoned, and the next one delivers the state."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -545,7 +545,7 @@ def test_a_new_member_gets_a_snapshot() -> None:
 
 
 def test_a_removed_leader_hands_over() -> None:
-    """A leader that is removed steps down, and the others go on."""
+    """A leader that is removed steps down, and the others continue."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -573,7 +573,7 @@ def test_an_impossible_change_is_the_callers_mistake() -> None:
 
 
 def test_groups_begin_behind_index_one() -> None:
-    """A group that began at index 0 could not bring its membership to a newcomer."""
+    """A group that started at index 0 could not send its membership to a new member."""
 
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
@@ -593,7 +593,7 @@ def test_groups_begin_behind_index_one() -> None:
 
 # ------------------------------------------------------------------ disk
 def test_nothing_is_vouched_for_before_it_is_synced() -> None:
-    """Whenever votes or acknowledgements leave a node, its whole log has been synced."""
+    """A node sends votes and acknowledgements only after it has synced its whole log."""
 
     async def test(cluster: ToyCluster) -> None:
         vouched: list[bool] = []
@@ -613,7 +613,7 @@ def test_nothing_is_vouched_for_before_it_is_synced() -> None:
 
 
 def has_synced_all(node: Node) -> bool:
-    """Return whether a crash now would take no entry, no term and no vote of the group."""
+    """Return whether a crash now would lose no entry, term or vote of the group."""
     prefix = group_prefix(G1)
     lost = {key[: len(prefix) + 1] for batch in node.disk._undo for key, _ in batch}
     log = node.host.groups[G1].store.log
@@ -627,7 +627,7 @@ def sends_after_sync(frame: Frame) -> bool:
 
 
 def test_a_failed_disk_stops_the_node() -> None:
-    """After a failed sync the node answers nobody with success and takes part no more."""
+    """After a failed sync the node acknowledges nothing, and leaves the protocol."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -655,11 +655,11 @@ def test_a_broken_machine_stops_the_node() -> None:
 
 
 class Panicked(BaseException):
-    """What a library in another language raises when it breaks: no `Exception`."""
+    """A panic of a native library, which is no `Exception`."""
 
 
 def test_a_panic_in_a_drain_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is no `Exception` leaves disk and memory apart just as well: the node stops."""
+    """A `BaseException` also leaves disk and memory inconsistent, so the node stops."""
 
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
@@ -680,7 +680,7 @@ def test_a_panic_in_a_drain_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("error", [KeyError, Panicked])
 @pytest.mark.parametrize("place", ["compact", "expire"])
 def test_an_error_in_a_tick_stops_the_node(place: str, error: type[BaseException]) -> None:
-    """An error between two drains stops the node and tells who waits, not its timer alone."""
+    """An error between two drains stops the whole node, not only its timer, and fails the waiting calls."""
 
     def fails(*_arguments: object) -> None:
         raise error("no such entry")
@@ -725,7 +725,7 @@ def test_a_slow_disk_does_not_lead() -> None:
 
 
 def test_where_all_disks_are_slow_somebody_leads() -> None:
-    """With slow disks everywhere a node hands over once in a long time, and commands commit."""
+    """If all disks are slow, leaders hand over rarely, and commands commit."""
 
     async def test(cluster: ToyCluster) -> None:
         nodes = await cluster.three()
@@ -749,7 +749,7 @@ def test_where_all_disks_are_slow_somebody_leads() -> None:
 
 
 def test_a_new_leader_with_a_slow_disk_stays_for_a_while() -> None:
-    """A leader does not hand over at the beginning of its reign, however slow its disk is."""
+    """A leader does not hand over at the start of its term, however slow its disk is."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -764,7 +764,7 @@ def test_a_new_leader_with_a_slow_disk_stays_for_a_while() -> None:
 
 # ------------------------------------------------------------------ reads, leadership, time
 def test_a_read_sees_all_that_was_answered() -> None:
-    """After a barrier on any member its machine holds every command answered before."""
+    """After a read barrier, any member's machine has every command that was acknowledged before."""
 
     async def test(cluster: ToyCluster) -> None:
         nodes = await cluster.three()
@@ -793,7 +793,7 @@ def test_a_cut_off_leader_serves_no_reads() -> None:
 
 
 def test_leadership_is_told_once_everything_is_applied() -> None:
-    """A new leader is told that it leads when its machine has all that was answered before."""
+    """A new leader is notified of its leadership once its machine has applied all acknowledged commands."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -815,7 +815,7 @@ def test_leadership_is_told_once_everything_is_applied() -> None:
 
 
 def test_stamps_never_go_back() -> None:
-    """Stamps grow over changes of leaders whose wall clocks differ by seconds."""
+    """Timestamps increase across leaders whose wall clocks differ by seconds."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -854,7 +854,7 @@ def test_a_node_with_a_wrong_clock_does_not_lead() -> None:
 
 
 def test_leadership_is_never_handed_to_a_wrong_clock() -> None:
-    """Who has a wrong clock is passed over, also by name, and no proposal waits for it."""
+    """A node with a wrong clock is skipped, even if it is named, and no proposal waits for it."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -871,7 +871,7 @@ def test_leadership_is_never_handed_to_a_wrong_clock() -> None:
 
 
 def test_a_group_is_led_also_where_all_its_clocks_are_wrong() -> None:
-    """Its leader goes on while no other member could, and if it dies, another one leads after all."""
+    """Its leader stays while no other member is eligible, and if it dies, another one leads anyway."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
@@ -907,7 +907,7 @@ def test_a_group_is_on_time_after_its_machines_slept() -> None:
 
 
 def test_silent_peers_are_hung_up_on() -> None:
-    """A peer that is connected and says nothing is hung up on and dialled again."""
+    """A connected peer that stays silent is disconnected and dialled again."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
@@ -954,7 +954,7 @@ def test_messages_for_groups_elsewhere_are_counted() -> None:
     ],
 )
 def test_hostile_frames_are_the_peers_fault(frame: Frame) -> None:
-    """A malformed frame costs the peer its connection and leaves the node at work."""
+    """A malformed frame closes the peer's connection, and the node keeps working."""
 
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
@@ -997,7 +997,7 @@ class Recorded:
 
 
 def append(to: int, *entries: bytes) -> Message:
-    """Return an append with these entries behind index 5."""
+    """Return an append with these entries after index 5."""
     made = tuple(
         Entry(Term(2), Index(6 + n), EntryKind.NORMAL, data) for n, data in enumerate(entries)
     )
@@ -1021,7 +1021,7 @@ def test_messages_of_a_drain_share_frames_of_bounded_size() -> None:
 
 
 def test_three_hosts_over_sockets() -> None:
-    """The same hosts elect, commit and answer over TCP."""
+    """The same hosts elect, commit and respond over TCP."""
 
     async def main() -> None:
         clock = SystemClock()
@@ -1059,7 +1059,7 @@ def test_three_hosts_over_sockets() -> None:
 
 
 def test_a_node_whose_entries_the_cluster_has_lost_stops() -> None:
-    """One node is down, one comes back on an older copy of its disk: the third does not agree to that."""
+    """One node is down, and one returns with an older copy of its disk; the third refuses to follow."""
 
     async def test(cluster: ToyCluster) -> None:
         keeper, absent, reset = await cluster.three()
@@ -1090,7 +1090,7 @@ def test_a_node_whose_entries_the_cluster_has_lost_stops() -> None:
 
 
 def test_a_leader_holds_proposals_back_and_goes_on() -> None:
-    """What is proposed anywhere meanwhile waits, and takes effect behind the entry that was told."""
+    """Proposals from any node wait meanwhile, and take effect after the announced entry."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _ = await cluster.three()
@@ -1134,7 +1134,7 @@ def test_a_drain_looks_at_no_group_without_work() -> None:
 
 
 def test_idle_nodes_send_one_frame_of_raft_a_beat() -> None:
-    """Heartbeats of all groups and the answers to those of the peer travel together."""
+    """The heartbeats of all groups share a frame with the responses to the peer's heartbeats."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _ = await cluster.three(G1, G2)
@@ -1161,7 +1161,7 @@ def test_idle_nodes_send_one_frame_of_raft_a_beat() -> None:
 
 
 def test_nodes_that_share_no_group_beat_seldom_and_are_known_to_live() -> None:
-    """Else each node of a large cluster hears ten times a second from every other one."""
+    """Otherwise each node of a large cluster would get ten messages a second from every other one."""
 
     async def test(cluster: ToyCluster) -> None:
         leader, one, _ = await cluster.three()

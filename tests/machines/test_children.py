@@ -27,7 +27,7 @@ DONE = RunEnded("completed", "fine")
 
 
 def deliver(group: Group, number: int, *, low: int | None = None, done: bool = True) -> Any:
-    """Carry a message to the group itself, and tell that it came."""
+    """Deliver a message to the same group, and acknowledge it."""
     command = command_of(group.waiting()[number])
     first = outbox.oldest_number(group.state) if low is None else low
     result = group.apply(commands.Delivered(1, number, first, command))
@@ -37,7 +37,7 @@ def deliver(group: Group, number: int, *, low: int | None = None, done: bool = T
 
 
 def parent_and_child(**options: Any) -> Group:
-    """Return a group with a run and its child, which has begun."""
+    """Return a group with a run and its started child."""
     group = Group()
     group.start()
     assert group.ask(**options)[0] == "ok"
@@ -47,7 +47,7 @@ def parent_and_child(**options: Any) -> Group:
 
 # ------------------------------------------------------------------ asking
 def test_a_child_is_asked_for_by_one_message() -> None:
-    """The ask puts one start into the outbox, with the parent that it is for."""
+    """The request puts one start into the outbox, which names the parent."""
     group = Group()
     group.start()
     assert group.ask() == ["ok", 2]
@@ -84,14 +84,14 @@ def test_only_a_child_has_a_slash_in_its_id() -> None:
 
 
 def test_a_child_knows_its_parent() -> None:
-    """The first event of a child names the run that asked for it."""
+    """The first event of a child names the run that requested it."""
     group = parent_and_child()
     started: Any = group.history(KID)[0]
     assert (started.parent, started.generation) == ("r", 0)
 
 
 def test_what_is_under_a_child_is_not_under_its_parent() -> None:
-    """The id of a child begins with its parent's; forgetting one leaves the other whole."""
+    """A child's id starts with its parent's; deleting one leaves the other intact."""
     group = parent_and_child(detached=True, close="abandon")
     group.settle(RunEnded("completed", 1))
     assert len(group.forget()) == 1
@@ -101,7 +101,7 @@ def test_what_is_under_a_child_is_not_under_its_parent() -> None:
 
 # ------------------------------------------------------------------ the end of a child
 def test_the_end_of_a_child_is_taken_once() -> None:
-    """Told as often as may be, the parent's history has it once."""
+    """However often it is reported, the parent's history has it once."""
     group = parent_and_child()
     group.settle(DONE, run_id=KID)
     assert deliver(group, 2, done=False) == ["ok", "told"]
@@ -111,7 +111,7 @@ def test_the_end_of_a_child_is_taken_once() -> None:
 
 
 def test_a_failed_child_tells_its_failure() -> None:
-    """Whatever a child ended by but its completion is a failure of the call."""
+    """Any end of a child other than completion fails the call."""
     group = parent_and_child()
     group.settle(RunEnded("failed", FAILED), run_id=KID)
     deliver(group, 2)
@@ -119,7 +119,7 @@ def test_a_failed_child_tells_its_failure() -> None:
 
 
 def test_a_child_is_kept_until_its_end_is_told() -> None:
-    """Retention leaves a child whose end is in the outbox, and takes it after."""
+    """Retention keeps a child while its end is in the outbox, and deletes it afterwards."""
     group = parent_and_child()
     group.apply(commands.Passed(1, outbox.oldest_number(group.state)))
     group.settle(DONE, run_id=KID)
@@ -142,7 +142,7 @@ def test_the_start_needs_no_answer_once_the_end_is_there() -> None:
 
 
 def test_a_start_repeated_after_the_end_tells_it_again() -> None:
-    """If the end was told to a parent that did not know the child yet, asking again mends it."""
+    """If the end was reported before the parent knew of the child, a repeated start reports it again."""
     group = parent_and_child()
     group.settle(DONE, run_id=KID)
     parent = group.run(KID).parent
@@ -154,7 +154,7 @@ def test_a_start_repeated_after_the_end_tells_it_again() -> None:
 
 
 def test_a_child_start_joins_though_its_version_has_changed() -> None:
-    """The same ask is the same child, whatever its input became by a newer version (6.2)."""
+    """The same request is the same child, even if a newer version has changed its input."""
     group = parent_and_child()
     parent = group.run(KID).parent
     newer = commands.StartRun(KID, "w", Version(2), "m2", pack({"n": 2}), Index(9), parent=parent)
@@ -165,7 +165,7 @@ def test_a_child_start_joins_though_its_version_has_changed() -> None:
 
 
 def test_the_end_of_another_ask_is_dropped() -> None:
-    """A run of the same id as one that was forgotten is not told of that one's child."""
+    """A run that reuses the id of a deleted one gets no report of that run's child."""
     group = parent_and_child()
     group.settle(DONE, run_id=KID)
     (late,) = group.waiting().values()
@@ -179,7 +179,7 @@ def test_the_end_of_another_ask_is_dropped() -> None:
 
 
 def test_only_the_latest_end_is_told() -> None:
-    """A second one that asks for a run before the first was told takes the place of the first."""
+    """A second parent that requests a run before the first has its result replaces the first."""
     group = Group()
     for asked in (5, 77):
         parent = Parent("s", 0, "", True, Index(asked)).encode()
@@ -193,7 +193,7 @@ def test_only_the_latest_end_is_told() -> None:
 
 
 def test_a_start_that_is_refused_for_good_fails_the_call() -> None:
-    """The leader tells the parent of such a refusal as the end of the child."""
+    """The leader reports such a refusal to the parent as the end of the child."""
     group = Group()
     group.start()
     group.ask()
@@ -234,7 +234,7 @@ def test_a_child_is_closed_by_its_policy(close: str, said: Any, end: Any, detach
 
 
 def test_a_child_is_closed_only_once_it_is_known_to_have_begun() -> None:
-    """Overtaken by its closing, a start would live on; so the closing waits for its answer."""
+    """A start that is overtaken by its close would live on, so the close waits for the start's response."""
     group = Group()
     group.start()
     group.ask()
@@ -246,7 +246,7 @@ def test_a_child_is_closed_only_once_it_is_known_to_have_begun() -> None:
 
 
 def test_leaving_twice_is_leaving() -> None:
-    """A child that has ended, or was left, is left without a word."""
+    """Leaving a child that has ended, or was already left, sends no message."""
     group = parent_and_child()
     assert group.settle(ChildAbandoned("kid"))[0] == "ok"
     assert group.settle(ChildAbandoned("kid"))[0] == "ok"
@@ -256,7 +256,7 @@ def test_leaving_twice_is_leaving() -> None:
 
 # ------------------------------------------------------------------ late copies
 def test_a_late_copy_of_a_start_begins_nothing() -> None:
-    """After the child was forgotten, a copy of its start that comes at last is dropped (6.3)."""
+    """After the child was deleted, a late copy of its start is dropped."""
     group = Group()
     group.start()
     group.ask()
@@ -275,7 +275,7 @@ def test_a_late_copy_of_a_start_begins_nothing() -> None:
 
 
 def test_a_late_copy_begins_nothing_in_place_of_a_retried_run() -> None:
-    """A run that replaced the one that a message began is kept for that message's sake as well."""
+    """A run that replaced one that a message started is also kept for that message's deduplication."""
     group = Group()
     first = commands.StartRun(RunId("x"), "w", Version(1), "m", pack({}), Index(0))
     copy = commands.Delivered(1, 1, 1, first.encode())
@@ -293,7 +293,7 @@ def test_a_late_copy_begins_nothing_in_place_of_a_retried_run() -> None:
 
 
 def test_what_is_let_go_in_parts_is_let_go_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many runs messages began, forgetting goes on letting go where no message comes."""
+    """However many runs were started by messages, cleanup continues without further messages."""
     monkeypatch.setattr(outbox, "RELEASED_AT_ONCE", 2)
     group = Group()
     group.start()
@@ -307,7 +307,7 @@ def test_what_is_let_go_in_parts_is_let_go_in_the_end(monkeypatch: pytest.Monkey
 
 
 def test_a_result_that_no_call_can_be_answered_with_fails_the_call() -> None:
-    """An end that fits into its own run's history but into no other still is told, as a failure."""
+    """A result that fits its own history but not the parent's is still reported, as a failure."""
     group = parent_and_child()
     group.settle(RunEnded("completed", "x" * 262_200), run_id=KID)
     assert deliver(group, 2) == ["ok", "told"]
@@ -316,7 +316,7 @@ def test_a_result_that_no_call_can_be_answered_with_fails_the_call() -> None:
 
 
 def test_messages_are_numbered_on_and_done_once() -> None:
-    """Numbers are never used again; what was dealt with is dropped once."""
+    """Numbers are never reused; a handled message is removed once."""
     group = Group()
     group.start()
     for path in ("a", "b", "c"):
@@ -331,7 +331,7 @@ def test_messages_are_numbered_on_and_done_once() -> None:
 
 
 def test_a_message_below_the_first_that_waits_is_no_message() -> None:
-    """A sender cannot say that its own message was dealt with before."""
+    """A sender cannot claim that the message that it is sending was already handled."""
     inner = commands.Cancel(R, "").encode()
     group = Group()
     group.start()
@@ -348,7 +348,7 @@ def test_a_message_below_the_first_that_waits_is_no_message() -> None:
 
 
 def test_a_full_outbox_holds_up_asking_and_not_ending(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While other groups do not answer, runs wait with new children; what ends may end."""
+    """While other groups do not respond, runs wait before new children, but may still end."""
     monkeypatch.setattr(outbox, "OUTBOX_MAX", 2)
     group = parent_and_child()
     group.ask("a")

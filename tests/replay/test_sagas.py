@@ -1,4 +1,4 @@
-"""What a saga promises: whatever was done is taken back, once, however often that fails at first."""
+"""A saga compensates all completed work once, however often a compensation fails at first."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from raftoral.testing import Takes, World
 
 
 class Gateway:
-    """Takes money once for each idempotency key, as payment services do, and may hide its answer.
+    """Charges once for each idempotency key, as payment services do, and may delay its response.
 
-    ``trouble`` says what becomes of the next calls: an error is raised before anything is done, a
-    text is how long the answer takes, though all is done.
+    ``trouble`` lists what happens to the next calls: an error is raised before any work, and a
+    text is how long the response takes after the work is done.
     """
 
     def __init__(self) -> None:
@@ -99,14 +99,14 @@ def failure(one: World, run_id: str = "run") -> WorkflowFailed:
 
 
 def retry(one: World, run_id: str = "run", **options: Any) -> None:
-    """Let a run that failed go on, and run the world."""
+    """Retry a failed run, and run the world."""
     run = one._run(run_id)
     one.propose(commands.RetryRun(RunId(run_id), run.generation, **options))
     one.run()
 
 
 def paying(then: Flow[Any]) -> Flow[Any]:
-    """Pay, and go on."""
+    """Pay, and continue."""
     yield from Compute("payment", charge, 30).timeout("1m").compensate(refund, RESULT)
     return (yield from then)
 
@@ -128,7 +128,7 @@ NO_STOCK = WorkflowFailed("OutOfStock", "no shoes")
 
 # ------------------------------------------------------------------ until they succeed
 def test_a_compensation_is_tried_until_it_succeeds() -> None:
-    """A refund that fails seven times is made by the eighth attempt; pauses grow to a minute."""
+    """A refund that fails seven times succeeds at the eighth attempt; the delay grows to a minute."""
     gateway = Gateway()
     gateway.trouble = ["0s", *[LOST] * 15]
     one = world(gateway, order, work=NO_STOCK)
@@ -142,7 +142,7 @@ def test_a_compensation_is_tried_until_it_succeeds() -> None:
 
 
 def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
-    """With `retry` it is given up some time; then both errors are told."""
+    """With `retry`, it ends after those attempts, and the failure has both errors."""
 
     @workflow("given-up", version=1)
     def given_up() -> Flow[Any]:
@@ -169,7 +169,7 @@ def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
 
 @pytest.mark.long
 def test_after_three_failures_older_compensations_go_on() -> None:
-    """The payment is given back at once, though the room cannot be cancelled for an hour."""
+    """The payment is refunded at once, although the room cannot be cancelled for an hour."""
 
     @workflow("trip", version=1)
     def trip() -> Flow[Any]:
@@ -198,7 +198,7 @@ def test_after_three_failures_older_compensations_go_on() -> None:
 
 
 def test_after_three_failures_the_winner_of_a_race_goes_on() -> None:
-    """Work behind the race does not wait for the loser's refund; the end of the run does."""
+    """The steps after the race do not wait for the loser's refund; the end of the run does."""
 
     @workflow("first", version=1)
     def first() -> Flow[str]:
@@ -216,12 +216,12 @@ def test_after_three_failures_the_winner_of_a_race_goes_on() -> None:
 
 
 def skip(one: World, step: str, request: str = "") -> None:
-    """Let a compensation of the run be."""
+    """Skip a compensation of the run."""
     one.propose(commands.SkipStep(RunId("run"), step, "by hand", request))
 
 
 def test_a_compensation_that_never_succeeds_can_be_skipped() -> None:
-    """The run goes on as if it were done; an answer that comes all the same counts no more."""
+    """The run continues as if the compensation had succeeded; a late result is ignored."""
     gateway = Gateway()
     gateway.trouble = ["0s", *[LOST] * 5, "1h"]
     one = world(gateway, order, work=NO_STOCK)
@@ -240,7 +240,7 @@ def test_a_compensation_that_never_succeeds_can_be_skipped() -> None:
 
 
 def test_only_a_compensation_that_is_due_can_be_skipped() -> None:
-    """Any other step, and one that is over, is refused with what to do; so nothing is left out."""
+    """Skipping any other step, or one that has ended, is refused with advice."""
     one = world(Gateway(), order, work=Takes("1h", "sent"))
     one.start("order")
     one.run(until=lambda: len(one.events()) == 2)
@@ -258,7 +258,7 @@ def test_only_a_compensation_that_is_due_can_be_skipped() -> None:
 
 @pytest.mark.long
 def test_a_test_whose_compensation_never_succeeds_says_so() -> None:
-    """A world gives up, with what to do, and does not go on for ever."""
+    """A world gives up with advice instead of running forever."""
     one = world(Gateway(), order, work=NO_STOCK, refund=LOST)
     one.start("order")
     with pytest.raises(UsageError, match=r"`undo/payment` of run run failed 1,000 times.*its mock"):
@@ -286,7 +286,7 @@ def test_only_compensations_are_called_undo() -> None:
 
 # ------------------------------------------------------------------ an unknown outcome
 def test_a_step_that_timed_out_is_found_out_and_taken_back() -> None:
-    """The card was charged, the answer came too late: asked again with its key, then refunded."""
+    """The card was charged, but the response came too late. The step is repeated with its key, then refunded."""
     gateway = Gateway()
     gateway.trouble = ["2m", "2m"]
     one = world(gateway, order)
@@ -321,7 +321,7 @@ def test_a_step_that_turns_out_not_to_have_worked_is_not_taken_back() -> None:
 def test_an_attempt_that_was_cut_off_is_found_out(
     limited: Any, cancel_after: str | None, ended: str
 ) -> None:
-    """Whatever ends a step while nobody knows of its last attempt, the card is not left charged."""
+    """Whatever ends a step whose last attempt has an unknown outcome, the card is not left charged."""
 
     @workflow("limited", version=1)
     def order() -> Flow[Any]:
@@ -342,7 +342,7 @@ def test_an_attempt_that_was_cut_off_is_found_out(
 
 
 def test_a_result_that_cannot_be_used_is_no_sign_that_nothing_was_done() -> None:
-    """The card was charged, though the answer is no payment: somebody has to look at it."""
+    """The card was charged although the result is no payment, so an operator must check it."""
     one = world(Gateway(), order, charge=lambda _amount: object())
     one.start("order")
     one.run()
@@ -354,7 +354,7 @@ def test_a_result_that_cannot_be_used_is_no_sign_that_nothing_was_done() -> None
 
 
 def iterating(*outcomes: Any) -> Any:
-    """Return an activity that gives or raises one thing after the other."""
+    """Return an activity that returns or raises each of these in turn."""
     left = iter(outcomes)
 
     def give(*_args: Any) -> Any:
@@ -400,7 +400,7 @@ def test_what_was_never_begun_is_not_done_to_be_taken_back() -> None:
 
 
 def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
-    """Nobody may ask again, so the run says which step it is that somebody has to look at."""
+    """The step may not be repeated, so the failure names it for an operator."""
 
     @workflow("once", version=1)
     def once() -> Flow[Any]:
@@ -422,7 +422,7 @@ def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
 
 # ------------------------------------------------------------------ retry
 def test_a_step_keeps_its_idempotency_key_over_a_retry() -> None:
-    """The gateway charged and lost its answer; the operator's retry does not charge again."""
+    """The gateway charged and its response was lost; the operator's retry does not charge again."""
 
     @workflow("plain", version=1)
     def plain() -> Flow[str]:
@@ -441,7 +441,7 @@ def test_a_step_keeps_its_idempotency_key_over_a_retry() -> None:
 
 
 def test_a_retry_resumes_a_failed_child() -> None:
-    """The child goes on under its id from the step that failed; what it has done stays done."""
+    """The child continues under its id from the failed step, and keeps its completed work."""
 
     @workflow("shop", version=1)
     def shop() -> Flow[str]:
@@ -465,7 +465,7 @@ def test_a_retry_resumes_a_failed_child() -> None:
 
 
 def test_a_retry_does_again_what_was_taken_back() -> None:
-    """The payment was refunded, so it is made anew, with a key of its own, and so is its refund."""
+    """The payment was refunded, so it is made again with a new key, and so is its refund."""
     gateway = Gateway()
     one = world(gateway, order, work=iterating(NO_STOCK, NO_STOCK, "sent"))
     one.start("order")
@@ -482,7 +482,7 @@ def test_a_retry_does_again_what_was_taken_back() -> None:
 
 
 def test_a_retry_does_again_what_the_code_itself_made_be_taken_back() -> None:
-    """The code raised inside the saga, so no step failed; still nothing counts as done that is undone."""
+    """The code raised inside the saga, so no step failed; a compensated step still does not count as done."""
 
     @workflow("decides", version=1)
     def decides() -> Flow[str]:
@@ -505,7 +505,7 @@ def test_a_retry_does_again_what_the_code_itself_made_be_taken_back() -> None:
 
 
 def test_a_retry_resumes_the_compensations_that_failed() -> None:
-    """The refund is tried again, what was taken back is left alone, and the first error remains."""
+    """Only the failed refund is attempted again, and the first error remains."""
 
     @workflow("two", version=1)
     def two() -> Flow[Any]:
@@ -557,7 +557,7 @@ def test_a_run_whose_compensation_failed_late_gets_its_result_when_that_is_made_
 
 
 def test_a_retry_does_not_do_again_what_is_done() -> None:
-    """Behind a step that was taken back nothing is repeated that still holds, and no chance rolls anew."""
+    """After a compensated step, work that still holds is not repeated, and random values are kept."""
 
     @workflow("mixed", version=1)
     def mixed() -> Flow[Any]:
@@ -591,7 +591,7 @@ def test_a_retry_does_not_do_again_what_is_done() -> None:
 
 
 def test_new_keys_are_for_what_is_attempted_again() -> None:
-    """A service that repeats its refusal for a known key is asked under another one."""
+    """A service that repeats its refusal for a known key is called with a new one."""
 
     @workflow("shop", version=1)
     def shop() -> Flow[str]:
@@ -622,7 +622,7 @@ def test_new_keys_are_for_what_is_attempted_again() -> None:
 
 
 def test_a_run_that_its_code_would_end_so_again_is_not_retried() -> None:
-    """Nobody can tell what to do again, so the refusal says where a fork would begin."""
+    """No step can be identified to repeat, so the refusal says where a fork would start."""
 
     @workflow("goes-on", version=1)
     def goes_on() -> Flow[Any]:

@@ -1,9 +1,8 @@
-"""What one run promises to those who start, signal, update, pause, cancel and read it.
+"""What one run promises to callers that start, signal, update, pause, cancel and read it.
 
-Owns a run as a sequential object: whoever asks, each answer must fit one order of all that was asked
-of it. A run goes on by itself in two ways only: at some moment it ends for good, and it takes what
-waits in its mailboxes. So an end may be any until somebody has seen it, and what was taken may lag
-behind what was sent, but no answer goes back behind another.
+The model treats a run as a sequential object: all responses must fit one order of all requests. A run changes by
+itself in only two ways: it ends, and it receives the messages in its mailboxes. So any end is possible until a caller
+has seen one, and received messages may lag the sent ones, but no response shows an older state than an earlier one.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ class Standing(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """What a read showed: signals taken in their order, the sum of the updates, and their ids.
+    """What a read showed: the received signals in order, the sum of the updates, and their ids.
 
-    ``updates`` is None for a query of cells, which are set one settlement behind the answer.
+    ``updates`` is None for a query of checkpoints, which are set one settlement after the update's response.
     """
 
     taken: tuple[str, ...]
@@ -46,17 +45,17 @@ class RunState(NamedTuple):
 
     phase: Any = ABSENT
     signals: tuple[str, ...] = ()
-    """Delivered, in their order, which is the one in which they are taken."""
+    """The delivered signals, in the order in which they are received."""
     updates: tuple[tuple[str, int], ...] = ()
-    """Answered, in their order, each with the sum that it was answered."""
+    """The updates that have a response, in order, each with the sum in its response."""
     requests: frozenset[tuple[str, str]] = frozenset()
-    """Pauses, resumings and cancels that were made, with their answers."""
+    """The pauses, resumes and cancellations, with their responses."""
     paused: bool = False
     cancelled: bool = False
     length: tuple[int, int] = (0, 0)
     """Generation and events of the longest history that was shown."""
     taken: int = 0
-    """How many signals were shown as taken."""
+    """How many signals were shown as received."""
     counted: int = 0
     """How many updates a query has shown."""
 
@@ -64,9 +63,9 @@ class RunState(NamedTuple):
 def mixed_model() -> Model:
     """Return the model of one run.
 
-    ``("start",)`` and ``("shown",)`` (see `parted`) are answered with a `Standing`, ``("look",)`` too or `ABSENT`;
-    ``("signal", id)`` and ``("pause" | "resume" | "cancel", id)`` with `DONE` or `ENDED`; ``("add", id, amount)``
-    with the sum so far or `ENDED`; ``("read",)`` with `Seen`, or `ABSENT`.
+    ``("start",)`` and ``("shown",)`` (see `parted`) return a `Standing`, and ``("look",)`` that or `ABSENT`;
+    ``("signal", id)`` and ``("pause" | "resume" | "cancel", id)`` return `DONE` or `ENDED`; ``("add", id, amount)``
+    returns the sum so far or `ENDED`; ``("read",)`` returns `Seen` or `ABSENT`.
     """
     return Model(RunState(), _step)
 
@@ -93,13 +92,13 @@ def _step(before: Any, action: Action, result: Hashable) -> tuple[Hashable] | No
 
 
 def _started(state: RunState, result: Any) -> tuple[RunState] | None:
-    """Begin a run or join it."""
+    """Start a run or join it."""
     state = state._replace(phase=RUNNING if state.phase == ABSENT else state.phase)
     return (state,) if result is UNKNOWN_RESULT else _shown(state, result)
 
 
 def _shown(state: RunState, result: Any) -> tuple[RunState] | None:
-    """Fit the answer of a start: it is the member's own view, so only its phase counts."""
+    """Check the response of a start. It is the member's local view, so only its phase counts."""
     return _in_phase(state, state.phase, result.phase)
 
 
@@ -117,7 +116,7 @@ def _looked(state: RunState, result: Any) -> tuple[RunState] | None:
 
 
 def _in_phase(state: RunState, phase: Any, shown: Any) -> tuple[RunState] | None:
-    """Return the state after an answer that shows the phase; nobody is cancelled who was not asked."""
+    """Return the state after a response that shows the phase. A run is cancelled only on request."""
     after = fits(phase, shown)
     if after is None:
         return None
@@ -128,7 +127,7 @@ def _in_phase(state: RunState, phase: Any, shown: Any) -> tuple[RunState] | None
 
 
 def _signalled(state: RunState, mark: str, result: Any) -> tuple[RunState] | None:
-    """Put a signal behind the others, once."""
+    """Append a signal, once."""
     known = mark in state.signals
     if result == ENDED:
         return None if known else _in_phase(state, state.phase, (ENDED,))
@@ -140,7 +139,7 @@ def _signalled(state: RunState, mark: str, result: Any) -> tuple[RunState] | Non
 
 
 def _added(state: RunState, mark: str, amount: int, result: Any) -> tuple[RunState] | None:
-    """Add to the sum, once; the same request is told the same sum."""
+    """Add to the sum, once; a repeated request gets the same sum."""
     known = dict(state.updates)
     if result == ENDED:
         return None if mark in known else _in_phase(state, state.phase, (ENDED,))
@@ -153,7 +152,7 @@ def _added(state: RunState, mark: str, amount: int, result: Any) -> tuple[RunSta
 
 
 def _changed(state: RunState, what: str, mark: str, result: Any) -> tuple[RunState] | None:
-    """Pause, resume or cancel, once; the same request is told the same answer."""
+    """Pause, resume or cancel, once; a repeated request gets the same response."""
     known = dict(state.requests)
     if mark in known:
         return (state,) if result in (known[mark], UNKNOWN_RESULT) else None

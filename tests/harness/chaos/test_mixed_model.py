@@ -1,4 +1,4 @@
-"""The model of a run in the mix says what the engine promises."""
+"""The model of a run in the mixed workload matches the engine's guarantees."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ GO, GO_ON = ("signal", "g"), ("signal", "h")
 
 
 def at(events: int, status: str = "running", generation: int = 0) -> Standing:
-    """Return how a run that goes on is shown."""
+    """Return the view of a live run."""
     return Standing(RUNNING, status, generation, events)
 
 
 def ended(how: str, events: int = 9) -> Standing:
-    """Return how a run that has ended is shown."""
+    """Return the view of an ended run."""
     return Standing((ENDED, f'["{how}",1]'.encode()), how, 0, events)
 
 
@@ -75,7 +75,7 @@ TOLD = Seen(("g",), 1, ("a",))
     ],
 )
 def test_answers_one_after_the_other(answers: list[tuple[Action, Hashable]], right: bool) -> None:
-    """Each answer fits all before it: nothing that was told is taken back, done twice or missing."""
+    """Each response fits all earlier ones: nothing acknowledged is undone, repeated or missing."""
     history = History()
     for action, result in answers:
         history.begin(1, "r", action)
@@ -84,7 +84,7 @@ def test_answers_one_after_the_other(answers: list[tuple[Action, Hashable]], rig
 
 
 def test_a_start_may_show_what_came_while_it_was_answered() -> None:
-    """A run that another caller cancels is shown as cancelled by the start that was under way."""
+    """A start that is in flight may show the cancellation by another caller."""
     history = History()
     history.begin(1, "r", START)
     history.begin(2, "r", CANCEL)
@@ -94,7 +94,7 @@ def test_a_start_may_show_what_came_while_it_was_answered() -> None:
 
 
 def test_a_change_that_nobody_was_told_of_may_come_late_but_once() -> None:
-    """A pause without an answer may hold behind a resuming; made known, it does so no second time."""
+    """A pause whose response was lost may take effect after a later resume. Once seen, a resend has no effect."""
     history = History()
     for action, result in (BEGUN, (PAUSE, None), (RESUME, DONE), (LOOK, at(3, "paused"))):
         history.begin(1, "r", action)

@@ -124,7 +124,7 @@ async def test_every_run_ends_with_one_history_on_all_members() -> None:
 
 @run
 async def test_an_answer_that_comes_after_the_group_was_closed_is_dropped() -> None:
-    """A node that has left a group no longer has its clock; the late answer must not stop the node."""
+    """A node that has left a group no longer has its clock; the late response must not stop the node."""
     async with cluster(registry(steps)) as made:
         member = made.members[0]
         late: list[Callable[[RaftoralError], None]] = []
@@ -140,7 +140,7 @@ async def test_an_answer_that_comes_after_the_group_was_closed_is_dropped() -> N
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(8))
 def test_lost_proposals_and_answers_settle_each_step_once(seed: int) -> None:
-    """With a third of the proposals or their answers lost, each step has one `ActivityEnded` all the same."""
+    """With a third of the proposals or their responses lost, each step still has one `ActivityEnded`."""
 
     async def story() -> None:
         ours = registry(steps, approval)
@@ -275,7 +275,7 @@ async def test_timers_follow_a_clock_that_jumps() -> None:
 @pytest.mark.long
 @run
 async def test_timers_of_ended_runs_are_dropped() -> None:
-    """What runs that ended would still have waited for takes no memory."""
+    """The pending timers of ended runs take no memory."""
 
     @workflow("w", version=1)
     def w() -> Flow[str | None]:
@@ -588,7 +588,7 @@ async def test_a_plain_function_around_a_coroutine_function_is_awaited() -> None
 
 @run
 async def test_no_attempt_begins_while_the_leader_is_not_heard() -> None:
-    """A cut-off owner starts no activity, and begins once it hears the leader."""
+    """A partitioned owner starts no activity until it hears from the leader."""
     calls: list[int] = []
 
     @activity("note")
@@ -613,7 +613,7 @@ async def test_no_attempt_begins_while_the_leader_is_not_heard() -> None:
 
 @run
 async def test_a_returning_owner_waits_until_the_group_knows_of_its_start() -> None:
-    """What a node stored before it was stopped makes it run nothing: others may have ended it."""
+    """A restarted node runs nothing from its stored state, since others may have ended those runs."""
     calls: list[int] = []
 
     @activity("note")
@@ -649,7 +649,7 @@ async def test_a_returning_owner_waits_until_the_group_knows_of_its_start() -> N
 
 @run
 async def test_runs_go_on_once_the_start_of_their_owner_is_applied() -> None:
-    """A node that nobody replaced goes on with its runs as soon as its start is in the log."""
+    """A node that was not replaced continues its runs as soon as its start is in the log."""
 
     @workflow("w", version=1)
     def w() -> Flow[int]:
@@ -671,7 +671,7 @@ async def test_runs_go_on_once_the_start_of_their_owner_is_applied() -> None:
 
 @run
 async def test_no_attempt_begins_for_a_run_that_was_given_away_meanwhile() -> None:
-    """A run is looked at once all that was applied is told: what it was in between starts nothing."""
+    """A run is examined only after all applied events are delivered, so an intermediate state starts nothing."""
     calls: list[int] = []
 
     @activity("note")
@@ -700,7 +700,7 @@ async def test_no_attempt_begins_for_a_run_that_was_given_away_meanwhile() -> No
 @pytest.mark.long
 @run
 async def test_an_attempt_is_cancelled_when_its_run_is_loaded_anew_or_given_away() -> None:
-    """A node never has two attempts of one step under way; a cancelled one settles nothing."""
+    """A node never has two attempts of one step in flight; a cancelled one settles nothing."""
     under_way: list[int] = []
     most: list[int] = []
     gate = asyncio.Event()
@@ -792,7 +792,7 @@ def runs_publish(node: int) -> bytes:
 @pytest.mark.long
 @run
 async def test_an_endless_step_is_stopped_and_parked_while_others_go_on() -> None:
-    """A `while True` in one workflow parks that run with its line; other runs end as ever."""
+    """A `while True` in one workflow parks that run with its line; other runs end as usual."""
     watchdog = ByHand()
     forever = watchdog.forever
 
@@ -840,7 +840,7 @@ async def test_an_endless_finally_block_does_not_stop_the_node() -> None:
 
 @run
 async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
-    """A long history is replayed at leisure: the limit is for the code between two events."""
+    """A long replay may take any time: the limit applies to the code between two events."""
     watchdog = ByHand()
     look = watchdog.check
 
@@ -951,7 +951,7 @@ async def test_a_history_that_grows_too_long_ends_the_run() -> None:
 
 @run
 async def test_large_checkpoints_are_settled_in_entries_that_fit() -> None:
-    """What the code runs ahead by is cut into entries that the log takes."""
+    """Checkpoints that the code sets in a row are split into entries that fit the log."""
 
     @workflow("w", version=1)
     def w() -> Flow[int]:
@@ -969,7 +969,7 @@ async def test_large_checkpoints_are_settled_in_entries_that_fit() -> None:
 
 @run
 async def test_a_damaged_definition_parks_its_runs_only() -> None:
-    """A definition that cannot be loaded parks its runs with the reason; the node goes on."""
+    """A definition that cannot be loaded parks its runs with the reason; the node continues."""
     ours = registry(steps)
     async with cluster(ours, ours) as made:
         damaged = Definition("broken", 1, "rwf", "m", "", "", b"no program")
@@ -1015,7 +1015,7 @@ def patient(number: int) -> Flow[list[object]]:
 
 @run
 async def test_runs_that_wait_need_no_generator() -> None:
-    """Beyond the bound resting generators are dropped; timers and signals reach their runs."""
+    """Beyond the limit, idle generators are dropped; timers and signals still reach their runs."""
     ours = registry(patient)
     async with cluster(ours, ours, cached_runs_max=5) as made:
         ids = [f"r{number}" for number in range(40)]
@@ -1044,7 +1044,7 @@ async def test_runs_that_wait_need_no_generator() -> None:
 
 @run
 async def test_an_heir_wakes_the_runs_that_it_takes_over() -> None:
-    """Runs without a generator go on elsewhere, when their owner is lost, with their timers."""
+    """When their owner is lost, evicted runs continue elsewhere, with their timers."""
     ours = registry(patient)
     async with cluster(ours, ours, ours, cached_runs_max=3) as made:
         ids = [f"r{number}" for number in range(20)]
@@ -1101,7 +1101,7 @@ async def test_a_run_of_another_owner_is_replayed_only_while_views_need_it() -> 
 
 @run
 async def test_what_happens_does_not_wait_for_all_that_a_restart_brought() -> None:
-    """While many runs are replayed, those that something happens to go in turn with them."""
+    """While many runs are being replayed, runs with new events take turns with them."""
     ours = registry(patient)
     async with cluster(ours) as made:
         ids = [f"r{number:02}" for number in range(60)]
@@ -1164,7 +1164,7 @@ def logged() -> Iterator[list[str]]:
 
 @run
 async def test_events_of_one_batch_are_fed_once() -> None:
-    """A node that applied more than it was told yet feeds each event once all the same."""
+    """A node that has applied events before it is notified of them still feeds each event once."""
     ours = registry(steps)
     with logged() as lines:
         async with cluster(ours, ours, ours) as made:
@@ -1226,7 +1226,7 @@ async def test_a_definition_that_is_behind_is_waited_for() -> None:
 @pytest.mark.long
 @run
 async def test_a_member_that_is_to_leave_hands_over_what_rests_and_begins_nothing() -> None:
-    """Its resting runs go to the others; an attempt under way ends, is settled, and is the last."""
+    """Its idle runs move to the others; an attempt in flight ends, is settled, and is the last."""
     calls: list[tuple[int, int]] = []
     gate = asyncio.Event()
 
@@ -1276,7 +1276,7 @@ async def test_a_member_that_is_to_leave_hands_over_what_rests_and_begins_nothin
 @pytest.mark.long
 @run
 async def test_a_member_that_was_down_for_a_moment_goes_on_with_what_it_owns() -> None:
-    """Marked as down and then up again, it begins what it did not begin meanwhile."""
+    """After it is marked down and then up, it starts the attempts that it had postponed."""
 
     @workflow("w", version=1)
     def w() -> Flow[int]:
@@ -1299,7 +1299,7 @@ async def test_a_member_that_was_down_for_a_moment_goes_on_with_what_it_owns() -
 
 
 def test_the_pause_grows_to_its_bound_and_spreads_by_jitter() -> None:
-    """A pause is first, times the factor a turn, at most the longest, spread by the jitter."""
+    """The delay starts at `first`, grows by the factor up to `longest`, and is spread by the jitter."""
     from raftoral.replay.effects import RetryPolicy
     from raftoral.values import millis_of, span_of
 

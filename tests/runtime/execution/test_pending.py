@@ -1,4 +1,4 @@
-"""A step that is being attempted outlives its owner: its number, its last failure, how far it came."""
+"""A step's attempt number, last failure and progress survive the loss of its owner."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 async def restarted(made: Cluster, member: Member) -> None:
-    """Kill the process of a member and start it again, sooner than anybody misses it."""
+    """Kill a member's process and restart it before the others notice."""
     member.restart(made)
     made.publish(member)
     await made.until(member.port.published)
@@ -49,7 +49,7 @@ async def restarted(made: Cluster, member: Member) -> None:
 # ------------------------------------------------------------------ numbers
 @run
 async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
-    """Also one whose process was back at once; a failure counts from there, the policy counts failures."""
+    """That includes an owner that restarts at once. The retry policy counts only failures."""
     begun: list[int] = []
 
     @activity("charge")
@@ -86,7 +86,7 @@ async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
     [("queued", [1]), ("between", [1]), ("during", [1, 2]), ("twice", [1, 2, 3])],
 )
 def test_owners_that_are_lost_while_a_run_is_paused_lose_no_attempt(when, numbers):
-    """Only one that had begun the step before. So a long wait in a queue does not park a run."""
+    """Only an owner that had started the step counts, so a long wait in a queue does not park a run."""
     begun: list[int] = []
 
     @activity("charge")
@@ -125,7 +125,7 @@ def test_owners_that_are_lost_while_a_run_is_paused_lose_no_attempt(when, number
 
 
 def paying():
-    """Return a workflow of one slow step, and the numbers of the attempts that began."""
+    """Return a workflow of one slow step, and the numbers of the started attempts."""
     begun: list[int] = []
 
     @activity("charge")
@@ -227,7 +227,7 @@ async def test_a_replaced_owner_that_lags_begins_no_attempt_after_a_pause() -> N
 
 @run
 async def test_a_step_that_loses_five_owners_in_a_row_parks_its_run() -> None:
-    """An activity that ends its process is begun five times, and again once people let it go on."""
+    """An activity that kills its process is started five times, and again after a resume."""
     begun: list[int] = []
 
     @activity("crash")
@@ -282,7 +282,7 @@ def test_a_step_can_be_attempted_a_thousand_times_without_filling_its_history() 
 
 @run
 async def test_a_new_owner_knows_of_attempts_that_are_not_in_the_history() -> None:
-    """It goes on counting behind the last failure, and waits as long as was decided."""
+    """It continues the count after the last failure, and keeps the recorded delay."""
     begun: list[tuple[int, float]] = []
     loop = asyncio.get_running_loop()
 
@@ -314,7 +314,7 @@ async def test_a_new_owner_knows_of_attempts_that_are_not_in_the_history() -> No
 # ------------------------------------------------------------------ heartbeats
 @run
 async def test_what_an_attempt_told_outlives_its_owner() -> None:
-    """The next attempt, on another node, begins about where the lost one was."""
+    """The next attempt, on another node, starts about where the lost one was."""
     known: list[Any] = []
 
     @activity("copy")
@@ -350,7 +350,7 @@ async def test_what_an_attempt_told_outlives_its_owner() -> None:
 # ------------------------------------------------------------------ owners
 @run
 async def test_a_run_that_goes_on_elsewhere_shows_no_old_refusal() -> None:
-    """Why its old owner gave it up is no matter of a healthy run."""
+    """A healthy run does not show why its previous owner gave it up."""
 
     @workflow("w", version=1)
     def w() -> Flow[None]:
@@ -368,7 +368,7 @@ async def test_a_run_that_goes_on_elsewhere_shows_no_old_refusal() -> None:
 # ------------------------------------------------------------------ updates
 @workflow("account", version=1)
 def account(balance: int) -> Flow[None]:
-    """Keep a balance; begin anew after each third booking."""
+    """Keep a balance; continue as new after each third booking."""
     cell = yield from Checkpoint("balance", balance)
     for _ in range(3):
         more = yield from Request("book", int)
@@ -379,7 +379,7 @@ def account(balance: int) -> Flow[None]:
 
 @run
 async def test_an_update_is_answered_once_its_cells_are_there() -> None:
-    """After each single entry of the log: whoever has an answer finds the new balance in the cells."""
+    """After each entry of the log, a caller that has a response finds the new balance in the checkpoints."""
     ours = registry(account)
     seen: list[tuple[int, int]] = []
     async with cluster(ours, ours) as made:
@@ -402,7 +402,7 @@ async def test_an_update_is_answered_once_its_cells_are_there() -> None:
 
 @run
 async def test_a_generation_that_has_just_begun_says_that_its_cells_are_to_come() -> None:
-    """So a query waits for them, and does not answer with a balance of 0."""
+    """So a query waits for them, instead of returning a balance of 0."""
     ours = registry(account)
     async with cluster(ours) as made:
         made.start("r", account, balance=7)
@@ -421,7 +421,7 @@ async def test_a_generation_that_has_just_begun_says_that_its_cells_are_to_come(
 @pytest.mark.long
 @pytest.mark.processes
 def test_any_node_shows_how_a_step_stands() -> None:
-    """Its attempt, the last failure, when it is tried again; what it told, while it runs."""
+    """Its attempt, its last failure and the time of the next attempt; while it runs, its progress."""
 
     @activity("payments.charge")
     async def charge() -> None:
@@ -454,7 +454,7 @@ def test_any_node_shows_how_a_step_stands() -> None:
 
 
 async def shown(node: Node, wanted: Callable[[AttemptView], bool]) -> AttemptView:
-    """Ask a node for the run until its step stands as wanted."""
+    """Poll a node until the run's step has the wanted state."""
     async with asyncio.timeout(20):
         while True:
             for step in (await node.show("r")).attempts:
