@@ -22,12 +22,13 @@ from raftoral import (
     workflow,
 )
 from raftoral.registry.apps import load_file
+from tests.examples import FIXED_EXAMPLES
 from tests.waiting import until
 
 if TYPE_CHECKING:
     from raftoral import Client
 
-WORKFLOWS = Path(__file__).parents[2] / "workflows"
+WORKFLOWS = FIXED_EXAMPLES
 ORDER = (WORKFLOWS / "order.rwf").read_text()
 FAILED = ["o-7719", "o-7721", "o-7722", "o-7723"]
 HOSTILE = "<img src=x onerror=alert(1)> \"'{}?#%"

@@ -119,6 +119,12 @@ ROWS = {
         "abz",
         "abz",
     ),
+    "the name of a model's field": Row(
+        {"name: str": "title: str"},
+        {"title: str": 'title: str; __stored_names__ = {"title": "name"}'},
+        "abc",
+        "abc",
+    ),
     "the edition, to 2": Row({**VERSION_2, "since=1": "since=1, edition=2"}, {}, "abc", "abc"),
 }
 SINCE_ROW = "`since`, to delete an old path"

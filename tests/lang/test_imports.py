@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.imports import FILES_MAX, bundle_imports, split
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
+from tests.examples import FIXED_EXAMPLES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -158,8 +158,8 @@ def test_two_versions_of_a_sample_share_their_types() -> None:
         unit
         for name in ("shop_v1", "shop_v2")
         for unit in compile_source(
-            Source(f"{name}.rwf", (asset("workflows") / f"{name}.rwf").read_text()),
-            import_loader(asset("workflows") / f"{name}.rwf"),
+            Source(f"{name}.rwf", (FIXED_EXAMPLES / f"{name}.rwf").read_text()),
+            import_loader(FIXED_EXAMPLES / f"{name}.rwf"),
         ).units
     ]
     assert [(unit.name, unit.version) for unit in units] == [

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, InvalidInput, RaftoralError, UsageError
 from raftoral.lang import verify
@@ -20,6 +19,7 @@ from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
 from raftoral.testing.blocks import _TrialRunner
 from raftoral.testing.world import BUG_NOTE
+from tests.examples import FIXED_EXAMPLES
 from tests.lang.driving import unit
 from tests.lang.programs import EFFECTS, FAILING
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 STEPS = {**verify._STATEMENTS, **verify._EFFECTS}
-ORDER = (asset("workflows") / "order.rwf").read_text()
+ORDER = (FIXED_EXAMPLES / "order.rwf").read_text()
 TEXTS = [ORDER, EFFECTS, FAILING]
 
 
@@ -174,7 +174,7 @@ def run_instead(name: str, data: bytes, chance: Random) -> None:
 @cache
 def sample(name: str) -> Compiled:
     """Return a compiled sample program."""
-    path = asset("workflows") / name
+    path = FIXED_EXAMPLES / name
     return compile_source(Source(path.name, path.read_text()), import_loader(path))
 
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftoral import Registry
-from raftoral._assets import asset
 from raftoral.lang.compile import Compiled, Source, compile_source
 from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Workflow
@@ -19,6 +18,7 @@ from raftoral.replay.history import RunEnded, RunStarted
 from raftoral.tagged import flatten
 from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
+from tests.examples import FIXED_EXAMPLES
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -33,7 +33,7 @@ SAMPLES = ["shop_v1", "shop_v2", "trip", "approval", "album", "batch", "subscrip
 @cache
 def compiled(name: str) -> Compiled:
     """Return a compiled sample."""
-    path = asset("workflows") / f"{name}.rwf"
+    path = FIXED_EXAMPLES / f"{name}.rwf"
     return compile_source(Source(path.name, path.read_text()), import_loader(path))
 
 

@@ -13,6 +13,7 @@ import raftoral
 from raftoral._assets import asset
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import format_source
+from raftoral.lang.missing_edition import missing_editions
 from raftoral.lang.pages import Example, pages
 from raftoral.lang.read import read
 from raftoral.lang.render import render_all
@@ -42,6 +43,8 @@ def codes(example: Example, folder: Path) -> list[str]:
         registry = load_app(f"{path}:registry")
         reported += [one.code for unit in found.units for one in breaches(unit, registry)]
         reported += [one.code for one in undeclared_queues(found.units, registry.queues)]
+        if any(each.edition > 1 for each in registry.workflows.values()):
+            reported += [one.code for one in missing_editions(found.file)]
     return reported
 
 

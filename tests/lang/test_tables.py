@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 import pytest
 from lark import UnexpectedInput
 
-from raftoral._assets import asset
 from raftoral.cli.cache import FolderCache
 from raftoral.lang import grammar, tables
 from raftoral.lang.grammar import STARTS, grammar_text
+from tests.examples import FIXED_EXAMPLES
 from tests.lang.corpus import sources
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.long
 
 
-ORDER = (asset("workflows") / "order.rwf").read_text()
+ORDER = (FIXED_EXAMPLES / "order.rwf").read_text()
 
 
 class Shelf:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
+from tests.examples import FIXED_EXAMPLES
 from tests.testing import flows
 
 MOCKS = {flows.charge: "p-1", flows.ship: "t-1"}
-WORKFLOWS = Path(__file__).parents[2] / "workflows"
+WORKFLOWS = FIXED_EXAMPLES

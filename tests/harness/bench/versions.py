@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from raftoral import Client
+from tests.examples import FIXED_EXAMPLES
 from tests.harness.bench.endure import sample
 from tests.harness.bench.processes import Cluster
 
 WORKFLOWS, VERSIONS = 200, 5
 RUNS, SHAPES = 10_000, 20
-ORDER = Path(__file__).parents[3] / "workflows" / "order.rwf"
+ORDER = FIXED_EXAMPLES / "order.rwf"
 WAITING = """
 workflow waiting version %d (turns: int) {
   signal go()
