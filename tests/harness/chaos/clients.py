@@ -162,7 +162,8 @@ class Caller(threading.Thread):
         if answer is not None:
             assert answer.status_code == 200, answer.text
             for view in answer.json()["runs"]:
-                self._record.shown(view)
+                if not view.get("omitted_result_bytes"):
+                    self._record.shown(view)
             self._record.give_up(self.number, was_sent=False)
 
     def _ask(
