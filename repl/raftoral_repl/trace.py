@@ -111,7 +111,7 @@ class Trace:
         """Lines that explain why the replay stopped before the end of the history."""
         with closing(_Recorder(self)) as recorder:
             self._record(recorder)
-            self.waits = dict(recorder.waits)
+            self.waits = {p: w for p, w in recorder.waits.items() if not recorder.is_withheld(w)}
             """The steps that are pending at the end."""
             self.bugs = [message for message, _ in recorder.bugs.values()]
             self.cause = recorder.cause()

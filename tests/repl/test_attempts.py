@@ -1,13 +1,18 @@
 """A pending activity is an attempt in flight. `tests/harness/runs/failing_drafts.py` has the general law."""
 
+from contextlib import closing
+
 import pytest
 
+from raftoral.replay.history import ActivityEnded
 from raftoral_repl.app import run_script
+from raftoral_repl.forks import ForkBuilder
 from tests.repl.workbench import opened, typed
 
 SOURCE = """
 activity charge() -> int timeout 1h
 activity refund() timeout 1h
+activity release() timeout 1h
 
 workflow limited version 1 edition 2 () -> string {
   try { compute charge() deadline 4s } catch DeadlineExceeded { return "invoice" }
@@ -15,6 +20,19 @@ workflow limited version 1 edition 2 () -> string {
 }
 workflow patient version 1 () { compute charge() retry 12 }
 workflow undone version 1 edition 2 () { saga { compute charge() compensate refund() } }
+workflow buggy version 1 edition 2 (n: int) {
+  saga {
+    compute charge() compensate refund()
+    try { log 1 / n } finally { compute release() }
+  }
+}
+workflow beside version 1 edition 2 (n: int) {
+  parallel {
+    branch a { sleep 1s log 1 / n }
+    branch b { compute charge() compute refund() }
+    branch c { sleep 1m log "late" }
+  }
+}
 """
 
 
@@ -54,3 +72,37 @@ def test_repeated_crashes_say_that_a_node_would_park(session):
     typed(session, "new patient()")
     said = [typed(session, "advance 1s", "crash") for _ in range(5)]
     assert ["would park" in each for each in said] == [False] * 4 + [True]
+
+
+def steps(session):
+    """Return the paths of the activities that have ended, and the kinds of the other events."""
+    events = session.run.root.trace.events[1:]
+    return [
+        each.path if isinstance(each, ActivityEnded) else type(each).__name__ for each in events
+    ]
+
+
+def test_a_bug_parks_before_its_clean_up(session):
+    """One cancellation then cleans up and compensates, with the events that a node writes."""
+    said = typed(session, "new buggy(n: 0)", "mock release returns none", "answer result = 1")
+    assert ("parked by a bug" in said, "waits for" in said) == (True, False)
+    typed(session, "advance 1d", "cancel", "answer result = none")
+    expected = [
+        "charge#0",
+        "CancelRequested",
+        "release#0",
+        "CancelRequested",
+        "undo/charge#0",
+        "RunEnded",
+    ]
+    assert steps(session) == expected
+    with closing(ForkBuilder(session.run.root, 1)) as builder:
+        assert builder.finish("", "").trace.history == session.run.root.trace.history
+
+
+def test_a_parked_run_starts_nothing(session):
+    """Its attempt in flight still ends."""
+    typed(session, "new beside(n: 0)", "mock refund returns none", "advance 2s")
+    before = steps(session)
+    typed(session, "answer result = 1", "advance 1d")
+    assert [each.rpartition("/")[2] for each in steps(session)[len(before) :]] == ["charge#0"]
