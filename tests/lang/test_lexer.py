@@ -11,7 +11,8 @@ from pygments import token as t
 from pygments.lexers import get_lexer_by_name, get_lexer_for_filename
 
 from raftoral.lang import grammar
-from raftoral.lang.lexer import RwfLexer
+from raftoral.lang.editor.completion import Document
+from raftoral.lang.lexer import RwfLexer, pieces
 from raftoral.lang.types import SIMPLE
 from raftoral.lang.words import GROUPS, TYPES
 from tests.lang.corpus import corpus, for_each, parser, read_tokens
@@ -96,3 +97,21 @@ def test_painters_find_it() -> None:
     assert [one.name for one in entry_points(group="pygments.lexers") if one.value.startswith("raftoral")]  # fmt: skip
     assert isinstance(get_lexer_by_name("rwf"), RwfLexer)
     assert isinstance(get_lexer_for_filename("order.rwf"), RwfLexer)
+
+
+def test_the_words_of_a_verdict_are_keywords_only_there() -> None:
+    """Elsewhere they are names."""
+    text = 'let x = resolve + again\nat 1h resolve "pay" again'
+    kinds = [kind for _, word, kind, _ in pieces(text) if word in ("resolve", "again")]
+    assert kinds == ["variable", "variable", "keyword", "keyword"]
+
+
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [("at 1h ", "resolve"), ('at 1h resolve "pay" ', "again"), ("expect ", "held")],
+)
+def test_an_editor_offers_the_words_of_verdicts(typed, offered) -> None:
+    """In a test block."""
+    text = f'workflow w version 1 () {{}}\ntest "t" for w {{\n  {typed}'
+    completions = Document("w.rwf", text + "x\n}", lambda _: None).completions(len(text))
+    assert offered in [each.text for each in completions]

@@ -105,7 +105,7 @@ def test_a_test_is_replayed_forwards_and_backwards(page):
     expect(line).to_contain_text("saga")
     page.get_by_role("button", name="Back").click()
     expect(line).to_contain_text("checkpoint stage")
-    command(page, "goto :34")
+    command(page, "goto :35")
     expect(page.locator("#diagram .current")).to_contain_text("hotel.book")
     expect(page.locator("#variables")).to_contain_text("BER")
     screenshot(page, "wide")
@@ -161,6 +161,18 @@ def test_a_draft_is_fixed_and_run_by_hand(page):
     expect(page.locator("#command")).to_have_value("reverse-step")
     command(page, 'record-test "greets" main.rwf')
     expect(page.locator("#score")).to_have_text("1 passed")
+
+
+def test_a_held_step_is_resolved_and_recorded(page):
+    """The test that this adds has the verdict, in the colours of keywords."""
+    source = "activity pay() -> int timeout 5s\nworkflow w version 1 edition 2 () {\n  compute pay()\n}\n"
+    visit(page, link(source))
+    command(page, "new w()")
+    assert "is held" in command(page, "answer fails Timeout")
+    assert "completed" in command(page, "resolve returns 7")
+    command(page, 'record-test "paid" main.rwf')
+    expect(page.locator("#score")).to_have_text("1 passed")
+    expect(page.locator(".t-keyword", has_text="resolve")).to_have_count(1)
 
 
 def test_every_command_responds(page):
@@ -235,5 +247,8 @@ def test_loading_shows_progress_and_a_failed_download(context):
         expect(page.locator("#status")).to_have_text(re.compile(r"Loading Python: [1-9]\d %"))
         expect(page.locator("#diagram")).to_contain_text("patterns.saga")
         screenshot(page, "loading")
+        expect(page.locator("#verdict")).to_have_text("no problems")
+        type_source(page, MISSPELT)
+        expect(page.locator("#verdict")).to_have_text("")
         held[0].fulfill(status=404)
         expect(page.locator("#alert")).to_contain_text("HTTP 404")

@@ -88,11 +88,11 @@ def test_a_bug_parks_before_its_clean_up(session):
     assert ("parked by a bug" in said, "waits for" in said) == (True, False)
     typed(session, "advance 1d", "cancel", "answer result = none")
     expected = [
-        "charge#0",
+        "compute#0",
         "CancelRequested",
-        "release#0",
+        "compute#1",
         "CancelRequested",
-        "undo/charge#0",
+        "undo/compute#0",
         "RunEnded",
     ]
     assert steps(session) == expected
@@ -105,4 +105,4 @@ def test_a_parked_run_starts_nothing(session):
     typed(session, "new beside(n: 0)", "mock refund returns none", "advance 2s")
     before = steps(session)
     typed(session, "answer result = 1", "advance 1d")
-    assert [each.rpartition("/")[2] for each in steps(session)[len(before) :]] == ["charge#0"]
+    assert [each.rpartition("/")[2] for each in steps(session)[len(before) :]] == ["compute#0"]

@@ -161,6 +161,6 @@ def test_resolve_is_still_a_name(tmp_path):
     )
     session = opened(str(file), "new w()")
     assert (typed(session, "resolve"), typed(session, "resolve + 2")) == ("40", "42")
-    assert "raftoral resolve" in typed(session, "help resolve")
+    assert "raftoral resolve" in typed(session, "help resolve") == typed(session, "help held")
     with pytest.raises(UsageError, match="`answer`"):
         typed(session, "resolve again")
