@@ -19,4 +19,4 @@ def test_a_failed_step_may_have_an_argument_with_a_default_value():
     events = ActivityEnded("pay", call, False, failure, 1), RunEnded("failed", failure)
     assert group.settle(*events)[0] == "ok"
     ((cause, count),) = counters.causes(group.state)
-    assert (*cause[-2:], count) == ("charge", "Declined", 1)
+    assert (cause.step, cause.detail, count) == ("charge", "Declined", 1)

@@ -127,6 +127,7 @@ class Deadlocks:
         self._routing = routing
         self._lookup = lookup
         self._led: set[GroupId] = set()
+        self._had_none_at: dict[GroupId, int] = {}
         self._due_at = 0.0
         self._task: asyncio.Task[None] | None = None
         self._suspected: dict[tuple[str, str], Search] = {}
@@ -146,13 +147,19 @@ class Deadlocks:
         if loop.time() < self._due_at or not (self._task is None or self._task.done()):
             return
         self._due_at = loop.time() + CHECK_EVERY_S
-        state_of = self._routing.state
-        limits = [
-            (group, *each) for group in self._led for each in limits_to_check(state_of(group))
-        ]
+        limits = [(group, *each) for group in self._led for each in self._limits_of(group)]
         suspected, self._suspected = self._suspected, {}
         if limits:
             self._task = loop.create_task(self._check_all(limits, suspected))
+
+    def _limits_of(self, group: GroupId) -> list[tuple[str, str]]:
+        """Return a group's `limits_to_check`. An idle group that has none is read only once."""
+        applied = self._routing.applied(group)
+        if self._had_none_at.get(group) == applied:
+            return []
+        if not (limits := limits_to_check(self._routing.state(group))):
+            self._had_none_at[group] = applied
+        return limits
 
     def close(self) -> None:
         """Cancel the current check."""
