@@ -234,7 +234,7 @@ async def test_again_makes_room_for_more_parts():
     async with virtual_node(REGISTRY) as node:
         run = await node.start(desk, 20, 2 * MB, id="r")
         view = await held(node, "r")
-        assert "`raftoral resolve --again` doubles" in view.standing[0].message
+        assert "`raftoral resolve RUN STEP --again` doubles" in view.standing[0].message
         await node.resolve("r", "research", "again")
         assert await run.result() == 20
         assert set(PAID.values()) == {1}
