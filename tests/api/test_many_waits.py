@@ -205,16 +205,18 @@ async def wait_in_bulk(data, kind, count):
         assert node._engine.counters.refusals == 0
 
 
+@pytest.mark.in_ci("1500-client", "1500-worker")
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", ["client", "worker"])
-def test_ten_thousand_waits_fit_into_the_usual_limit_of_open_files(tmp_path, kind):
+@pytest.mark.parametrize("count", [1_500, 10_000])
+def test_thousands_of_waits_fit_into_the_usual_limit_of_open_files(tmp_path, kind, count):
     """Both ends are in one process here, so they even share that limit."""
     program = (
         "import asyncio, resource, sys\n"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))\n"
         f"from {__name__} import wait_in_bulk\n"
-        "asyncio.run(wait_in_bulk(*sys.argv[1:], 10_000))"
+        f"asyncio.run(wait_in_bulk(*sys.argv[1:], {count}))"
     )
     subprocess.run([sys.executable, "-c", program, tmp_path, kind], check=True, timeout=900)

@@ -194,6 +194,7 @@ def stable(method, result):
     return [stable("", each) for each in result] if isinstance(result, list) else result
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "examples"), [(1, 6), pytest.param(2, 30, marks=pytest.mark.long)]

@@ -11,8 +11,6 @@ from tests.chat.site import Site, mock_model
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
-TURNS = 500
-
 
 async def write(question, found):
     """Respond at once, or break the connection."""
@@ -53,13 +51,15 @@ def running(tmp_path):
         yield site, Chat(web), requests
 
 
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("turns", [25, 500])
 @pytest.mark.timeout(900)
-def test_500_turns_with_results_of_100_kb_continue_as_new_in_time(running):
-    """That is six times what a history holds. One connection gets every turn, and nothing is paid for twice."""
+def test_turns_with_results_of_100_kb_continue_as_new_in_time(running, turns):
+    """500 turns exceed what a history holds. One connection gets every turn, and nothing is paid for twice."""
     site, chat, requests = running
     assert chat.ask("q1", times=2) == 202
     with chat.items() as items:
-        for number in range(1, TURNS + 1):
+        for number in range(1, turns + 1):
             texts = []
             while "response" not in (item := next(items)):
                 texts.append(item.get("text", ""))
@@ -67,12 +67,12 @@ def test_500_turns_with_results_of_100_kb_continue_as_new_in_time(running):
             assert "".join(texts) == f"I will look that up.\n{item['response']}\n"
             context = [each["content"] for each in requests[-1] if each["role"] == "user"]
             assert context == [f"q{n}" for n in range(max(1, number - 10), number + 1)]
-            if number < TURNS:
+            if number < turns:
                 assert chat.ask(f"q{number + 1}", times=1 + (number % 10 == 0)) == 202
     with site.client(0) as client:
         view = client.show(f"chat-{chat.id}")
-    assert (view.status, len(requests)) == ("running", 2 * TURNS)
-    assert TURNS // 22 <= view.generation <= TURNS // 19
+    assert (view.status, len(requests)) == ("running", 2 * turns)
+    assert turns // 22 <= view.generation <= turns // 19
     assert "its history has" not in site.logs()
 
 

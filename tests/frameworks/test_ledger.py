@@ -223,6 +223,7 @@ def run_drill(folder, postgres, tenth, fence):
     return verdict
 
 
+@pytest.mark.release
 def test_every_transfer_is_posted_once_or_wholly_compensated(tmp_path, postgres):
     """None is lost, and the balances add up. The backup is at least 150 transfers old."""
     verdict = run_drill(tmp_path, postgres, 100, "on")
@@ -231,6 +232,7 @@ def test_every_transfer_is_posted_once_or_wholly_compensated(tmp_path, postgres)
     assert verdict["posted"] > 500
 
 
+@pytest.mark.release
 def test_without_the_fence_money_is_created(tmp_path, postgres):
     """The control: after the restore, a credit that had failed is posted beside the refund of its debit."""
     verdict = run_drill(tmp_path, postgres, 20, "off")

@@ -56,6 +56,7 @@ def by_chance(seed: int) -> Session:
     return opened("w.rhx")
 
 
+@pytest.mark.in_ci(4)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_expression_sees_the_variables_that_a_stop_shows(seed: int) -> None:
@@ -82,6 +83,7 @@ def test_a_fork_without_a_change_is_the_history(seed: int) -> None:
         assert fork.times[: len(recorded.times)] == recorded.times
 
 
+@pytest.mark.in_ci(4)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:

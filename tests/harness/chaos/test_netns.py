@@ -75,7 +75,7 @@ def test_the_lines_are_as_bad_as_they_are_told_to_be() -> None:
         assert 200 < arrived(network, 3, 1, 400) < 360
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_partitions_loss_and_killed_leaders_lose_nothing_acknowledged(tmp_path: Path) -> None:
     """Cut one way and both, lossy, slow, killed and stopped: nothing lost, and linearizable."""
     storm, record, findings = weather(10, 3, tmp_path)

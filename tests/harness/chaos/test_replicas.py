@@ -13,7 +13,7 @@ from tests.harness.drill.load import Caller, Load, Stream
 from tests.harness.drill.nodes import NodeProcess, command
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_five_nodes_grow_to_five_replicas_and_survive_two_kills(tmp_path):
     """With default settings and under load. Then they shrink to three, which are the nodes that live."""

@@ -85,7 +85,7 @@ def test_a_worker_behind_nginx_keeps_its_steps_when_the_proxy_is_killed(tmp_path
                 assert worker.wait(PATIENCE_S) == 2, fleet.log(worker)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_a_worker_waits_through_a_rolling_upgrade_and_then_takes_the_steps(tmp_path):
     """Until it is finished the nodes run them, in spite of ``remote=True``. No step is lost or repeated."""

@@ -24,7 +24,7 @@ def evidence(folder, violations):
     return "\n".join(found + logs)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_routine_operations_cost_no_run(tmp_path):
     """Moves, restarts, a key rotation, a burst, backups and a restore, under load."""

@@ -41,6 +41,7 @@ def test_groups_are_added_under_all_faults(seed):
     assert report.count["raced starts"]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("mutant", GROWTH_MUTANTS, ids=lambda mutant: mutant.name)
 def test_random_seeds_catch_a_planted_bug(mutant):
     """It breaks the promise that it is about."""

@@ -11,7 +11,7 @@ from tests.harness.sim.stack.large import LargeCluster
 NODES = 50
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_each_of_fifty_nodes_owns_and_completes_runs():
     """All are up in a group within a minute, and a checkpoint still reaches only a few of them."""
     with quiet(), closing(LargeCluster(NODES)) as cluster:

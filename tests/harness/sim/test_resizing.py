@@ -25,6 +25,7 @@ def test_groups_grow_and_shrink_under_all_faults() -> None:
     pytest.fail("no seed grew a group, shrank one and lost two nodes")
 
 
+@pytest.mark.in_ci(f"1-{SURVIVES}")
 @pytest.mark.parametrize(("number", "promise"), [(0, CONVERGES), (1, SURVIVES)])
 def test_a_planted_bug_is_caught(number: int, promise: str) -> None:
     """Growth that never ends, and a status that counts members who do not vote yet."""

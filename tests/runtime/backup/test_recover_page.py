@@ -396,7 +396,7 @@ def test_every_row_and_every_command_of_the_page_is_known():
     assert {*re.findall(r"(?m)^\$ (.*?)(?: &)?$", PAGE)} <= run
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_each_row_works_as_it_is_written_and_charges_every_order_once(tmp_path, monkeypatch):
     """One cluster suffers all losses in turn."""
     monkeypatch.chdir(tmp_path)

@@ -80,6 +80,7 @@ def seated(client):
     return [node.id for node in client.nodes() if node.seats]
 
 
+@pytest.mark.release
 def test_three_nodes_grow_to_seven_and_shrink_again_under_load(tmp_path):
     """Each does its share, no call fails, every id runs once, and the runs of removed nodes continue."""
     journal = tmp_path / "journal"
@@ -103,6 +104,7 @@ def test_three_nodes_grow_to_seven_and_shrink_again_under_load(tmp_path):
     assert stored == {"completed": len(load.ran_in) + len(waiting)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("old_format", [2, 3], ids=lambda number: RELEASES[number])
 def test_a_cluster_of_an_earlier_release_gets_shares_at_once_and_seats_after_its_upgrade(
     tmp_path, capsys, old_format

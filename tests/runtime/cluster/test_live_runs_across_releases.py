@@ -15,7 +15,7 @@ pytestmark = pytest.mark.processes
 JOBS = 10
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("old_format", [2, 3], ids=lambda number: RELEASES[number])
 def test_live_and_hanging_runs_continue_before_and_after_the_upgrade_is_finished(
     tmp_path, old_format

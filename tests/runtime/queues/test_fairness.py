@@ -49,6 +49,7 @@ async def until(condition):
             await asyncio.sleep(1)
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("backlog", "concurrency"),

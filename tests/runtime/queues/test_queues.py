@@ -21,7 +21,7 @@ def set_concurrency(cluster: Cluster, limit: int) -> None:
     assert cluster.client.put(url, json={"concurrency": limit}).status_code == 200
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_runs_keep_to_their_queue_while_an_owner_is_killed(tmp_path: Path) -> None:
     """Never more than ten calls run at once on three nodes, and every run ends."""
