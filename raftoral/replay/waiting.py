@@ -117,6 +117,9 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
     for step in steps:
         if step is not timer:
             arms.setdefault(step.path.removeprefix(f"{race}/").partition("/")[0], []).append(step)
+    if len(arms) == 1 and timer is None:
+        # Describing the only arm would find this race again.
+        return "; ".join(_count_duplicates(map(_step_text, steps)))
     texts = [
         _step_text(arm[0]) if len(arm) == 1 else f"({waiting_text(arm, notation)})"
         for arm in arms.values()
