@@ -25,6 +25,7 @@ from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
 from raftoral.testing import Request, World, crash_at_every_event, run
 from raftoral.testing.histories import begin_of, find_divergence
+from raftoral.value_limits import LARGE_BYTES_MAX
 
 
 def accepts(held, then="1s"):
@@ -145,7 +146,7 @@ def test_a_replay_compares_both_events_and_does_not_call_the_check(old, new, wor
 def test_a_response_that_cannot_be_stored_is_a_bug():
     """It is raised where the code responds."""
     with pytest.raises(LimitExceeded):
-        run(edited("x" * 263_000), updates=[Request("add", 1)])
+        run(edited("x" * (LARGE_BYTES_MAX + 1_000)), updates=[Request("add", 1)])
     with pytest.raises(UsageError, match="object"):
         run(edited(object()), updates=[Request("add", 1)])
 

@@ -18,9 +18,7 @@ from raftoral.machines.retry import carriers, steps
 from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
     CAPACITY_MAX,
-    HISTORY_EVENTS_MAX,
     HISTORY_TOO_LONG,
-    LARGE_CAPACITY_MAX,
     ActivityEnded,
     AttemptState,
     CallbackOpened,
@@ -38,6 +36,7 @@ from raftoral.replay.history import (
     TimerCleared,
     TimerStarted,
     capacity_of,
+    has_all_bytes,
 )
 from raftoral.replay.rules import rules_of
 
@@ -208,9 +207,8 @@ def _history_full_position(events: Sequence[Event]) -> int | None:
         ):
             full = (at for at, event in enumerate(events) if isinstance(event, HistoryFull))
             at, capacity = next(full, None), capacity_of(events)
-            has_all_bytes = rules_of(rules).large_values and capacity >= LARGE_CAPACITY_MAX
-            is_full_of_bytes = at is not None and at < capacity * HISTORY_EVENTS_MAX
-            return None if has_all_bytes and is_full_of_bytes else at
+            is_final = rules_of(rules).large_values and has_all_bytes(at or 0, capacity)
+            return None if is_final else at
         case _:
             return None
 

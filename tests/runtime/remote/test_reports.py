@@ -29,6 +29,7 @@ from raftoral.runtime.execution.remote.protocol import (
     Wait,
 )
 from raftoral.runtime.operations.cluster import AddToken
+from raftoral.value_limits import LARGE_BYTES_MAX
 from tests.runtime.remote.rig import cluster, in_virtual_time
 
 
@@ -109,7 +110,8 @@ async def test_a_malformed_or_oversized_report_voids_its_whole_exchange(tmp_path
             Part(job, "a//b", one, False), Part(job, "p", one, False),
             Convert(job, 0, b"\xc1", ""), Refused(job, "", False), Interrupted(job, "bored"), Exit(job),
         ]  # fmt: skip
-        large = [pack(bytes(size * 1024), bytes_max=2**20) for size in (16, 64, 256, 600)]
+        sizes = 16 * 1024, 64 * 1024, LARGE_BYTES_MAX, LARGE_BYTES_MAX + 400 * 1024
+        large = [pack(bytes(size), bytes_max=2 * LARGE_BYTES_MAX) for size in sizes]
         oversized = [
             Beat(job, large[0]),
             Item(job, "", large[1], 0),
