@@ -13,6 +13,7 @@ import pytest
 import raftoral
 
 
+@pytest.mark.long
 def test_every_public_name_is_what_type_checkers_are_told() -> None:
     """What is imported for type checkers is what a program gets, name by name."""
     told = {}

@@ -59,6 +59,7 @@ async def until_it_serves(node):
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.long
 def test_a_node_opens_again_after_a_storage_error(tmp_path, broken):
     """Until then both probes fail, and calls in flight and new ones name the cause. No run is lost."""
 

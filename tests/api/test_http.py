@@ -326,6 +326,7 @@ def test_bodies_that_a_page_can_send_are_refused(
     assert not node.runs
 
 
+@pytest.mark.long
 def test_a_body_with_far_too_many_items_is_refused_before_it_is_parsed(ask: Ask) -> None:
     """Commas inside a string are no items."""
     crowded = ask("POST", "/v1/runs", json={"name": "order", "input": [[0] * 600_000]})

@@ -85,6 +85,7 @@ def elsewhere():
     return (yield from Compute("count", "paths.count"))
 
 
+@pytest.mark.long
 def test_a_worker_process_imports_from_the_first_directory(folders, monkeypatch):
     """The process starts after the change, and `sys.path` has a relative entry."""
     here, there = folders

@@ -147,6 +147,7 @@ def test_a_newer_worker_is_told_which_process_lacks_its_workflows(tmp_path: Path
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_the_socket_is_private_wherever_it_has_to_be(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,7 +46,7 @@ def test_what_is_right_is_told_with_its_largest_history(capsys: Capture) -> None
     """A file without mistakes gets the bound of each of its workflows, and exit code 0."""
     assert main(["check", ORDER]) == 0
     shown = capsys.readouterr()
-    assert shown.out.startswith("order version 1: history of at most ")
+    assert shown.out.startswith("order version 2: history of at most ")
     assert shown.err == "1 file checked: no problems found\n"
 
 
@@ -96,7 +96,7 @@ def test_json_is_for_programs(tmp_path: Path, capsys: Capture) -> None:
     assert main(["check", "--format", "json", ORDER]) == 0
     (workflow,) = json.loads(capsys.readouterr().out)["workflows"]
     assert workflow["name"] == "order"
-    assert workflow["largest_history"]["events"] > 20
+    assert workflow["largest_history"]["events"] == 16
 
 
 def test_sarif_is_for_code_hosts(tmp_path: Path, capsys: Capture) -> None:

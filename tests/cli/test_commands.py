@@ -153,6 +153,7 @@ def test_help_imports_nothing_heavy() -> None:
     assert done.stderr.strip() == "[]"
 
 
+@pytest.mark.long
 def test_wrong_calls_exit_with_2() -> None:
     """An unknown option is told in plain text, without boxes, and exits with 2."""
     done = raftoral("run", "order", "--nonsense")
@@ -302,6 +303,7 @@ def test_signal(served: Served) -> None:
     assert served.node.signals == [("s", "paid", {"by": "x"}, "1")]
 
 
+@pytest.mark.long
 def test_list_show_status_nodes(served: Served, capsys: pytest.CaptureFixture[str]) -> None:
     """What people see in a pipe is plain text, with the facts that they asked for."""
     assert main(["run", "slow", "--id", "s"]) == 0

@@ -29,7 +29,7 @@ def test_mermaid_is_printed(capsys: Capture) -> None:
     assert main(["graph", ORDER]) == 0
     shown = capsys.readouterr().out
     assert shown.startswith("flowchart TD\n")
-    assert "workflow order version 1" in shown
+    assert "workflow order version 2" in shown
 
 
 def test_svg_is_written(tmp_path: Path, capsys: Capture) -> None:

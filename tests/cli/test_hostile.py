@@ -107,6 +107,7 @@ def test_a_folder_is_searched_for_files_alone(folder: Path, capsys: Capture) -> 
     assert capsys.readouterr().err == "1 file checked: no problems found\n"
 
 
+@pytest.mark.long
 def test_a_test_that_never_ends_has_failed(
     folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def started(tmp_path, monkeypatch):
     return start
 
 
+@pytest.mark.long
 def test_declarations_are_compared_with_the_signatures_on_the_nodes(started, tmp_path, capsys):
     good, bad = tmp_path / "good.rwf", tmp_path / "bad.rwf"
     good.write_text(TEXT)

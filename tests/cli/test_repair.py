@@ -81,6 +81,7 @@ def test_the_printed_advice_leads_to_the_fix(node, cli):
     assert node.wait("b").result == 2
 
 
+@pytest.mark.long
 def test_a_dry_run_says_which_histories_replay(node, cli):
     """The others stay as they are."""
     node.deploy(source(2, stage='"n1"'))
@@ -98,6 +99,7 @@ def test_a_dry_run_says_which_histories_replay(node, cli):
     assert "a version belongs to one workflow" in cli(f"{command} --yes", 2)
 
 
+@pytest.mark.long
 def test_amend_says_how_its_failed_runs_continue(node, cli, tmp_path):
     """`show` says so too."""
     (tmp_path / "claim.rwf").write_text(source(1, stage='"n{n}"'))

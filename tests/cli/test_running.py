@@ -226,6 +226,7 @@ def _kinds(root: type[errors.RaftoralError]) -> list[type[errors.RaftoralError]]
     return [root, *(each for child in children for each in _kinds(child))]
 
 
+@pytest.mark.long
 def test_what_went_wrong_is_in_the_exit_code(
     served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -227,6 +227,7 @@ def test_all_shipped_examples_pass_with_crashes_and_faults(capsys, mode):
     assert "FAILED" not in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_mocks_and_work_survive_a_crash(folder: Path, capsys: Capture) -> None:
     """An attempt that is made again gets the answer that it had, when it would have had it."""
     (folder / "a.rwf").write_text(DOUBLE)

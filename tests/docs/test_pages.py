@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+@pytest.mark.long
 def test_every_command_and_option_exists() -> None:
     """Also in the blocks that are not run."""
     known = {

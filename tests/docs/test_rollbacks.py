@@ -66,6 +66,7 @@ MODELS = {
     "add a member to an enum": Edit(
         ({'"free"': '"free"; PAID = "paid"'},), NEW_VALUE, (("plan", "paid"),)
     ),
+    "rename a class": Edit(({"Customer": "Buyer"},)),
     "reorder fields": Edit(({FAX + PLAN: PLAN + FAX},)),
     "widen a type": Edit(({"fax: str": "fax: str | None"},), NEW_VALUE, (("fax", None),)),
     "change a validator, or a limit": Edit(({"le=9": "le=99"},), uses=(("seats", 9),)),

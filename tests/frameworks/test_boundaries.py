@@ -303,7 +303,7 @@ def test_a_connection_to_another_database_sends_nothing(request, engine):
     assert column(engine, "select run_id from raftoral_outbox") == ["a"]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ["sqlite", "postgres", "mariadb"], indirect=True)
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_step_that_has_committed_in_part_is_not_repeated(engine, dies, monkeypatch):

@@ -319,7 +319,7 @@ def test_without_its_database_a_step_ends_and_is_barred_later(open_bank):
         assert until(bank.bars) == ["debit"]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["failed", "terminated", "encrypted"])
 def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypatch, end):
     """The run has ended, so the next process finds the step by its record."""

@@ -134,6 +134,7 @@ def test_lost_acknowledgements_are_made_up_for() -> None:
     run(test, COMPACTING)
 
 
+@pytest.mark.long
 def test_a_receiver_without_its_half_begins_anew() -> None:
     """Whoever restarts in the middle keeps nothing of the first transfer and gets a second one."""
 
@@ -154,6 +155,7 @@ def test_a_receiver_without_its_half_begins_anew() -> None:
     run(test, COMPACTING)
 
 
+@pytest.mark.long
 def test_what_makes_no_progress_is_given_up_and_holds_nothing() -> None:
     """A stuck transfer ends in bounded time at both ends; the log is compacted meanwhile."""
 
@@ -179,6 +181,7 @@ def test_what_makes_no_progress_is_given_up_and_holds_nothing() -> None:
     run(test, COMPACTING)
 
 
+@pytest.mark.long
 def test_the_log_reaches_back_until_the_receiver_has_caught_up() -> None:
     """What is committed during a transfer is not compacted before its receiver has it."""
 
@@ -205,6 +208,7 @@ def test_the_log_reaches_back_until_the_receiver_has_caught_up() -> None:
     run(test, COMPACTING)
 
 
+@pytest.mark.long
 def test_a_transfer_keeps_its_rate() -> None:
     """A snapshot takes as long as its size demands at the rate that is allowed."""
 

@@ -40,6 +40,7 @@ def around(body):
     return f"{DESK}workflow w version 1 (id: string) {{\n  update u(n: int) -> int\n  {body}\n}}\n"
 
 
+@pytest.mark.long
 def test_the_blocks_of_the_sample_pass():
     """Its layout is canonical too."""
     assert formatted(TEXT) == TEXT

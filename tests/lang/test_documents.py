@@ -13,6 +13,7 @@ def compiled(body, before=""):
     return compile_source(Source("w.rwf", text))
 
 
+@pytest.mark.long
 def test_parse_json_differs_from_python_only_by_its_limits():
     """Accepted and refused documents are both common."""
     assert 500 < sum(map(documents.check, range(3000))) < 2500

@@ -97,7 +97,7 @@ def test_what_is_not_known_is_an_error(body: str) -> None:
     assert "none" in error.message or "why" in error.message
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("form", "clauses"),
     [

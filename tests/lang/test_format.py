@@ -38,6 +38,7 @@ def without_blanks(text: str) -> str:
     return re.sub(r"\n\n+", "\n", text)
 
 
+@pytest.mark.long
 def test_the_corpus_is_large_enough() -> None:
     """The laws below are about dozens of texts."""
     assert len(corpus()) > 40
@@ -54,6 +55,7 @@ def test_nothing_is_lost(name: str) -> None:
     assert comments(found) == comments(text)
 
 
+@pytest.mark.long
 @for_each(corpus)
 def test_twice_is_once(name: str) -> None:
     """Formatting what is formatted changes nothing."""
@@ -107,6 +109,7 @@ def test_the_meaning_stays(name: str) -> None:
     assert [one.meaning_hash for one in before.units] == [one.meaning_hash for one in after.units]
 
 
+@pytest.mark.long
 @for_each(corpus)
 def test_lines_fit(name: str) -> None:
     """No line is wider than it must be: 100 columns, but for a text that no break can shorten."""

@@ -53,6 +53,7 @@ def nodes(flow: Flow) -> list[Node]:
     return found
 
 
+@pytest.mark.long
 def test_every_statement_is_drawn() -> None:
     """The workflow with every statement becomes a node of each kind, in the words of its source."""
     one, source = workflows()["everything everything 1"]
@@ -72,6 +73,7 @@ def test_every_statement_is_drawn() -> None:
     assert texts["local = (cell - 1) // 2"].kind == "let"
 
 
+@pytest.mark.long
 @for_each(workflows)
 def test_nothing_covers_anything(name: str) -> None:
     """The boxes of a picture lie on the paper, and none over another."""
@@ -93,6 +95,7 @@ def test_nothing_covers_anything(name: str) -> None:
         assert apart, (one, other)
 
 
+@pytest.mark.long
 @for_each(workflows)
 def test_every_node_has_its_whole_text_as_a_tooltip(name: str) -> None:
     """What is cut off in a box can be read by pointing at it."""

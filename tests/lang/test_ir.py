@@ -222,6 +222,7 @@ def test_a_spoilt_program_with_branches_is_refused_or_runs_harmlessly(name: str)
         run_instead(f"{name}.rwf", spoilt(chance.choice(units).ir, chance), chance)
 
 
+@pytest.mark.long
 def test_damaged_bytes_are_refused_not_run() -> None:
     """Flipped, cut and exchanged bytes give CorruptionError or a run without a foreign error."""
     chance = Random(11)

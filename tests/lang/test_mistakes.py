@@ -40,6 +40,7 @@ def test_a_small_edit_is_found() -> None:
     assert score.is_good(), "".join(poor)
 
 
+@pytest.mark.long
 def test_the_first_program_of_the_reference(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -7,7 +7,7 @@ from tests.lang import places
 
 
 @pytest.mark.in_ci(15)
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 160, 4))
 def test_pure_code_has_one_value_in_every_place(first):
     """Functions, constants, defaults, queries, tests and the debugger agree."""

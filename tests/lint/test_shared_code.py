@@ -2,6 +2,8 @@
 
 import ast
 
+import pytest
+
 from raftoral import Registry
 from raftoral.lint.check import check_workflow
 from raftoral.lint.modules import Project
@@ -64,6 +66,7 @@ def summary(checked):
     return diagnostics, mail, pieces_of(checked.read), all_pieces_of(checked.read)
 
 
+@pytest.mark.long
 def test_a_workflow_gets_the_same_result_after_others(tmp_path):
     """Call chains, positional fields, messages and the keys of recursive helpers are its own."""
     bodies = ["book(Fare(1))", "book(Fare(1, 2))", "book(Fare(miles=1))", "ping()", "pong()"]

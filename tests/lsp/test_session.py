@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral._assets import asset
+from tests.examples import FIXED_EXAMPLES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-ORDER = (asset("workflows") / "order.rwf").read_text()
+ORDER = (FIXED_EXAMPLES / "order.rwf").read_text().replace("on Timeout, Unavailable", "on Timeout")
 URI = "file:///home/ann/order.rwf"
 
 

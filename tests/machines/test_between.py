@@ -43,7 +43,7 @@ def test_a_child_starts_once_and_its_end_is_told_once(seed: int) -> None:
     assert pair.left_over() == []
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_groups_of_different_moments_go_on_together(seed: int) -> None:
     """One group falls back to an older copy: whoever waits for a child still hears of its end.

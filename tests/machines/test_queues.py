@@ -113,6 +113,7 @@ def test_what_was_set_while_it_runs_holds_until_the_code_says_something_new() ->
     assert queues.find(group.state, "q").limits.concurrency == 2  # type: ignore[union-attr]
 
 
+@pytest.mark.long
 def test_whatever_nodes_say_the_limits_hold_and_nothing_is_left() -> None:
     """Compared with a plain list of who holds what, over many random stories."""
     for seed in range(6):

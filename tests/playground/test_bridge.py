@@ -31,6 +31,7 @@ def test_a_diagnostic_has_the_offsets_of_javascript(send, start):
     assert send("test", source) is None
 
 
+@pytest.mark.long
 def test_an_example_is_drawn_tested_and_replayed(send):
     """An edit keeps the position."""
     source = EXAMPLES["trip.rwf"].replace("== 90.00", "== 91.00")

@@ -213,5 +213,5 @@ def test_queries_serve_the_versions_below_since():
     loader = Loader(Registry(workflows=[current]))
     assert loader.evaluate_query(python_definition(old), "left", {"left": 4}) == 4
     assert "since=2" in loader.missing(python_definition(old))
-    with pytest.raises(UnknownDefinition, match="Registry"):
+    with pytest.raises(UnknownDefinition, match="raftoral migrate stock --from 3 --to 2"):
         loader.evaluate_query(python_definition(new), "left", {"left": 4})

@@ -144,6 +144,7 @@ def test_the_hints_of_the_patterns_work(file):
         typed(session, "open " + file.name, "new", command)
 
 
+@pytest.mark.long
 def test_a_change_beyond_a_divergence_says_how_to_continue():
     """`reload` is advised only if the diverging code is that of the open file."""
     session = opened("checkout.rwf", "export run.rhx", "open run.rhx on other.rwf")

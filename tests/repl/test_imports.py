@@ -65,6 +65,7 @@ def add_test(workflow, lines):
     Path("main.rwf").write_text(f'{MAIN}test "t" for {workflow} {{ {lines} }}')
 
 
+@pytest.mark.long
 def test_an_imported_child_runs_in_a_draft_and_in_its_recorded_test():
     """The hint offers the command, and a reload keeps it."""
     session = opened("main.rwf")
@@ -102,6 +103,7 @@ def test_a_child_that_cannot_run_is_named(lines, message):
     assert message in output
 
 
+@pytest.mark.long
 def test_a_crash_keeps_the_order_of_children(raftoral):
     """Their keys are not in alphabetical order."""
     add_test("fan", "mock lib.inner real mock lib.audit returns lib.Ticket(n: 1)")

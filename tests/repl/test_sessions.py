@@ -32,7 +32,7 @@ SCRIPTS = sorted((ROOT / "repl" / "transcripts").glob("*.rdb"))
 PAID = "paid.rhx --app shop.py"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)
 def test_transcript(script: Path, raftoral: Raftoral, rewrite: bool) -> None:
     """Each session prints what stands beside it."""

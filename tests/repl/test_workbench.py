@@ -44,7 +44,7 @@ def literal(code, value, wait):
     return "".join(code.inspector.literal(Typed(value, code.result_type(wait))))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("file", ["order.rwf", "order.py"])
 def test_the_sample(file, capsys, rewrite):
     """The session in the documents, with a save before its `reload`."""
@@ -236,6 +236,7 @@ workflow top version 1 (boxes: int) -> int {
 """
 
 
+@pytest.mark.long
 def test_children_are_frames_in_local_runs_exports_and_tests():
     """Each way to a history has the whole tree."""
     Path("n.rwf").write_text(NESTED)
@@ -313,6 +314,7 @@ def test_tab_fills_in_fields(begun, first):
     assert suggest(opened("order.rwf", ORDER), begun)[0].text == first
 
 
+@pytest.mark.long
 def test_record_test_names_another_version_as_the_cause():
     """It does not blame the clock."""
     session = opened("order.rwf", ORDER, "advance")

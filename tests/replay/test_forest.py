@@ -60,7 +60,7 @@ def test_replay_is_a_fixed_point(flow: Workflow[Any, Any]) -> None:
         assert isinstance(decode(history[-1]), RunEnded | ContinuedAsNew)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @trees
 def test_at_each_prefix_it_stands_where_one_by_one_has_led(flow: Workflow[Any, Any]) -> None:
     """After each event the replay stands where one stands that was fed the prefix at once."""
@@ -129,6 +129,7 @@ def test_branches_open_and_close_in_pairs(flow: Workflow[Any, Any]) -> None:
         )
 
 
+@pytest.mark.long
 def test_a_cancelled_run_ends_cancelled_and_cleans_up() -> None:
     """`Cancelled` reaches every branch, their compensations run, and the run ends cancelled."""
     statuses: Counter[str] = Counter()
@@ -155,6 +156,7 @@ def test_a_cancelled_run_ends_cancelled_and_cleans_up() -> None:
     assert undone > 100
 
 
+@pytest.mark.long
 def test_the_winner_of_a_race_is_the_first_in_the_log() -> None:
     """`BranchesClosed` of a race begins with the branch that ended first, and each of them wins somewhere."""
     winners = Counter()

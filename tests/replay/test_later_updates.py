@@ -91,6 +91,7 @@ LOST = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("case", KEPT + LOST)
 def test_an_update_is_abandoned_only_if_its_branch_gives_no_result(case):
     """The history is the same after any crash, and replays in the debugger's mode."""

@@ -57,6 +57,7 @@ def test_values_as_people_write_them(value: object, text: str) -> None:
     assert text_of(value).replace(__name__, "tests.replay.test_text") == text
 
 
+@pytest.mark.long
 def test_no_value_is_too_deep_or_too_long() -> None:
     """A list that holds itself, one too deep and one too long have a text too."""
     knot: list[object] = [1]

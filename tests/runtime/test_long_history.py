@@ -244,6 +244,7 @@ def bill() -> Flow[int]:
     return count
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("trouble", ["outage", "refusals"])
 @pytest.mark.parametrize("limit", ["length", "size"])
 @pytest.mark.parametrize("edition", [1, 2])

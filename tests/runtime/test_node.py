@@ -150,6 +150,7 @@ def _crash_while_joining(folder: str, cluster: str) -> None:
     store.close()
 
 
+@pytest.mark.long
 def test_a_workflow_that_is_registered_late_goes_on_with_its_parked_runs(
     address: str, tmp_path: Path
 ) -> None:
@@ -358,6 +359,7 @@ async def _events(node: Node, run_id: str) -> list[str]:
     ]
 
 
+@pytest.mark.long
 def test_all_groups_of_a_node_share_its_generators(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -421,6 +423,7 @@ def test_a_taken_port_leaves_no_folder_behind(address: str, tmp_path: Path) -> N
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_node_that_waits_for_an_activity_stops_at_once_if_it_is_told_again(
     tmp_path: Path,
 ) -> None:

@@ -395,6 +395,7 @@ def test_the_api_shows_a_renewed_certificate_at_once(site: Secured) -> None:
     site.issue("n1")
 
 
+@pytest.mark.long
 def test_connections_that_never_shake_hands_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

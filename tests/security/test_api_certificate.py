@@ -76,6 +76,7 @@ async def problems(node):
     }
 
 
+@pytest.mark.long
 def test_a_node_serves_the_certificate_that_it_says_it_keeps(certs, tmp_path):
     """It warns of the refused one. Nor does it accept the serial number of its CA for revocation."""
     folder = shutil.copytree(issue(certs), tmp_path / "tls")

@@ -263,6 +263,7 @@ def test_without_its_keys_a_run_waits_and_nothing_plain_is_written(
     assert SECRET.encode() not in _stored(data)
 
 
+@pytest.mark.long
 def test_an_export_opens_only_with_the_key(
     keys: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

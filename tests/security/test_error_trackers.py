@@ -169,6 +169,7 @@ def test_errors_beside_attempts_are_logged_without_values(tmp_path, caplog):
     assert not any(record.exc_info for record in caplog.records)
 
 
+@pytest.mark.long
 def test_each_logger_of_exceptions_is_filtered():
     """A filter applies only to its own logger, so each one must be listed."""
     package = Path(raftoral.__file__).parent

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from raftoral import Compute, Registry, WorkflowFailed, activity, workflow
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
@@ -21,6 +23,7 @@ def pay(card: str):
     yield from Compute("charge", charge, card).retry(2, first="1h", longest="1h")
 
 
+@pytest.mark.long
 def test_the_steps_that_an_owner_reports_are_encrypted(tmp_path):
     """They quote the last error of each step."""
     create_ring(tmp_path / "keys.json")

@@ -101,7 +101,7 @@ def test_a_manifest_that_is_torn_in_a_flush_is_accepted(folder):
     assert stored(switch.flushed) == [*range(5)]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_no_killed_folder_is_refused(folder, seed):
     """It has all writes, after any order of deletions, flushes, compactions, restarts and torn tails."""

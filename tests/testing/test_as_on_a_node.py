@@ -22,6 +22,7 @@ def order():
     yield from Race(None, ReceiveSignal("cancel"), Update("change", int))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [

@@ -76,6 +76,7 @@ STORIES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("law", "mutant"),
     [pytest.param(law, mutant, id=mutant.name) for law, _, mutant in BUGS + TURN_BUGS],

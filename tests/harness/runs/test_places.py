@@ -157,6 +157,7 @@ def test_a_play_on_three_nodes_is_repeatable():
 
 
 # ------------------------------------------------------------------ the law of agreement
+@pytest.mark.long
 def test_a_world_that_ignores_a_timeout_differs(monkeypatch):
     """The first difference is the outcome of a step that nothing has disturbed."""
     story = story_of(["work", "work1", {"script": ["hang"], "timeout": 1.6}])
@@ -165,6 +166,7 @@ def test_a_world_that_ignores_a_timeout_differs(monkeypatch):
     assert DIFFER in in_world(story).laws
 
 
+@pytest.mark.long
 def test_code_that_takes_another_path_differs(monkeypatch):
     """Steps in another order are no free choice outside concurrent branches."""
     story = story_of(["steps", "steps1", {}, ["work", "work2", {}], ["work", "work3", {}]])
@@ -177,6 +179,7 @@ def test_code_that_takes_another_path_differs(monkeypatch):
     assert as_rwf(story).laws == [DIFFER]
 
 
+@pytest.mark.long
 def test_a_cancelled_attempt_does_not_hide_the_outcome_of_a_lost_one():
     """The second attempt is cancelled while it waits for its queue, and the first one has booked."""
     book = ["book", "book1", {"takes": 1, "queue": "k"}]
@@ -190,6 +193,7 @@ def test_a_cancelled_attempt_does_not_hide_the_outcome_of_a_lost_one():
     assert record.services.released.keys() == record.services.booked.keys() != set()
 
 
+@pytest.mark.long
 def test_a_mistake_of_the_owner_is_found_in_the_world():
     """If the owner cuts off an attempt that may have worked, its booking stays."""
     story = story_of(

@@ -147,6 +147,7 @@ def test_a_skipped_step_without_a_result_completes_and_is_compensated(
     play(story, encryption=tmp_path / "keys" if encrypted else None)
 
 
+@pytest.mark.long
 def test_a_skipped_step_with_a_result_is_interrupted():
     """The code gets no invented value, and can continue."""
 
@@ -198,6 +199,7 @@ def test_a_run_that_a_marked_run_restarts_parks_and_keeps_its_lineage():
     assert len(lineages) == 1
 
 
+@pytest.mark.long
 def test_a_live_run_parks_on_the_message_of_a_marked_run():
     """It was started after the restore, so it had no mark of its own."""
 
@@ -209,6 +211,7 @@ def test_a_live_run_parks_on_the_message_of_a_marked_run():
     play(story)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("verdict", "result", "end", "calls"),
     [("done", 7, 7, []), ("again", None, 0, ["open"]), ("fail", None, "failed", [])],

@@ -119,7 +119,7 @@ def test_later_generations_of_a_live_run_park_too(tmp_path, first):
     across_a_restore(tmp_path, before, lost, after)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["failed", "cancelled", "terminated"])
 def test_a_retry_that_was_lost_parks_when_it_is_repeated(tmp_path, end):
     """The backup has the run as it ended, and the lost cluster has paid for it since."""
@@ -154,7 +154,7 @@ def test_a_retry_that_was_lost_parks_when_it_is_repeated(tmp_path, end):
     across_a_restore(tmp_path, before, lost, after)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["retry_failed", "fork"])
 def test_other_ways_to_continue_a_failed_run_park_too(tmp_path, way):
     """So does a run that is paused once it has parked, and then resumed."""
@@ -192,6 +192,7 @@ def test_other_ways_to_continue_a_failed_run_park_too(tmp_path, way):
     across_a_restore(tmp_path, before, lost, after)
 
 
+@pytest.mark.long
 def test_runs_that_were_not_live_repeat_everything_when_they_are_asked_again(tmp_path):
     """A lost start, and a lost restart by a signal. A lost deletion is undone."""
 

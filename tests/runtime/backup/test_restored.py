@@ -100,6 +100,7 @@ def test_after_a_restore_a_child_parks_before_its_payment(tmp_path, encrypted: b
     asyncio.run(after())
 
 
+@pytest.mark.long
 def test_a_recovery_marks_runs_even_if_it_has_the_folder_of_every_voter(tmp_path) -> None:
     """Nothing in a folder shows that it is a copy from before the payment."""
 

@@ -78,6 +78,7 @@ def _careless(me: Newcomer, seeds: list[Newcomer | None]) -> Newcomer:
     return bootstrap.promise(Newcomer(me.address), seeds)
 
 
+@pytest.mark.long
 def test_a_promise_that_is_taken_back_makes_two_clusters() -> None:
     """What the rule is for: without it the same stories end with two founders."""
     most = 0

@@ -65,6 +65,7 @@ def test_every_kind_of_timer_can_be_skipped(evicted):
     on_node(check)
 
 
+@pytest.mark.long
 def test_an_advance_lists_all_that_becomes_due():
     """A dry run changes nothing, and a parent's timers include those of its children."""
 

@@ -147,7 +147,7 @@ def test_whatever_waits_keeps_its_remaining_time(by):
     run(main())
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("age", ["from before", "from between", "restarted", "new"])
 def test_later_waits_are_right_in_runs_of_any_age(age):
     """A run may have started before the clock went wrong, while it was wrong, or after the correction."""
@@ -264,6 +264,7 @@ def test_a_start_far_beyond_the_last_entry_is_logged(caplog):
     assert message.startswith("the clock of this node is 365 days past its last log entry")
 
 
+@pytest.mark.long
 def test_waits_that_start_right_after_a_suspend_last_their_whole_time():
     """Earlier waits end at once, and no history is purged for the time of the suspend."""
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 # ------------------------------------------------------------------ in virtual time
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(30, 36))
 def test_nodes_in_memory_own_runs_and_their_death_stops_nothing(seed: int) -> None:
     """Killed at any moment of their coming, they are not missed: runs go on, and they are forgotten."""
@@ -48,6 +48,7 @@ def test_nodes_in_memory_own_runs_and_their_death_stops_nothing(seed: int) -> No
     assert set(management.departed_nodes(zero(cluster))) == {2, 3}
 
 
+@pytest.mark.long
 def test_a_node_in_memory_leaves_with_one_word() -> None:
     """Once group 0 knows that it leaves, it may stop at once: nothing waits for it."""
     cluster = Topology(40)

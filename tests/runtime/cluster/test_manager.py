@@ -222,6 +222,7 @@ def test_the_log_names_a_silent_member_only_if_it_has_runs(
     assert caplog.messages == ["group 1: node 3 does not respond; other nodes take over its runs"]
 
 
+@pytest.mark.long
 def test_old_runs_are_removed_until_few_are_left() -> None:
     """While one entry is full of what it removes, the next one follows at once."""
 

@@ -53,7 +53,7 @@ def lead(cluster: Topology, group: GroupId, number: int) -> None:
     cluster.until(ask, 20)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_a_node_leaves_and_a_spare_one_takes_its_places(seed: int, number: int) -> None:
@@ -103,6 +103,7 @@ def test_a_dead_node_is_removed_and_disturbs_nobody_when_it_is_back(seed: int) -
     check_gone(cluster, victim.id, rest=rest, all_runs=12)
 
 
+@pytest.mark.long
 def test_a_leader_leaves_also_where_two_of_five_clocks_are_wrong() -> None:
     """It hands its groups to a node with a right clock at once; every node names the wrong ones."""
     cluster = Topology(1)
@@ -168,6 +169,7 @@ def test_a_joiner_that_never_came_can_be_removed() -> None:
     assert management.groups(zero(cluster)) == {1: [1, 2, 4], 2: [1, 2, 4]}
 
 
+@pytest.mark.long
 def test_a_cluster_shrinks_to_one_node_and_grows_again() -> None:
     """Without a spare the groups get smaller, down to one; whoever joins then fills them."""
     cluster = Topology(12)
@@ -186,6 +188,7 @@ def test_a_cluster_shrinks_to_one_node_and_grows_again() -> None:
     cluster.check_equal()
 
 
+@pytest.mark.long
 def test_group_0_has_five_voters_and_the_next_one_learns_until_it_is_needed() -> None:
     """The sixth node learns, and votes once one of the five has left."""
     cluster = Topology(13)
@@ -199,6 +202,7 @@ def test_group_0_has_five_voters_and_the_next_one_learns_until_it_is_needed() ->
     assert (conf.voters, conf.learners) == ((1, 3, 4, 5, 6), ())
 
 
+@pytest.mark.long
 def test_a_node_that_comes_back_fills_a_place_that_was_left_free() -> None:
     """With the spare node down a group stays small; the spare gets the place once it is back."""
     cluster = Topology(14, groups=1)
@@ -213,6 +217,7 @@ def test_a_node_that_comes_back_fills_a_place_that_was_left_free() -> None:
     assert management.groups(zero(cluster)) == {1: [1, 2, 4]}
 
 
+@pytest.mark.long
 def test_who_is_to_come_in_and_dies_holds_a_removal_up_for_a_while_only() -> None:
     """Nobody waits for ever for a replacement; once it is back, it still takes the place."""
     cluster = Topology(15, groups=1)
@@ -322,6 +327,7 @@ def test_removals_go_on_whoever_dies_in_the_middle(seed: int) -> None:
         check_gone(cluster, leaver, rest={*range(1, 7)} - {*leavers}, all_runs=20)
 
 
+@pytest.mark.long
 def test_a_cluster_at_rest_is_looked_at_once_a_second() -> None:
     """Ten looks a second, with some reads a group, were a third of what idle groups cost."""
     cluster = Topology(31, groups=4)

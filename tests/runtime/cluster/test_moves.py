@@ -31,6 +31,7 @@ def is_even(cluster: Topology) -> bool:
     return len(found) == len(cluster.nodes) and max(found.values()) - min(found.values()) < 2
 
 
+@pytest.mark.long
 def test_nodes_that_join_get_their_share_and_groups_keep_three_voters() -> None:
     """From three nodes to six: all have as many places, nothing is lost, no voter is missing."""
     cluster = Topology(21, groups=4)
@@ -52,6 +53,7 @@ def test_nodes_that_join_get_their_share_and_groups_keep_three_voters() -> None:
     cluster.check_equal()
 
 
+@pytest.mark.long
 def test_three_nodes_that_start_together_soon_have_all_groups() -> None:
     """With as many groups as a new cluster has: within a second each has its three voters."""
     cluster = Topology(23, groups=32)
@@ -60,6 +62,7 @@ def test_three_nodes_that_start_together_soon_have_all_groups() -> None:
     cluster.until(cluster.is_settled, 1)
 
 
+@pytest.mark.long
 def test_a_spare_node_takes_the_places_of_one_that_stays_silent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -81,6 +84,7 @@ def test_a_spare_node_takes_the_places_of_one_that_stays_silent(
     assert count_runs(cluster) == 6
 
 
+@pytest.mark.long
 def test_a_node_comes_back_to_a_group_that_it_left() -> None:
     """It first removes what it had and says so; before that it gets no place there again."""
     cluster = Topology(22, groups=1)

@@ -47,6 +47,7 @@ async def test_a_parent_acts_on_its_child():
         assert LEDGER == ["hello", "seat", "bye"]
 
 
+@pytest.mark.long
 @virtual
 async def test_an_ask_that_cannot_be_delivered_fails_its_step():
     """The run fails with the name of the cause, and does not park."""
@@ -111,6 +112,7 @@ async def test_a_response_of_another_type_parks_and_can_be_compensated():
 
 
 # ------------------------------------------------------------------ cancellation
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("verb", "delay", "ledger"),
     [
@@ -194,6 +196,7 @@ async def test_messages_and_waiters_carry_over_at_the_target():
 
 
 # ------------------------------------------------------------------ retry
+@pytest.mark.long
 @virtual
 async def test_a_retry_repeats_only_compensated_asks():
     """The completed ones after it stay, through two retries."""
@@ -252,6 +255,7 @@ async def test_a_retry_continues_an_interrupted_update(delay, new_keys):
     assert LEDGER == ["seat"]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_retry_repeats_the_asks_to_a_replaced_child():
     """They wait until the earlier child has been cancelled."""
@@ -274,6 +278,7 @@ async def test_a_retry_reads_a_result_again():
         assert "bye1" in (await retried(node)).result
 
 
+@pytest.mark.long
 @virtual
 async def test_a_repeated_update_holds_no_parallel_branch_back():
     """The branches now get a lock in another order, and the holder must be able to release it."""

@@ -48,6 +48,7 @@ async def test_an_ask_waits_until_the_upgrade_is_finished(monkeypatch):
     assert LEDGER == ["work", "hello"]
 
 
+@pytest.mark.long
 @virtual
 async def test_either_run_can_be_deleted():
     """A new run with the sender's id sends new messages, and gets no reply that was meant for the old one."""
@@ -89,6 +90,7 @@ TARGET = """
 """
 
 
+@pytest.mark.long
 def test_an_edit_of_a_sent_message_or_its_compensation_is_refused(tmp_path):
     """The run continues on the previous release."""
     app = Project(tmp_path)
@@ -106,6 +108,7 @@ def test_an_edit_of_a_sent_message_or_its_compensation_is_refused(tmp_path):
         assert (await app.view()).result == "seat"
 
 
+@pytest.mark.long
 def test_a_run_migrates_while_it_waits_for_a_response(tmp_path):
     """But not to a version that would have sent something else."""
     app = Project(tmp_path)

@@ -140,6 +140,7 @@ def test_a_family_goes_from_all_groups_and_after_a_compaction_from_all_disks():
     on_cluster(test)
 
 
+@pytest.mark.long
 def test_refusals_say_what_to_do_and_delete_nothing():
     """A live run, a live descendant, a child, another generation and an unfinished upgrade."""
 

@@ -84,6 +84,7 @@ async def start(node, shape, *, is_taken=False):
     await asyncio.sleep(1)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_failed_branch_frees_what_its_siblings_wait_for():
     """Each late grant is compensated, and a retry acquires all three again."""

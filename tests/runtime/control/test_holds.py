@@ -74,6 +74,7 @@ async def test_a_fault_and_its_end(how, fault, during, afterwards):
         assert await causes(node) == []
 
 
+@pytest.mark.long
 @virtual
 async def test_a_day_of_retries_warns_and_ends_in_a_hold(caplog):
     """The history stays short, and a verdict grants another day."""
@@ -249,6 +250,7 @@ async def test_a_run_is_held_only_if_nothing_else_continues_it():
         assert await runs["update"].result(5) == "update"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("end", ["resolve", "pause", "cancel", "terminate"])
 @virtual
 async def test_held_runs_return_their_permits_and_keep_their_keys(end):
@@ -291,6 +293,7 @@ async def test_a_bad_night_stops_no_schedule(flow, arguments):
         assert (schedule.fired, schedule.left_out) == (3, 2)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_canary_whose_runs_are_held_is_rolled_back():
     """The comparison names the error."""
@@ -306,6 +309,7 @@ async def test_a_canary_whose_runs_are_held_is_rolled_back():
         assert [each.error for each in comparison.only_in_canary] == ["KeyError"]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_canary_whose_descendants_are_parked_is_rolled_back():
     """Its own runs only wait."""
@@ -392,6 +396,7 @@ def test_an_encrypted_hold_outlasts_crashes():
     assert CALLS == ["card", "ship"]
 
 
+@pytest.mark.long
 @virtual
 async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
     """The run is cancelled during an outage. It needs no verdict while its saga retries the step."""

@@ -390,6 +390,7 @@ async def test_a_sender_is_not_woken_by_the_steps_for_other_updates(node):
     assert read.call_count <= 3 * 20
 
 
+@pytest.mark.long
 def test_until_an_upgrade_is_finished_the_run_waits_and_says_why(monkeypatch):
     """It does not count as stalled, and neither a newer message nor a timer overtakes the update."""
     monkeypatch.setattr(registration, "NEWEST", 4)

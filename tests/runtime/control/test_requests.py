@@ -349,6 +349,7 @@ def test_earlier_generations_are_read_on_any_node(monkeypatch: pytest.MonkeyPatc
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_children_of_a_run_are_runs_of_any_group() -> None:
     """A parent gets the results of its children; each is a run of its own, with its parent's name."""
 

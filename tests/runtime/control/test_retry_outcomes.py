@@ -166,6 +166,7 @@ async def test_each_message_reaches_the_same_wait():
         assert await t.retried() == [None, 1, 1, 2, 3]
 
 
+@pytest.mark.long
 @run
 async def test_a_repeated_step_wins_its_race_however_slow_it_is():
     """The losing child is not revived, and the losing booking does not start."""
@@ -195,6 +196,7 @@ async def test_a_branch_that_waited_for_its_own_loser_loses_again():
         assert await t.retried() == 1
 
 
+@pytest.mark.long
 @run
 async def test_a_branch_that_was_ahead_at_first_loses_again():
     """Only one of its parallel steps had ended before the winner."""
@@ -209,6 +211,7 @@ async def test_a_branch_that_was_ahead_at_first_loses_again():
         assert await t.retried() == 1
 
 
+@pytest.mark.long
 @run
 async def test_a_branch_that_left_a_failing_compensation_wins_again():
     """Its inner race closed after three failures. The compensation itself ended after the rival's step."""
@@ -288,6 +291,7 @@ async def test_parallel_steps_are_repeated_in_parallel():
         assert asyncio.get_running_loop().time() - started < 20
 
 
+@pytest.mark.long
 @run
 async def test_sleeps_keep_their_ends_and_time_limits_start_again():
     """The run is cancelled while one sleep has elapsed, and another one and a timeout are running."""

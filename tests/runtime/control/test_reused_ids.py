@@ -102,6 +102,7 @@ async def freed(node, run_id):
         await node.show(run_id)
 
 
+@pytest.mark.long
 @on_node
 async def test_a_new_run_has_descendants_of_its_own(node):
     """Also with the same input, and if only a grandchild is left. The counter goes with the last descendant."""

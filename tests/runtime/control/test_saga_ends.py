@@ -137,7 +137,7 @@ async def started(*broken):
         yield node
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("compensates", [True, False])
 @pytest.mark.parametrize("waits_in", ["sleep", "step", "signal"])
 def test_a_limit_that_ended_a_polling_loop_starts_again(waits_in, compensates):

@@ -168,6 +168,7 @@ async def test_a_failed_run_refuses_until_it_is_retried(node):
     assert (await results(node, "c"))[1:] == [1, 2]
 
 
+@pytest.mark.long
 @on_node
 async def test_the_next_generation_gets_the_version_of_a_new_run(node):
     """That is decided when it starts, unless the signal names a version."""

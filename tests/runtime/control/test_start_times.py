@@ -244,6 +244,7 @@ async def test_a_limit_covers_a_queue_all_generations_and_scheduled_runs():
         assert (ledger, view.spec.cancel_after_ms) == ([], 5_000)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("depth", [0, 1, 2])
 @pytest.mark.parametrize("how", ["held", "bug", "wait"])
 @in_virtual_time

@@ -52,7 +52,7 @@ async def test_waiting_runs_count_as_not_failed():
         assert verdict_line(view).endswith(f"; {view.canary.live} are running")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["on newest", "migrate"])
 @run
 async def test_runs_that_move_to_the_canary_count(how):
@@ -73,6 +73,7 @@ async def test_runs_that_move_to_the_canary_count(how):
         assert view.baseline.live > 0 == view.baseline.failed
 
 
+@pytest.mark.long
 @run
 async def test_the_verdict_stays_after_the_failed_runs_have_moved_on():
     """It says when the version was rolled back, and why."""

@@ -44,6 +44,7 @@ def release(folder, head, members="", *, edition=2, parameter="order: Order", bo
     return load_app(f"{path}:registry")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("head", "members"),
     [

@@ -22,6 +22,7 @@ def fan_out(key, limit, options=""):
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("old", "new"), [*permutations([1, 2]), (None, 1)])
 def test_a_group_keeps_the_limit_with_which_it_started(tmp_path, old, new):
     """A release applies to the next group, and its rollback replays both."""
@@ -109,6 +110,7 @@ def test_a_retry_on_code_without_since_must_fit_its_limit(tmp_path):
             await app.node.retry("r", version=2)
 
 
+@pytest.mark.long
 def test_a_limit_follows_the_result_of_a_repeated_step(tmp_path):
     """A new owner replays each generation with its own limit."""
     app = Project(tmp_path)

@@ -24,6 +24,7 @@ def step(argument, options="", name="a", activity="send"):
     return f"\n{name} = yield from Compute({name!r}, {activity!r}, {argument!r}){options}"
 
 
+@pytest.mark.long
 def test_a_completed_step_needs_the_mark_in_the_code_or_in_its_event(app):
     """It keeps its result, its activity is always compared, and the previous release replays what the edit did."""
 
@@ -43,6 +44,7 @@ def test_a_completed_step_needs_the_mark_in_the_code_or_in_its_event(app):
         assert app.calls == ["send old", "send new"]
 
 
+@pytest.mark.long
 def test_an_attempted_step_needs_the_mark_and_keeps_its_key(app):
     """Its next attempt has the new arguments."""
 
@@ -58,6 +60,7 @@ def test_an_attempted_step_needs_the_mark_and_keeps_its_key(app):
         assert (app.calls[0], app.calls[-1], len({*app.keys})) == ("send old", "send new", 1)
 
 
+@pytest.mark.long
 def test_the_mark_counts_for_a_step_with_a_compensation_only_once_it_has_ended(app):
     """Until then, its key may stand for work that the new compensation does not undo."""
     options = SLOWLY + MARK + ".compensate('undo', RESULT)" + GO + FAIL
@@ -75,6 +78,7 @@ def test_the_mark_counts_for_a_step_with_a_compensation_only_once_it_has_ended(a
         assert app.calls[-2:] == ["send old", "undo old"]
 
 
+@pytest.mark.long
 def test_a_step_in_doubt_keeps_its_call_and_its_compensation(app):
     """Its saga may still repeat it under its key."""
 
@@ -91,6 +95,7 @@ def test_a_step_in_doubt_keeps_its_call_and_its_compensation(app):
         await app.release(body("old", ".retry(2).compensate('undo', RESULT, 5)"))
 
 
+@pytest.mark.long
 def test_a_compensation_must_equal_the_recorded_one_unless_it_is_marked_itself(app):
     """The mark of its step does not cover it."""
 
@@ -195,6 +200,7 @@ def test_a_retry_is_checked_and_reuses_a_marked_step(app):
         assert app.calls[1:] == ["send old", "send pay", "undo 0", "book seat", "send pay"]
 
 
+@pytest.mark.long
 def test_each_owner_checks_the_steps_that_a_retry_has_yet_to_reuse(app):
     """Code that a node has run is never refused there, so the run waits for code that reuses them."""
 
@@ -215,6 +221,7 @@ def test_each_owner_checks_the_steps_that_a_retry_has_yet_to_reuse(app):
         assert app.calls.count("send old") == 1
 
 
+@pytest.mark.long
 def test_a_marked_step_keeps_its_key_through_retries(app):
     """Its lost attempt may have done the work. Only ``new_keys`` renews the key."""
 

@@ -53,6 +53,7 @@ def test_a_retried_parent_keeps_its_child(app, monkeypatch, has_digest):
         assert (app.calls.count("book ada"), len({*app.keys})) == (2, 4)
 
 
+@pytest.mark.long
 def test_an_old_child_is_replaced_if_the_start_of_its_replacement_was_refused(
     tmp_path, monkeypatch
 ):

@@ -50,7 +50,7 @@ async def test_partly_refused_code_is_not_ready_while_a_peer_has_the_deployed_co
         assert not (await hotel.node().status()).starting
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 @run
 async def test_runs_wait_for_amended_code_and_no_canary_counts_them(tmp_path, is_encrypted):

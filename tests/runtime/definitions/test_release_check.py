@@ -122,6 +122,7 @@ async def test_the_command_and_a_starting_node_name_the_same_runs(
             assert (await hotel.node().reaches(run_id, "completed")).result == 5
 
 
+@pytest.mark.long
 @run
 async def test_only_code_that_is_new_to_a_node_is_checked(tmp_path, checks):
     """The previous image starts, although a newer run parks on it. `versions` shows the source that runs."""
@@ -208,6 +209,7 @@ async def test_a_node_votes_and_shows_progress_while_it_checks(tmp_path, monkeyp
         assert not await restart
 
 
+@pytest.mark.long
 @run
 async def test_an_override_parks_the_named_runs(tmp_path):
     """That includes a run that the code would fail, also after a restart without the setting."""
@@ -222,6 +224,7 @@ async def test_an_override_parks_the_named_runs(tmp_path):
         await hotel.node().reaches("arrived", "completed")
 
 
+@pytest.mark.long
 @run
 async def test_since_rises_once_nothing_needs_the_old_version(tmp_path):
     """A live run, a share and a schedule each refuse it. Failed runs only warn."""
@@ -268,6 +271,7 @@ async def test_a_changed_interface_needs_a_higher_version(tmp_path, option, edit
         assert not await hotel.restart(hotel.code(edit, SECOND))
 
 
+@pytest.mark.long
 @run
 async def test_a_run_that_a_bug_has_parked_blocks_no_release(tmp_path):
     """The fix resumes it."""
@@ -280,6 +284,7 @@ async def test_a_run_that_a_bug_has_parked_blocks_no_release(tmp_path):
         await hotel.node().reaches("zero", "completed")
 
 
+@pytest.mark.long
 @run
 async def test_a_compensation_without_a_record_needs_the_deployed_code(tmp_path):
     """Adding `since` is no edit, and a saga that has ended does not count."""
@@ -323,7 +328,7 @@ async def test_an_evicted_run_that_fails_on_its_own_code_blocks_no_release(tmp_p
         assert found.key.id == "next"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [True, False])
 @run
 async def test_unread_signals_and_steps_to_reuse_are_checked(tmp_path, keys, is_encrypted):
@@ -422,6 +427,7 @@ async def test_a_step_in_its_first_attempt_keeps_its_name_call_and_key(
         assert not (await hotel.check(hotel.code(keyed, {"private": "other"}))).warnings
 
 
+@pytest.mark.long
 @run
 async def test_a_step_between_attempts_keeps_its_key_and_name(tmp_path, monkeypatch):
     """That holds even if its failures are stored outside the history."""
@@ -455,7 +461,7 @@ async def test_an_unread_message_keeps_its_name(tmp_path):
         assert not await hotel.restart(hotel.code(update, renamed, declared))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [True, False])
 @run
 async def test_the_input_of_a_schedule_must_fit(tmp_path, keys, is_encrypted):

@@ -52,6 +52,7 @@ async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encryp
             )
 
 
+@pytest.mark.long
 @run
 async def test_messages_asks_and_children_continue_without_a_field(tmp_path):
     """Among them is a signal that is still unread at the rollback."""
@@ -93,6 +94,7 @@ async def test_a_field_that_is_left_out_changes_no_held_call(tmp_path, mark):
         assert shop.calls[0] == shop.calls[1]
 
 
+@pytest.mark.long
 @run
 async def test_a_run_returns_if_the_last_member_cannot_run_it(tmp_path):
     """The other members have no code at all."""
@@ -131,6 +133,7 @@ LIMITED = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("has_fired", [False, True])
 @pytest.mark.parametrize("kind", LIMITED)
 @run
@@ -175,6 +178,7 @@ def failing_for(*ids):
     return f"if order.id in {ids}:\n    raise WorkflowFailed('No')\n{GO}"
 
 
+@pytest.mark.long
 @run
 async def test_a_queued_run_blocks_a_release_only_if_it_was_healthy(tmp_path, caplog):
     """Its owner has recorded which it is."""
@@ -191,6 +195,7 @@ async def test_a_queued_run_blocks_a_release_only_if_it_was_healthy(tmp_path, ca
         assert (await shop.view("r2")).status == "failed"
 
 
+@pytest.mark.long
 @run
 async def test_a_run_that_may_have_been_failing_at_a_crash_is_listed_and_parks(tmp_path, caplog):
     """After a planned stop, the same run refuses the release."""
@@ -210,6 +215,7 @@ async def test_a_run_that_may_have_been_failing_at_a_crash_is_listed_and_parks(t
         assert (await shop.view()).ended
 
 
+@pytest.mark.long
 @run
 async def test_a_run_that_a_rollback_has_parked_blocks_no_hotfix(tmp_path, caplog):
     """It continues when its version returns."""
@@ -254,6 +260,7 @@ async def test_a_step_without_a_field_is_compensated_without_it(tmp_path, edit):
         assert find_divergence(await shop.node().history("r"), release.workflows["flow", 1]) is None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way_out", [NOTE, REMOVED, "cancel"])
 @run
 async def test_no_generation_loses_a_field_that_was_not_removed(tmp_path, way_out):

@@ -24,6 +24,7 @@ def app(tmp_path):
     return Project(tmp_path)
 
 
+@pytest.mark.long
 def test_a_function_means_its_name_and_at_pins_a_version(app):
     """So starts, signals with start, children, schedules and the outbox follow a rollback."""
 

@@ -115,6 +115,7 @@ def application(stage, script, undone):
     return Registry(workflows=[one_step], activities=[task, thread, undo], queues=[closed])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("script", "limit", "actions", "expected"), TABLE)
 def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expected):
     """It is the same in a task and in a thread, and a failed saga compensates what is done or unknown."""

@@ -102,6 +102,7 @@ def approval() -> Flow[list[object]]:
 
 
 # ------------------------------------------------------------------ the whole
+@pytest.mark.long
 @run
 async def test_every_run_ends_with_one_history_on_all_members() -> None:
     """Runs of all kinds end, and each member holds the same bytes of them."""
@@ -299,6 +300,7 @@ async def test_timers_of_ended_runs_are_dropped() -> None:
 
 
 # ------------------------------------------------------------------ attempts
+@pytest.mark.long
 @run
 async def test_a_failure_keeps_the_line_that_raised_it_and_the_code_sees_none_of_it() -> None:
     """The line is in the history for people; a workflow meets name, message and fields, as before."""
@@ -458,6 +460,7 @@ async def test_an_attempt_that_takes_too_long_fails_with_timeout() -> None:
         stop.set()
 
 
+@pytest.mark.long
 @run
 async def test_results_that_cannot_be_stored_are_bad_results() -> None:
     """A set, a float that nobody declared, a wrong type, a lone surrogate: each is ``BadResult``."""
@@ -611,6 +614,7 @@ async def test_no_attempt_begins_while_the_leader_is_not_heard() -> None:
         assert calls == [1]
 
 
+@pytest.mark.long
 @run
 async def test_a_returning_owner_waits_until_the_group_knows_of_its_start() -> None:
     """A restarted node runs nothing from its stored state, since others may have ended those runs."""
@@ -735,6 +739,7 @@ async def test_an_attempt_is_cancelled_when_its_run_is_loaded_anew_or_given_away
 
 
 # ------------------------------------------------------------------ runs that cannot go on
+@pytest.mark.long
 @run
 async def test_a_diverging_replica_stops_and_hands_over() -> None:
     """An owner whose code differs settles nothing more and gives the run to one that can follow."""
@@ -838,6 +843,7 @@ async def test_an_endless_finally_block_does_not_stop_the_node() -> None:
         assert RunId("r") in made.members[0].executor.cached
 
 
+@pytest.mark.long
 @run
 async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
     """A long replay may take any time: the limit applies to the code between two events."""
@@ -868,6 +874,7 @@ async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
         await made.ended("r")
 
 
+@pytest.mark.long
 @run
 async def test_a_workflow_that_exits_fails_alone() -> None:
     """A workflow that exits ends its run as failed, not the node."""
@@ -886,6 +893,7 @@ async def test_a_workflow_that_exits_fails_alone() -> None:
         assert made.find("r").reason.startswith("SystemExit: 2 at ")
 
 
+@pytest.mark.long
 @run
 async def test_whatever_a_workflow_raises_stops_that_run_alone() -> None:
     """`KeyboardInterrupt` and its like make a run stuck, in a `finally` block too; no node stops."""
@@ -949,6 +957,7 @@ async def test_a_history_that_grows_too_long_ends_the_run() -> None:
         assert made.find("r").status == runs.FAILED
 
 
+@pytest.mark.long
 @run
 async def test_large_checkpoints_are_settled_in_entries_that_fit() -> None:
     """Checkpoints that the code sets in a row are split into entries that fit the log."""
@@ -1013,6 +1022,7 @@ def patient(number: int) -> Flow[list[object]]:
     return [number, said]
 
 
+@pytest.mark.long
 @run
 async def test_runs_that_wait_need_no_generator() -> None:
     """Beyond the limit, idle generators are dropped; timers and signals still reach their runs."""
@@ -1060,6 +1070,7 @@ async def test_an_heir_wakes_the_runs_that_it_takes_over() -> None:
         made.check_same()
 
 
+@pytest.mark.long
 @run
 async def test_many_runs_are_replayed_in_slices() -> None:
     """After a start one turn of the loop replays for a slice only; other nodes' runs are not replayed."""

@@ -227,6 +227,7 @@ async def test_a_codec_that_loops_fails_for_that_value_only(method):
         assert await node.run(shop, "nothing") == "nothing"
 
 
+@pytest.mark.long
 @run
 async def test_sixty_looping_runs_park_and_let_a_good_one_pass():
     """Only the first gets the full limit on the loop, and no retry runs there."""

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import pytest
+
 from raftoral import (
     Compute,
     ContinueAsNew,
@@ -86,6 +88,7 @@ async def lose_permit(node, times, after_s=3):
         await asyncio.sleep(0.5)
 
 
+@pytest.mark.long
 @run
 async def test_five_lost_permits_park_a_run_until_it_is_resumed():
     """The count is in the history, each attempt gets the heartbeat, and a parked run can be cancelled."""
@@ -110,6 +113,7 @@ async def test_five_lost_permits_park_a_run_until_it_is_resumed():
         await node.reaches("r", "cancelled")
 
 
+@pytest.mark.long
 @run
 async def test_progress_renews_the_count():
     """Each attempt gets through one more part."""
@@ -118,6 +122,7 @@ async def test_progress_renews_the_count():
         assert (await node.show("r")).status == "running"
 
 
+@pytest.mark.long
 @run
 async def test_a_compensation_is_never_parked():
     """It must finish some day."""
@@ -148,6 +153,7 @@ async def test_an_activity_whose_task_is_always_cancelled_parks():
         assert len(SEEN) == 6
 
 
+@pytest.mark.long
 @run
 async def test_a_run_from_before_the_time_was_set_back_parks_after_it_has_continued_as_new():
     """Its start is then later than all its events."""

@@ -53,6 +53,7 @@ async def test_runs_that_waited_for_a_rest_share_log_entries(count, is_tripped):
         assert len(made.log) - before < count / 4
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("_ten_runs_a_slice")
 @run
 async def test_a_new_run_passes_a_backlog_that_has_rested():

@@ -153,6 +153,7 @@ async def test_a_run_that_is_resumed_while_the_cause_remains_parks_again():
             await node.reaches("r", "parked", PARKS_WITHIN_S)
 
 
+@pytest.mark.long
 @run
 async def test_a_parked_run_continues_by_itself_once_its_queue_admits_it():
     """It has kept its place in the queue."""
@@ -182,6 +183,7 @@ def test_a_lost_wake_up_parks_the_run(lost, monkeypatch):
     run_virtually(main())
 
 
+@pytest.mark.long
 @run
 async def test_long_steps_sleeps_waits_and_pauses_park_nothing():
     """Each lasts longer than it takes to detect a stall."""
@@ -224,6 +226,7 @@ def test_trouble_of_the_group_parks_nothing(trouble, monkeypatch):
     run_virtually(main())
 
 
+@pytest.mark.long
 @run
 async def test_an_owner_whose_clock_is_far_ahead_only_waits():
     """Its timer is refused as early until the group reaches the due time."""
@@ -276,7 +279,7 @@ async def test_a_parent_parks_only_if_the_end_of_its_child_was_lost():
         assert (await node.reaches("r", "completed")).result == "before after"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("refused", "flow", "reason"),
     [(Migrate, counter, "its change of code"), (HandOver, patient, "its handover")],

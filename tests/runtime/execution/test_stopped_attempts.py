@@ -79,7 +79,7 @@ def waits_for(made):
     return live_runs.waits_for(made.members[0].executor, "r", "step")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pools
 @pytest.mark.parametrize("once", [False, True])
 def test_a_pause_holds_a_step_that_has_not_started(tmp_path, pool, once):
@@ -99,7 +99,7 @@ def test_a_pause_holds_a_step_that_has_not_started(tmp_path, pool, once):
     on_real_loop(story)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pools
 @pytest.mark.parametrize("once", [False, True])
 def test_a_cancellation_drops_a_step_with_a_compensation_that_has_not_started(tmp_path, pool, once):
@@ -206,6 +206,7 @@ def test_show_says_what_a_step_waits_for():
     assert whereabouts(taken) == "waiting for an activity process on gpu-1"
 
 
+@pytest.mark.long
 def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, monkeypatch):
     """It may die before the node starts to stop."""
     monkeypatch.setattr("raftoral.runtime.execution.activities.runners.TERMINATED_S", 3_600)

@@ -115,6 +115,7 @@ sys.settrace(lambda *_: None)
 
 
 # ------------------------------------------------------------------ by the clock
+@pytest.mark.long
 def test_a_long_step_is_left(watchdog: Watchdog) -> None:
     """A step beyond the limit is left by `StepTooLong`, and the next one runs as ever."""
     for _ in range(5):
@@ -124,6 +125,7 @@ def test_a_long_step_is_left(watchdog: Watchdog) -> None:
             pass
 
 
+@pytest.mark.long
 def test_a_step_is_not_left_before_its_limit() -> None:
     """However it is scheduled, a step has the limit for itself."""
     made = Watchdog(0.4)
@@ -181,6 +183,7 @@ def test_a_stop_just_before_it_sleeps_ends_it() -> None:
 
 
 # ------------------------------------------------------------------ locks and log records
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", aborts.CALLS)
 def test_an_aborted_loop_leaves_no_lock_taken(name):
     """Wherever the abort falls, another thread can make the same call."""

@@ -113,6 +113,7 @@ def test_programs_end_with_a_cancelled_or_dead_worker_before_its_exit_is_reporte
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_programs_outlive_a_normal_return_until_the_worker_retires(tmp_path, monkeypatch):
     """An activity may keep a server for its next calls."""
     first, second = tmp_path / "first", tmp_path / "second"
@@ -128,6 +129,7 @@ def test_programs_outlive_a_normal_return_until_the_worker_retires(tmp_path, mon
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_death_is_noticed_while_a_fork_keeps_the_connection_open(tmp_path):
     """The exit code is reported."""
     file = tmp_path / "fork"
@@ -170,6 +172,7 @@ def test_a_worker_that_holds_the_gil_and_its_programs_end_when_the_node_dies(tmp
         until(lambda: not alive(file))
 
 
+@pytest.mark.long
 def test_imports_count_towards_no_limit_and_survive_a_cancellation(tmp_path, gated):
     """An attempt that is stopped before its start never runs."""
 
@@ -197,6 +200,7 @@ def test_imports_count_towards_no_limit_and_survive_a_cancellation(tmp_path, gat
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_an_import_that_hangs_is_refused_and_one_that_dies_is_named(tmp_path, gated, monkeypatch):
     """Neither looks like a failure of the function."""
     importing = tmp_path / "importing"
@@ -219,6 +223,7 @@ def test_an_import_that_hangs_is_refused_and_one_that_dies_is_named(tmp_path, ga
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_worker_that_cannot_be_started_fails_only_its_attempt(monkeypatch):
     """The pool starts another one for the next attempt."""
 
@@ -279,6 +284,7 @@ def test_programs_end_with_a_call_that_fails_or_heeds_its_cancellation(tmp_path,
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_late_heartbeat_does_not_reach_the_next_call():
     """The attempt that has ended is cancelled, as in a thread."""
 
@@ -292,6 +298,7 @@ def test_a_late_heartbeat_does_not_reach_the_next_call():
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_fork_that_outlives_its_attempt_reports_nothing_for_the_next():
     """It still has the worker's connection."""
 
@@ -305,6 +312,7 @@ def test_a_fork_that_outlives_its_attempt_reports_nothing_for_the_next():
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_forks_emit_at_the_same_time():
     """Their messages do not interleave."""
 
@@ -317,6 +325,7 @@ def test_forks_emit_at_the_same_time():
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_worker_survives_sigint_but_its_programs_do_not():
     """A recorder is usually ended that way."""
 
@@ -329,6 +338,7 @@ def test_a_worker_survives_sigint_but_its_programs_do_not():
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_sigterm_to_a_worker_alone_fails_its_attempt(tmp_path, monkeypatch):
     """Its node does not stop within the grace."""
     monkeypatch.setattr(runners, "TERMINATED_S", 0)
@@ -359,6 +369,7 @@ assert __name__ != "__main__"
 """
 
 
+@pytest.mark.long
 def test_an_activity_in_the_nodes_script_can_spawn_processes(tmp_path, monkeypatch):
     """They find the script's functions."""
     script = tmp_path / "app.py"

@@ -47,6 +47,7 @@ def run_alone(flow: Any, **given: object) -> RunEnded:
     return asyncio.run(story())
 
 
+@pytest.mark.long
 def test_arguments_and_results_cross_by_their_declared_types() -> None:
     """A dataclass, exact numbers, more arguments and named ones arrive as the function says."""
 
@@ -60,6 +61,7 @@ def test_arguments_and_results_cross_by_their_declared_types() -> None:
     assert ended == RunEnded("completed", ["o-1", Decimal("3.750"), "Order"])
 
 
+@pytest.mark.long
 def test_a_process_is_another_one_is_kept_and_knows_its_attempt() -> None:
     """Steps one after the other share a process, which is not the node's."""
 
@@ -96,6 +98,7 @@ def test_a_computation_ends_with_its_attempt(tmp_path: Path) -> None:
     assert not any(map(is_alive, pids))
 
 
+@pytest.mark.long
 def test_a_process_is_told_that_nobody_waits_and_beats_across() -> None:
     """Its heartbeats reach the node; when its branch is cancelled it may return what it has."""
 
@@ -141,6 +144,7 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
     assert run_alone(again) == RunEnded("completed", None)
 
 
+@pytest.mark.long
 def test_whatever_ends_a_call_in_a_process_is_a_failure_of_that_name() -> None:
     """An exception, an exit, a result that cannot be stored."""
 
@@ -157,7 +161,7 @@ def test_whatever_ends_a_call_in_a_process_is_a_failure_of_that_name() -> None:
     assert run_alone(w).value == ["ValueError", "SystemExit", "BadResult"]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("once", [False, True])
 def test_a_function_that_no_worker_can_import_parks_its_run(
     once: bool, monkeypatch: pytest.MonkeyPatch
@@ -200,6 +204,7 @@ def test_what_no_other_process_can_import_is_refused_at_once() -> None:
             """Wait."""
 
 
+@pytest.mark.long
 def test_a_process_remembers_parts() -> None:
     """A fork of it is refused before it does a part."""
 
@@ -210,6 +215,7 @@ def test_a_process_remembers_parts() -> None:
     assert run_alone(w).value == [1, 2, 0]
 
 
+@pytest.mark.long
 def test_a_process_ends_with_a_node_that_was_killed_before_it_read_all() -> None:
     """The connection is reset then, and does not just end."""
     mine, theirs = socket.socketpair()

@@ -39,6 +39,7 @@ async def warnings(node, *codes):
     return [each for each in (await node.status()).warnings if each.code in codes]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_bad_request_changes_nothing(tmp_path, monkeypatch):
     """Each error says what to do. A repeated request is no bad one, even while a node is down."""
@@ -60,7 +61,7 @@ async def test_a_bad_request_changes_nothing(tmp_path, monkeypatch):
         assert management.group_counts(topology(site)) == (2,)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("remedy", ["restart", "remove"])
 @in_virtual_time
 async def test_a_growth_waits_for_a_lost_leader_while_starts_go_on(tmp_path, remedy):
@@ -90,6 +91,7 @@ async def test_a_growth_waits_for_a_lost_leader_while_starts_go_on(tmp_path, rem
         assert not await warnings(node, "growth_blocked", "growing")
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_node_that_has_learned_of_the_groups_may_fail(tmp_path):
     """Here it is the leader, just before its first seal. It knows them when it restarts alone."""
@@ -119,6 +121,7 @@ async def test_a_first_member_that_is_removed_at_once_still_starts_its_group(tmp
         await eventually(lambda: management.is_gone(topology(site), 2))
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_nodes_stay_ready_and_a_new_process_waits_for_the_added_group(tmp_path):
     """The first election of a group must not take all its members out of the load balancer."""
@@ -230,6 +233,7 @@ async def test_an_added_group_that_is_down_delays_no_message_to_an_older_run(tmp
         assert (await node.show(delayed)).status == "running"
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_replica_without_the_seal_cannot_say_that_a_run_is_absent(tmp_path):
     """The run is in the added group. The purge of SQL rows acts on `UnknownRun`."""

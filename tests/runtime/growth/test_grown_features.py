@@ -22,6 +22,7 @@ from tests.runtime.remote.rig import in_virtual_time, now
 from tests.runtime.virtual_node import virtual_node
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_an_id_stays_until_it_is_free():
     """A run, a tombstone and a generation counter each hold it."""
@@ -41,6 +42,7 @@ async def test_an_id_stays_until_it_is_free():
         assert await groups_of(node, NEW) == [2]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_reused_id_does_not_join_the_child_of_a_run_from_release_0_4():
     """That run had no counter, and its child has no lineage. The new parent's log has lower indexes."""
@@ -133,6 +135,7 @@ async def test_waits_callbacks_and_streams_span_a_growth():
         assert await groups_of(node, OLD, OTHER, NEW) == [1, 1, 2]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_family_in_all_groups_is_retried_and_deleted():
     """The cut reads children in other groups."""
@@ -167,6 +170,7 @@ async def test_a_queue_keeps_its_limit_for_runs_in_all_groups(queue):
         assert len(await node.queues()) == 2
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_schedule_and_its_runs_stay_and_their_children_spread():
     """It hears of each end, or it would skip the next time."""
@@ -243,6 +247,7 @@ async def test_an_added_group_has_the_development_clock():
 
 
 # ------------------------------------------------------------------ steps on other runs
+@pytest.mark.long
 @in_virtual_time
 async def test_steps_on_other_runs_cross_groups_in_both_directions():
     """One waiter is from before the growth."""
@@ -257,6 +262,7 @@ async def test_steps_on_other_runs_cross_groups_in_both_directions():
         assert await groups_of(node, OLD, OTHER, NEW) == [1, 1, 2]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_messages_that_a_seal_overtakes_follow_their_ids_in_order():
     """Starts of children are fenced, and the asks after them wait. An ask for a run in the new group is fenced too."""

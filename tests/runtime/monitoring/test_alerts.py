@@ -48,6 +48,7 @@ async def scrape(node: Node) -> dict:
     }
 
 
+@pytest.mark.long
 def test_counters_start_at_zero_and_all_warnings_are_exported(tmp_path) -> None:
     """Also warnings that only this node knows, or that it has to ask for."""
     counters = [
@@ -76,6 +77,7 @@ def test_counters_start_at_zero_and_all_warnings_are_exported(tmp_path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.long
 def test_the_settings_of_the_sdk_apply_to_the_spans_of_runs(
     monkeypatch,
 ) -> None:

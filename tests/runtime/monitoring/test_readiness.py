@@ -25,7 +25,7 @@ def withhold(pods, group, node):
     pods.network.loses = loses
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "zones"), [(3, ""), (6, ""), (4, "aabc"), (6, "aaabbc")])
 def test_the_next_disk_may_go_as_soon_as_a_replacement_is_ready(tmp_path, count, zones):
     """At that moment the old id votes nowhere, and one more node may fail."""
@@ -64,6 +64,7 @@ def test_only_the_probe_waits_for_the_data(tmp_path, erase):
     run(main())
 
 
+@pytest.mark.long
 def test_a_node_with_another_name_waits_for_the_removal_of_the_lost_one(tmp_path):
     """An operator has removed that one, so it is known to be lost."""
 

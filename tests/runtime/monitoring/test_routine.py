@@ -57,6 +57,7 @@ async def test_an_expected_error_is_logged_at_info(flow, tmp_path, caplog):
     assert [(each.levelname, each.exc_info) for each in records] == [("INFO", None)] * 2
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_starting_node_warns_only_of_a_wait_that_lasts(tmp_path, caplog):
     """It names no peer as missing before it could have connected."""

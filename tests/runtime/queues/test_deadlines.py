@@ -41,7 +41,7 @@ def message(attempt):
     return f"no result within the deadline: attempt {attempt} was still waiting in its queue"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "once"), [("check", False), ("check", True), ("written", False)])
 @run
 async def test_no_attempt_is_counted_and_a_retry_makes_the_call(name, once):

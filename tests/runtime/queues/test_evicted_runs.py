@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import pytest
+
 from raftoral import (
     Compute,
     Flow,
@@ -110,6 +112,7 @@ async def test_an_evicted_run_that_no_longer_needs_its_permit_leaves_the_queue()
         assert CALLS == ["paused", "stays"]
 
 
+@pytest.mark.long
 @run
 async def test_a_run_is_evicted_between_two_attempts():
     """Its failure is still shown."""

@@ -80,6 +80,7 @@ async def test_five_lost_workers_in_a_row_park_a_run(tmp_path):
         assert "interrupted 5 times in a row: its worker was lost" in view.reason
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_lost_messages_repeat_nothing(tmp_path):
     """Nor does an outage that is shorter than the lease."""

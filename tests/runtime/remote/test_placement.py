@@ -95,6 +95,7 @@ async def test_a_member_without_the_workflow_takes_the_step(tmp_path, caplog, wo
     assert "parked" not in caplog.text
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_remote_spreads_a_fan_out_over_the_nodes(tmp_path, monkeypatch):
     """They end their sessions when they have been idle."""
@@ -136,6 +137,7 @@ async def test_a_run_parks_until_its_activity_is_offered(tmp_path):
         ]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_an_offered_step_waits_until_its_offer_is_forgotten(tmp_path):
     """Its deadline counts meanwhile. A live worker's offer returns."""

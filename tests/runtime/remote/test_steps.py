@@ -62,6 +62,7 @@ CASES = [
 ]  # fmt: skip
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_run_has_the_same_events_locally_and_remotely(tmp_path):
     """With results, failures, parts and each time limit. Only their times differ."""

@@ -37,6 +37,7 @@ def ends(name, version):
     return code
 
 
+@pytest.mark.long
 def test_a_filtered_count_equals_the_list_and_reads_runs_only_if_it_must(monkeypatch):
     """Whatever the operators are, only the fields decide."""
     workflows, pages, page = [ends("order", 2), ends("refund", 1)], [], Listing.page

@@ -139,6 +139,7 @@ async def test_a_retried_attempt_is_running_and_a_retried_run_forgets_the_failur
         assert await progress(node) == [("items", 4, 2, 0, 2, 0)]
 
 
+@pytest.mark.long
 @executors.run
 async def test_a_parallel_loop_of_the_language_is_counted():
     """It has the path of its variable."""
