@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from itertools import count
 
+from tests.harness.runs.holds import let_rivals_lose
 from tests.harness.runs.story import trees, walk
 
 CLOSINGS = ("", "", "cell", "nap", "group")
@@ -68,6 +69,10 @@ def add_bugs(story, random):
     hosts = [tree for tree in trees(story) if tree[0] in ("generation", "steps", "lease", "scope")]
     for host in random.choices(hosts, k=random.randint(1, 2)):
         host.insert(random.randint(3, len(host)), _guarded_bug(random, numbers))
+    if story.get("edition") == 2:
+        for run in story["runs"]:
+            for generation in run["generations"]:
+                let_rivals_lose(generation)
     for do in random.choices(("cancel", "cancel", "crash", "amend"), k=random.randint(0, 2)):
         action = {"do": do, "gap": random.choice((0, 1, 4)), "who": random.randrange(6)}
         actions.insert(random.randint(0, len(actions) - ("id_retention" in story)), action)

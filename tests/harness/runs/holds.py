@@ -108,14 +108,14 @@ def _add_faults(story, random, share):
             options["script"] = [each.replace("resent", "429") for each in options["script"]]
 
 
-def _let_rivals_lose(tree, *, may_lose=False):
+def let_rivals_lose(tree, *, may_lose=False):
     """Make the steps and children in races ``best_effort`` unless they have a compensation, as the edition requires."""
     kind, _, options, *parts = tree
     if may_lose and kind in ("work", "lease", "callback", "call"):
         options["best_effort"] = True
     may_lose |= kind in ("race", "enough", "either")
     for part in parts:
-        _let_rivals_lose(part, may_lose=may_lose and kind not in ("call", "start", "ask"))
+        let_rivals_lose(part, may_lose=may_lose and kind not in ("call", "start", "ask"))
 
 
 def _add_operator(story, random):
@@ -136,7 +136,7 @@ def with_holds(story, random):
     _add_faults(story, random, 0.8 if is_small else random.choice((0.2, 0.5)))
     for run in story["runs"]:
         for generation in run["generations"]:
-            _let_rivals_lose(generation)
+            let_rivals_lose(generation)
     if not is_small or random.random() < 0.3:
         _add_operator(story, random)
     return story
