@@ -64,7 +64,8 @@ class _Skips:
     def pytest_runtest_logreport(self, report):
         if report.skipped and not hasattr(report, "wasxfail"):
             reason = report.longrepr[2].removeprefix("Skipped: ")
-            if not any(re.fullmatch(pattern, reason) for pattern in self._listed):
+            texts = (reason, report.nodeid.partition("::")[0])
+            if not any(re.fullmatch(pattern, text) for pattern in self._listed for text in texts):
                 self._unlisted.append(f"{report.nodeid}: {reason}")
 
     pytest_collectreport = pytest_runtest_logreport

@@ -28,6 +28,7 @@ from raftoral.cli import main
 from raftoral.console import actions
 from raftoral.errors import DiskFull
 from raftoral.storage.disk_space import MIB, DiskSpace, Level
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
@@ -130,7 +131,7 @@ def test_a_node_whose_disk_is_full_of_ended_runs_serves_again(tmp_path, monkeypa
         assert disk_space("").level >= level
         with pytest.raises(DiskFull) as refused:
             waiting.signal("go", "now")
-        assert stores(tmp_path, inputs[0][:64])
+        until(lambda: stores(tmp_path, inputs[0][:64]))  # A compaction may move it during a search.
 
         (advice,) = re.findall("`raftoral (.*?)`", str(refused.value))
         assert f"`raftoral {advice}`" in " ".join(run("doctor")[1].split())

@@ -30,6 +30,7 @@ registry = Registry(workflows=[later, """
     return Edit(({"registry = Registry(workflows=[": second},), NEW_VERSION, (*uses.items(),))
 
 
+RENAMED_FIELD = Edit(({FAX: '    phone: str = ""\n    __stored_names__ = {"phone": "fax"}\n'},))
 CHANGES = {
     **{
         name: Edit(
@@ -52,13 +53,12 @@ CHANGES = {
         (VERSION_2, {"Customer) -> Flow": 'Customer, end: str = "") -> Flow'}), NEW_VERSION
     ),
     "a model, by adding a field": FIELD,
+    "the name of a model's field": RENAMED_FIELD,
     SINCE_ROW: Edit(({"since=1": "since=2"},), before=(VERSION_2,)),
 }
 MODELS = {
     "add a field with a constant or empty default": FIELD,
-    "rename a field": Edit(
-        ({FAX: '    phone: str = ""\n    __stored_names__ = {"phone": "fax"}\n'},)
-    ),
+    "rename a field": RENAMED_FIELD,
     "remove a field that has a constant default": Edit(
         ({FAX: '    __removed_fields__ = ("fax",)\n'},), uses=(("fax", ""),), after_attempts=True
     ),

@@ -4,7 +4,7 @@ The pool takes `acquire` only while a seat is free, so its mailbox is the waitin
 a late or repeated `release` frees no other holder's seat.
 
 A terminated run compensates nothing, but its children are cancelled. So a child holds the job's seat, and releases it
-however the job ends. A retry of the job acquires one again. Never terminate the child itself: it would keep the seat.
+however the job ends. To repeat a job, start a new run. Never terminate the child itself: it would keep the seat.
 """
 
 from collections.abc import Mapping

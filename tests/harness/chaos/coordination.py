@@ -98,7 +98,7 @@ class _Workloads:
             await asyncio.sleep(POLL_S)
 
     async def job(self, number):
-        """Run a job. Two of three are cancelled or terminated, in the line or on a seat; most of those are retried."""
+        """Run a job. Two of three are cancelled or terminated, in the line or on a seat; most start again."""
         client, job = self.client, f"job-{number}"
         await client.start("patterns.pool_job", job, id=job)
         if number % 3:
@@ -112,15 +112,15 @@ class _Workloads:
             self.counts["seated" if self.seated[job].is_set() else "waiting"] += 1
             if number % 5 == 0:
                 return
-            await client.retry(job, generation=view.generation)
+            again = await client.start("patterns.pool_job", job, id=f"{job}-again")
             self.counts["retried"] += 1
-            view = await client.wait(job, PATIENCE_S)
+            view = await client.wait(again.id, PATIENCE_S)
         assert (view.status, view.result) == ("completed", job), view
 
     async def pool(self, size):
         client, counts = self.client, self.counts
         await asyncio.gather(*map(self.job, range(size)))
-        for holder in await client.list(name="patterns.pool_holder", limit=size):
+        for holder in await client.list(name="patterns.pool_holder", limit=2 * size):
             await client.wait(holder.id, PATIENCE_S)
         while (view := await client.show(POOL)).unread:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(POLL_S)
