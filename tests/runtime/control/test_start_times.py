@@ -25,7 +25,9 @@ from raftoral.formats import first_format
 from raftoral.machines.starts import starting
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.explanations import cause_line, time_limit_text, why
+from raftoral.runtime.schedules.alarms import AlarmRunner
 from raftoral.testing import World
+from raftoral.values import instant_of
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -213,6 +215,37 @@ async def test_an_overdue_run_is_compensated_listed_and_logged(caplog):
         assert caplog.text.count("run r is cancelled: it has not ended within its time limit") == 1
         (cause,) = (await node.attention()).causes
         assert [each.id for each in await node.list(where=cause.where)] == cause.examples == ["r"]
+
+
+@pytest.mark.parametrize("queue", [None, one])
+@pytest.mark.parametrize("cause", ["an outage", "a past date"])
+@in_virtual_time
+async def test_a_run_whose_limit_passes_before_its_start_runs_no_code(cause, queue, monkeypatch):
+    """A retry then starts it with the whole limit."""
+    async with virtual_node(registry()) as node:
+        options = {"id": "r", "cancel_after": "2s", "queue": queue}
+        if cause == "an outage":
+            with monkeypatch.context() as patched:
+                patched.setattr(AlarmRunner, "_ring", lambda *_: asyncio.sleep(1))
+                await node.start_run(note.task, ["late"], delay="8s", **options)
+                await asyncio.sleep(25)
+        else:
+            past = instant_of(await now(node) - 2_001)
+            await node.start_run(note.task, ["late"], start_at=past, **options)
+        view = await after(3, node)
+        assert (view.status, view.overdue, ledger) == ("cancelled", True, [])
+        await node.retry("r")
+        assert ((await after(1, node)).status, ledger) == ("completed", ["late"])
+
+
+@in_virtual_time
+async def test_a_limit_counts_from_a_past_date():
+    """The run starts at once, with the rest of its time."""
+    async with virtual_node(registry()) as node:
+        past = await now(node) - 50_000
+        await node.start_run(trip, ["wait"], id="r", start_at=instant_of(past), cancel_after="1m")
+        assert ((await after(1, node)).cancels_at, ledger) == (past + 60_000, ["book"])
+        assert ((await after(11, node)).status, ledger) == ("cancelled", ["book", "undo"])
 
 
 @in_virtual_time
