@@ -16,6 +16,7 @@ from raftoral.values import millis_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+    from types import CodeType, TracebackType
 
     from raftoral.replay.history import Failure
     from raftoral.replay.waits import ComputeWait
@@ -121,10 +122,20 @@ def to_mock_function(mock: Any) -> Callable[..., Any]:
 
     def mock_function(*_args: Any, **_kwargs: Any) -> Any:
         if isinstance(outcome := _instantiated(mock), BaseException):
-            raise outcome
+            raise outcome.with_traceback(_traceback_as_given(outcome, mock_function.__code__))
         return outcome
 
     return mock_function
+
+
+def _traceback_as_given(error: BaseException, raiser: CodeType) -> TracebackType | None:
+    """Return an error's traceback without what earlier attempts have added, since it would grow with each."""
+    entry = error.__traceback__
+    while entry is not None:
+        if entry.tb_frame.f_code is raiser:
+            return entry.tb_next
+        entry = entry.tb_next
+    return error.__traceback__
 
 
 def _is_function(mock: Any) -> bool:

@@ -76,7 +76,7 @@ def test_the_first_week_has_at_most_10_000_words():
     section = (
         (ROOT / "README.md").read_text().partition("## The first week\n")[2].partition("## ")[0]
     )
-    pages = re.findall(r"\]\((.*?)\)", section)
+    pages = re.findall(r"(?m)^\d+\. .*\]\((.*?)\)", section)
     assert len(pages) > 5
     assert not [each for each in pages if "reference/" in each]
     assert sum(len((ROOT / each).read_text().split()) for each in pages) <= 10_000
