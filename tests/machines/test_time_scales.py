@@ -28,6 +28,7 @@ DATES = {
     "machines.settling._on_attempt_failed": "shown; `held_steps.add` keeps a step's holds in order",
     "machines.starts.generations.store_history": "shown; `held_steps.add` keeps a step's holds in order",
     "machines.runs.alarms.with_times": "converts it to log time",
+    "machines.runs.alarms.ring": "leaves a date that is ahead again to `_start`",
     "machines.runs.alarms._start": "computes the log time of a date again",
     "machines.schedules.schedules.fire": "next times are computed again",
     "machines.schedules.schedules._start_or_wait": "next times are computed again",
@@ -48,6 +49,7 @@ LOG_TIMES = {
     "machines.runs.restored_runs.add_source": "compared only with receipts",
     "runtime.group_port.now": "for the executor's alarms, and for `RunOwner.now`",
     "runtime.wiring.__init__": "for the rates of queues, and the alarms of runs",
+    "runtime.engine._record_interruptions": "compared only with the log times of steps",
     "runtime.cluster.dev_clock._is_group_idle": "compared only with alarms",
 }
 """The functions that read the log time, each with the reason why it does no harm that this is not a date."""
