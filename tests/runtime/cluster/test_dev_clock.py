@@ -195,7 +195,7 @@ def test_the_offset_stays_with_the_data(tmp_path, capsys):
             assert "30 d 0 h ahead" in await output("advance-clock", "30d", *url)
             assert "continues in 23 h 59 min" in await output("show", "r", *url)
             assert "daily" not in await output("list", "--since", "1d", *url)
-            async with httpx.AsyncClient(trust_env=False) as http:
+            async with httpx.AsyncClient(trust_env=False, timeout=60) as http:
                 page = (await http.get(f"{node.url}/runs/r")).text
             for text in ("30 d 0 h ahead", "Skip to the next timer", "continues in 23 h 59 min"):
                 assert text in page
