@@ -89,7 +89,7 @@ def test_three_equal_commands_are_one_cluster_after_every_start(tmp_path: Path) 
     assert [node for node, _ in nodes] == ["1", "2", "3"] * 3, out
     for n, start in enumerate((old, old, new)):
         assert {port for _, port in nodes[3 * n : 3 * n + 3]} == {f"{start}0{i}" for i in (1, 2, 3)}
-    assert re.findall(r"^(\w) +order_py v1 +running", out, re.MULTILINE) == ["b", "a"] * 2, out
+    assert re.findall(r"^(\w) +order_py v2 +running", out, re.MULTILINE) == ["b", "a"] * 2, out
     assert len(re.findall("joined cluster", out)) == 2, out
 
 

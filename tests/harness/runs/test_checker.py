@@ -35,7 +35,7 @@ SEEDS = [
     *range(WITH_HAZARDS, WITH_HAZARDS + 125),
     *range(ONLY_HOLDS, ONLY_HOLDS + 70),
     *range(WITH_LOOPS, WITH_LOOPS + 12),
-    *range(WITH_BUGS, WITH_BUGS + 20),
+    *(WITH_BUGS + n for n in (*range(20), 63, 208, 242)),
     *range(WITH_TURNS + 3, WITH_TURNS + 80, 4),
 ]
 MORE_SEEDS = [
