@@ -15,7 +15,8 @@ from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import ActivityEnded, CellSet, UpdateAnswered
 from raftoral.tagged import flatten
 from raftoral.testing import Takes, World
-from tests.testing.test_patterns import compiled, in_python
+from tests.examples import FIXED_EXAMPLES
+from tests.testing.test_patterns import FOLDER, compiled, in_python
 
 pytestmark = pytest.mark.parametrize("language", ["python", "rwf"])
 
@@ -26,18 +27,20 @@ def short_histories(monkeypatch):
     monkeypatch.setattr("raftoral.owner.capacity.is_long", lambda length, *_: length > 40)
 
 
-def world_of(name, language, mocks):
+def world_of(name, language, mocks, edition=2):
     """Return a world with a pattern in one language."""
+    folder = FOLDER if edition == 2 else FIXED_EXAMPLES / "patterns"
     if language == "python":
-        return World(in_python(name), mocks=mocks)
-    return World(definitions=[*map(rwf_definition, compiled(name).units)], mocks=mocks)
+        return World(in_python(name, folder), mocks=mocks)
+    return World(definitions=[*map(rwf_definition, compiled(name, folder).units)], mocks=mocks)
 
 
 class Lab:
     """A pool whose activity checks that its job holds its seat, from the start of an attempt to its end."""
 
-    def __init__(self, language, fails=lambda: False):
-        self.world = world_of("27_pool", language, {"lab.measure": self.measure})
+    def __init__(self, language, edition, fails=lambda: False):
+        self.world = world_of("27_pool", language, {"lab.measure": self.measure}, edition)
+        self.edition, self.repeated_as = edition, {}
         self.world.settled = self.on_settled
         self.fails, self.held, self.working, self.most = fails, {}, {}, 0
         self.violations, self.keys = [], set()
@@ -65,19 +68,28 @@ class Lab:
         """Note each job that works at a seat which it does not hold."""
         self.violations += [run for run, seat in self.working.items() if self.held.get(seat) != run]
 
+    def run_of(self, job):
+        """Return the id of a job's newest run."""
+        return self.repeated_as.get(job, job)
+
     def cancel(self, job):
         """Cancel a job if it runs."""
-        if self.world.status(job) == "running":
-            self.world.cancel(job)
+        if self.world.status(self.run_of(job)) == "running":
+            self.world.cancel(self.run_of(job))
 
     def terminate(self, job):
         """Terminate a job if it runs."""
-        if self.world.status(job) == "running":
-            self.world.propose(commands.Terminate(job, ""))
+        if self.world.status(self.run_of(job)) == "running":
+            self.world.propose(commands.Terminate(self.run_of(job), ""))
 
     def retry(self, job):
-        """Retry a job if it has ended without a result."""
-        if self.world.status(job) in ("failed", "cancelled", "terminated"):
+        """Retry a job if it has ended without a result. In edition 2, that takes a new run."""
+        if self.world.status(self.run_of(job)) not in ("failed", "cancelled", "terminated"):
+            return
+        if self.edition == 2:
+            self.repeated_as[job] = f"{self.run_of(job)}-again"
+            self.world.start("patterns.pool_job", [job], run_id=self.run_of(job))
+        else:
             generation = runs.find(self.world.reader, job).generation
             self.world.propose(commands.RetryRun(job, generation, thorough=True))
 
@@ -89,17 +101,18 @@ class Lab:
         for job in jobs:
             self.retry(job)
         self.world.run()
-        assert [self.world.result(job) for job in jobs] == jobs
+        assert [self.world.result(self.run_of(job)) for job in jobs] == jobs
         assert (self.violations, self.held) == ([], {})
         assert self.keys == {f"measure-{job}" for job in jobs}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("stop", [Lab.cancel, Lab.terminate])
-def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop):
+@pytest.mark.parametrize("edition", [1, 2])
+def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop, edition):
     """Another job takes that seat before the retry."""
     for moment in count():
-        lab, steps = Lab(language), count()
+        lab, steps = Lab(language, edition), count()
         lab.world.start("patterns.pool_job", ["a"], run_id="a")
         lab.world.run(until=lambda: next(steps) >= moment)  # noqa: B023
         if lab.world.status("a") == "completed":
@@ -115,10 +128,11 @@ def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("short_histories")
-def test_a_pool_never_has_too_many_holders(language):
-    """Its jobs fail, and are cancelled, terminated and retried, while it continues as new."""
+@pytest.mark.parametrize("edition", [1, 2])
+def test_a_pool_never_has_too_many_holders(language, edition):
+    """Its jobs are cancelled, terminated and retried, and in edition 1 also fail, while it continues as new."""
     random, jobs = Random(1), [f"job-{n}" for n in range(30)]
-    lab = Lab(language, fails=lambda: random.random() < 0.2)
+    lab = Lab(language, edition, fails=lambda: edition == 1 and random.random() < 0.2)
     for job in jobs:
         lab.world.start("patterns.pool_job", [job], run_id=job)
         for act in (lab.cancel, lab.retry) * 2 + (lab.terminate, lab.retry):
