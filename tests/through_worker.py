@@ -157,7 +157,7 @@ def pytest_configure(config):
     config.add_cleanup(patch.undo)
     _add_takers(patch)
     _add_workers(patch)
-    patch.setattr(Session, "_start", lambda session, job: _jobs.append(start(session, job)))
+    patch.setattr(Session, "_start", lambda *args: _jobs.append(start(*args)))
 
 
 def pytest_runtest_logfinish(nodeid):

@@ -476,8 +476,8 @@ def _ignore_running_jobs(right):
 
 
 def _release_when_given(right):
-    def start(self, job):
-        right(self, job)
+    def start(self, job, refuse):
+        right(self, job, refuse)
         if job.permit is not None:
             job.permit.release()
             job.attempt.permit.permit = None
