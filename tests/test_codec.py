@@ -185,6 +185,7 @@ def test_bytes_that_hold_nothing_are_corruption(
         read(data)
 
 
+@pytest.mark.long
 @given(st.binary(max_size=60))
 def test_random_bytes_never_raise_anything_else(data: bytes) -> None:
     """Reading garbage gives a value or a `CorruptionError`."""

@@ -84,6 +84,7 @@ def day(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     assert "unexpectedly" not in member.log.read_text()
 
 
+@pytest.mark.long
 def test_what_needs_a_person_has_one_row_for_each_cause(
     day: Shop, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -129,6 +130,7 @@ def test_page_and_command_say_why(
     assert title in day.words(f"/runs/{run}")
 
 
+@pytest.mark.long
 def test_a_stop_has_the_places_and_values_of_its_moment(day: Shop) -> None:
     """In both languages, and for each open branch."""
     replay = day.client.stops("o-7719", 1, 200)
@@ -154,6 +156,7 @@ def test_a_stop_has_the_places_and_values_of_its_moment(day: Shop) -> None:
         day.client.stops("p-1", 1, 201)
 
 
+@pytest.mark.long
 def test_totals_find_their_step_in_the_picture_of_a_file_that_was_not_formatted(day: Shop) -> None:
     """Both count the lines of the stored text."""
     (found,) = [c for c in day.client.count("workflow", "version", "step") if c.workflow == "fan"]
@@ -210,6 +213,7 @@ def test_nothing_is_inline_and_nothing_from_a_run_is_markup(day: Shop) -> None:
     assert sum(map(len, render.load_assets().values())) < 60_000
 
 
+@pytest.mark.long
 def test_an_action_is_done_once_and_has_a_name(day: Shop) -> None:
     """In the run and in the audit log; a request cannot take the name of somebody else."""
     ann = day.signed_in("read,act", "ann")
@@ -264,6 +268,7 @@ def test_a_list_can_be_followed(day: Shop) -> None:
         next(changes)
 
 
+@pytest.mark.long
 def test_a_schedule_has_its_last_seven_runs(day: Shop) -> None:
     """From all groups."""
     ids = day.client.backfill_schedule(
@@ -273,6 +278,7 @@ def test_a_schedule_has_its_last_seven_runs(day: Shop) -> None:
     assert "At 03:00 every day" in day.words("/schedules")
 
 
+@pytest.mark.long
 def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> None:
     """Also when the version retires. The page then opens on the active version, and starts that."""
     file = tmp_path / "order.rwf"
@@ -292,6 +298,7 @@ def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> Non
     assert re.search(r"ended: .* incompatible</p>", hidden)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["", "."])
 def test_a_replay_that_diverges_says_what_the_page_lacks(day: Shop, end: str) -> None:
     """The reason is shown as a sentence, with its names as code."""
@@ -313,6 +320,7 @@ def test_a_replay_that_diverges_says_what_the_page_lacks(day: Shop, end: str) ->
     assert expected in asyncio.run(rendered())
 
 
+@pytest.mark.long
 def test_the_filter_explains_checkpoints(day: Shop) -> None:
     """`cells` is only the spelling of checkpoints in a filter."""
     assert "checkpoints.NAME is the searchable checkpoint NAME" in day.web.get("/").text
@@ -320,6 +328,7 @@ def test_the_filter_explains_checkpoints(day: Shop) -> None:
         assert not re.search(r"(?i)\b(cell|attribute)s?\b", day.words(path)), path
 
 
+@pytest.mark.long
 def test_a_deploy_needs_no_values_for_runs_that_have_ended(day: Shop) -> None:
     """They are only replayed for information."""
     assert [*ended_histories(day.client, "order")]
@@ -327,6 +336,7 @@ def test_a_deploy_needs_no_values_for_runs_that_have_ended(day: Shop) -> None:
         assert [*ended_histories(pipeline, "order")] == []
 
 
+@pytest.mark.long
 def test_the_verdict_says_who_may_still_die(day: Shop) -> None:
     """For one node and for three."""
     one = day.client.status()
@@ -415,6 +425,7 @@ def test_silent_nodes_are_no_good_news() -> None:
     assert headline(AttentionView([], silent=[1, 2])).startswith("No response from node 1, 2")
 
 
+@pytest.mark.long
 def test_a_fan_out_shows_its_progress_by_every_path(
     day: Shop, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -456,6 +467,7 @@ def test_events_are_paged_and_filtered(day: Shop) -> None:
     assert day.web.get("/runs/again/events?generation=2").status_code == 400
 
 
+@pytest.mark.long
 def test_a_reader_cannot_find_events_by_their_values(day: Shop) -> None:
     """Only by what the table shows to that reader."""
     path, reader = "/runs/o-7719/events?find=", day.signed_in("read")
