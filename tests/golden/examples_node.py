@@ -59,7 +59,7 @@ async def main(phase, folder, language, data):
     workflows = [each for each in defined if isinstance(each, Workflow)]
     stubs = [stub(*each, blocked) for each in (FIRST_STEPS | LATER_STEPS).items()]
     registry = Registry(workflows=workflows if language == "python" else [], activities=stubs)
-    async with Node(registry, data=data, groups=1, stop_grace=0) as node:
+    async with Node(registry, data=data, listen="127.0.0.1:0", groups=1, stop_grace=0) as node:
         for file in sorted(folder.rglob("*.rwf")) if language == "rwf" else ():
             if file.name != "shop.rwf":
                 await node.deploy(file)
