@@ -9,8 +9,19 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftoral.replay import history as h
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+
+LEAD_TO_STEPS: Final = (
+    h.BranchesOpened,
+    h.BranchesClosed,
+    h.CellSet,
+    h.ChildRequested,
+    h.ChildAbandoned,
+)
+"""The events past which the code continues, so that its next step can start before they are recorded."""
 
 _ORIGIN: Final = "_raftoral_origin"
 _SIBLINGS: Final = "_raftoral_siblings"
@@ -34,8 +45,11 @@ class Evidence(NamedTuple):
     """What the interpreter knows about a run's end, and the order of events does not show. All are paths.
 
     ``causes`` and ``timeouts`` are as in `RunEnded`. ``alternatives`` holds the groups whose `BranchesClosed` says so,
-    and ``winners`` the branches that such events name. ``interrupted`` has the activity steps that a full history found
-    open, and ``idempotent`` those of them that are declared so. Only a replay finds these two.
+    and ``winners`` the branches that such events name.
+
+    Only a replay finds the others, which describe the run at its first cancellation or `HistoryFull`. ``interrupted``
+    has its open activities and asks, and ``repeatable`` those that are ``idempotent`` or ``best_effort``.
+    ``unrecorded`` has a path for each event of `LEAD_TO_STEPS` that the code had yielded and the history still lacked.
     """
 
     causes: Sequence[str] = ()
@@ -43,7 +57,8 @@ class Evidence(NamedTuple):
     alternatives: Sequence[str] = ()
     winners: Sequence[str] = ()
     interrupted: Sequence[str] = ()
-    idempotent: Sequence[str] = ()
+    repeatable: Sequence[str] = ()
+    unrecorded: Sequence[str] = ()
 
 
 def mark(error: BaseException, origin: Origin) -> None:
