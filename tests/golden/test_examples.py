@@ -20,7 +20,14 @@ DECLARATION = re.compile(
     r"|workflow [\w.]+ version \d+ (?:edition \d )?\((?:(?!takes|\n\n|\n\w).)*?\{)",
     re.MULTILINE | re.DOTALL,
 )
-TEACHING = ("workflows/**/*", "docs/**/*.md", "README.md", "grammar/README.md", "repl/README.md")
+TEACHING = (
+    "workflows/**/*",
+    "docs/**/*.md",
+    "README.md",
+    "grammar/README.md",
+    "repl/README.md",
+    "repl/sample/*",
+)
 
 
 def test_every_example_has_edition_2():
