@@ -86,9 +86,10 @@ def _steps(record, history):
                 yield _step("skip", path, named="send#" not in path)
             case h.AttemptFailed(path, attempt, error) if event.held:
                 kind = "compensation" if "undo/" in path else "activity"
-                yield _step(kind, path, (error[0], attempt, "held", error[2].get("outcome")))
+                outcome = error[0], attempt, "held", error[2].get("outcome")
+                yield _step(kind, path, outcome, named="send#" not in path)
             case h.StepResolved(path, verdict):
-                yield _step("verdict", path, verdict)
+                yield _step("verdict", path, verdict, named="send#" not in path)
             case h.CancelRequested(unadmitted=True):
                 yield Step("cancel", name="before its admission")
             case h.CancelRequested():
