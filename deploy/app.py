@@ -11,7 +11,7 @@ async def greet(name: str) -> str:
     return f"hello {name}"
 
 
-@registry.workflow("hello", version=1)
+@registry.workflow("hello", version=2, since=1, edition=2)
 def hello(name: str) -> Flow[str]:
     """Greet somebody."""
     text = yield from Compute("text", greet, name)

@@ -16,7 +16,7 @@ OLD = Path(__file__).with_name("examples")
 EDITION_1_PAGES = {"python-code.md"}
 """The pages whose subject is a workflow that does not have the edition."""
 DECLARATION = re.compile(
-    r"^(?:@workflow\(.*?\)\n(?:async )?def "
+    r"^(?:@(?:registry\.)?workflow\(.*?\)\n(?:async )?def "
     r"|workflow [\w.]+ version \d+ (?:edition \d )?\((?:(?!takes|\n\n|\n\w).)*?\{)",
     re.MULTILINE | re.DOTALL,
 )
@@ -27,6 +27,7 @@ TEACHING = (
     "grammar/README.md",
     "repl/README.md",
     "repl/sample/*",
+    "deploy/*",
 )
 
 
