@@ -45,7 +45,7 @@ RUNS, STEPS, TICK_S = 100, 10, 0.05
 BUDGET = {"calls": 310, "decodes": 5, "keys written": 3, "scans": 0.4, "syncs": 0.02}
 """For each step of 100 runs in flight, with its share of starting and awaiting its run."""
 
-IDLE_CALLS_MAX = 83
+IDLE_CALLS_MAX = 80
 """For each second and each group without work, on a node that is alone."""
 
 PACKAGE = str(Path(raftoral.__file__).parent)
