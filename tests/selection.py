@@ -64,8 +64,7 @@ class _Skips:
     def pytest_runtest_logreport(self, report):
         if report.skipped and not hasattr(report, "wasxfail"):
             reason = report.longrepr[2].removeprefix("Skipped: ")
-            texts = (reason, report.nodeid.partition("::")[0])
-            if not any(re.fullmatch(pattern, text) for pattern in self._listed for text in texts):
+            if not any(re.fullmatch(pattern, reason) for pattern in self._listed):
                 self._unlisted.append(f"{report.nodeid}: {reason}")
 
     pytest_collectreport = pytest_runtest_logreport
