@@ -1,5 +1,6 @@
 """Tasks, delays and time limits by every path to a real node, and through a restore."""
 
+import asyncio
 import time
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -9,13 +10,15 @@ import httpx
 import pytest
 import sqlalchemy as sa
 
-from raftoral import BlockingNode, Client, ReceiveSignal, Registry, activity, workflow
+from raftoral import BlockingNode, Client, Node, ReceiveSignal, Registry, Worker, activity, workflow
 from raftoral.api import proto
 from raftoral.cli import bulk, main
 from raftoral.runtime.backup import rebootstrap
+from raftoral.runtime.cluster.dev_clock import DevClock
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
-from tests.waiting import until
+from raftoral.transactions import outbox
+from tests.waiting import until, until_async
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
@@ -125,3 +128,63 @@ def test_a_restore_starts_nothing_overdue_and_restarts_the_limits(tmp_path, monk
         node.cancel("future")
         node.retry("future")
         assert node.show("future").delayed
+
+
+def test_a_limit_in_the_outbox_counts_from_the_call(tmp_path, monkeypatch):
+    """The rows have waited a day for a node, so the task with the shorter limit never runs."""
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/app.db", poolclass=sa.NullPool)
+    sql = Transactions(engine, outbox=True)
+    sql.create_table()
+    called_at, calls = outbox.now() - DAY_MS, []
+
+    @activity("note", task=True)
+    def note() -> None:
+        calls.append("note")
+
+    with monkeypatch.context() as patch, engine.begin() as connection:
+        patch.setattr(outbox, "now", lambda: called_at)
+        sql.start(connection, note.task, id="late", cancel_after="1h")
+        sql.start(connection, waits, id="open", cancel_after="2d")
+    registry = Registry(workflows=[waits], activities=[note], databases=[sql])
+    with BlockingNode(registry, groups=1, listen="127.0.0.1:0") as node:
+        until(lambda: len(node.list()) == 2)
+        assert (node.wait("late", 60).status, calls) == ("cancelled", [])
+        assert node.show("open").cancels_at == called_at + 2 * DAY_MS
+
+
+def test_a_worker_runs_a_delayed_task_and_is_stopped_at_the_limit(tmp_path, monkeypatch):
+    """The cluster is encrypted. A task whose limit passes without a worker never runs."""
+    started, stopped = [], []
+    # The limit must pass during an attempt.
+    monkeypatch.setattr(DevClock, "_check_no_attempt", lambda _: None)
+
+    async def greet(name: str) -> str:
+        started.append(name)
+        try:
+            await asyncio.sleep(3600 * (name == "slow"))
+        finally:
+            stopped.append(name)
+        return f"hello {name}"
+
+    declared = activity("greet", task=True, remote=True, idempotent=True)(greet)
+    registry = Registry(activities=[declared])
+    create_ring(tmp_path / "keys")
+    node = Node(registry, encryption=tmp_path / "keys", groups=1, dev=True, **ANYWHERE)
+
+    async def scenario():
+        async with node:
+            await node.start_run(declared.task, ["later"], id="later", delay="1d")
+            await node.start_run(declared.task, ["never"], id="never", cancel_after="1h")
+            await node.advance_clock("2h")
+            assert (await node.wait("never", 60)).status == "cancelled"
+            async with Worker(registry, node.url, token=await node.create_token("work")):
+                await node.start_run(declared.task, ["slow"], id="slow", cancel_after="1h")
+                await until_async(lambda: started)
+                await node.advance_clock("2h")
+                assert (await node.wait("slow", 60)).status == "cancelled"
+                assert await until_async(lambda: stopped) == started == ["slow"]
+                await node.advance_clock("1d")
+                assert (await node.wait("later", 60)).result == "hello later"
+
+    asyncio.run(scenario())
+    assert started == ["slow", "later"]

@@ -8,6 +8,7 @@ import pytest
 
 from raftoral import (
     CallWorkflow,
+    DefinitionRefused,
     InvalidInput,
     Queue,
     Registry,
@@ -21,6 +22,7 @@ from raftoral.registry.accepted import identity_of
 from raftoral.registry.apps import load_code
 from raftoral.registry.definition import python_definition
 from raftoral.testing import run
+from tests.harness.runs.virtual_stage import VirtualStage
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -199,3 +201,22 @@ def test_the_release_check_follows_the_types_of_a_task(tmp_path, old, new, is_ch
     """The body of the activity does not count."""
     before, after = (task_in(tmp_path, each) for each in (SOURCE, SOURCE.replace(old, new)))
     assert (identity_of(before) != identity_of(after)) == is_checked
+
+
+@pytest.mark.long
+def test_a_refused_release_advises_the_next_number_of_the_task():
+    """A task has no option `version`. The advice works."""
+    stage = VirtualStage()
+
+    async def release(function, task):
+        await stage.start(Registry(activities=[activity("mail", task=task)(function)]))
+        await stage.node.start_run("mail", ["ann"], delay="1d")
+        await stage.stop(crash=False)
+
+    async def story():
+        await release(lambda to: to, True)
+        with pytest.raises(DefinitionRefused, match="write task=2"):
+            await release(lambda to, cc="": to + cc, True)
+        await release(lambda to, cc="": to + cc, 2)
+
+    assert stage.run(story()) == []
