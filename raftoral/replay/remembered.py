@@ -71,6 +71,8 @@ class Memory:
     # Each attempt has a `Memory` and few use it, so an instance starts with as little as possible.
     unreadable = ""
     """Why the code cannot read a settled part. The attempt then stores nothing more, and its run is parked."""
+    is_unstarted = False
+    """Whether `unreadable` was set before any of the activity's code ran."""
     is_ending = False
     """Whether the attempt must end after a part. It then starts no other, and has no outcome."""
     has_skipped_changes = False

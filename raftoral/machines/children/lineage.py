@@ -71,6 +71,19 @@ def of_top_level(lineage: str) -> str:
     return lineage.partition("+")[0].partition("@")[0]
 
 
+def has_restart(lineage: str) -> bool:
+    """Return whether a message has restarted the run with this lineage, or one of its ancestors."""
+    return "@" in lineage
+
+
+def latest_time(lineage: str) -> int:
+    """Return the time of the last call or signal that a lineage depends on; 0 if there is none."""
+    parts = [each.partition("+")[0] for each in lineage.split("@")]
+    # A digest in place of a time has 40 bits, and the id of an outbox's row has more digits.
+    numbers = [int(each) for each in parts if each.isdecimal()]
+    return max((each for each in numbers if 1 << 40 < each < 1 << 48), default=0)
+
+
 def of_start(reader: Reader, start: StartRun) -> str:
     """Return the lineage for a run that a parent or a schedule starts; empty if the parent has been purged.
 

@@ -1,0 +1,174 @@
+"""Keeps a run from repeating the SQL that a lost cluster committed under the same run id, but another lineage.
+
+A restored cluster does not know the runs that were started after its backup. Their only trace is their rows from the
+lost period. Each process reads the ids in those rows once, so that a run with another id searches no table.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.transactions import text
+from raftoral.transactions.calls import Digests
+from raftoral.transactions.database import MYSQL, schema_of
+from raftoral.transactions.rows import as_mariadb_uuid, hex_of, key_from
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable
+
+    from raftoral.replay.context import ActivityContext
+    from raftoral.replay.transactional import StepInfo
+    from raftoral.transactions.database import Database
+    from raftoral.transactions.rows import Row
+
+NAMED_MAX: Final = 4
+"""How many rows a reason names. An activity process cuts it at 1,000 characters."""
+
+_IN_PERIOD: Final = "created_at > :created_at1 AND created_at <= :created_at2"
+
+
+class _LostRow(NamedTuple):
+    key: str
+    generation: int
+    step: str
+    is_committed: bool
+    arguments: str
+
+
+class _Table(NamedTuple):
+    """The run ids that a table has from ``since`` to the end of the lost period, with their rows as last read."""
+
+    since: int
+    runs: dict[str, list[_LostRow] | None]
+
+
+_tables: dict[Hashable, _Table] = {}
+
+
+class LostRuns:
+    """The lost rows that concern one step. Its methods work in the open transaction of ``database``."""
+
+    def __init__(
+        self, database: Database, context: ActivityContext, info: StepInfo, row: Row
+    ) -> None:
+        assert info.lost is not None
+        self._database, self._context, self._row = database, context, row
+        self._lineage, self._lost = info.lineage, info.lost
+        self._period = {"created_at1": info.lost.since, "created_at2": info.lost.until}
+
+    def needs_search(self) -> bool:
+        """Return False if earlier searches show that a step without a row may start. This reads no row."""
+        table = _tables.get(self._table_name())
+        if table is None or table.since > self._lost.since:
+            return True
+        rows = table.runs.get(self._context.run_id, [])
+        return rows is None or any(map(self._conflicts, rows))
+
+    def search(self) -> str:
+        """Return why a step without a row must not start, or an empty string."""
+        runs, run_id = self._read_ids().runs, self._context.run_id
+        if run_id not in runs:
+            return ""
+        rows = runs[run_id] = self._read_rows()
+        return self._reason(rows) if any(map(self._conflicts, rows)) else ""
+
+    def mark_found(self) -> None:
+        """Move the row that the step has found out of the lost period, since this cluster now knows of its work."""
+        sql = (
+            f"UPDATE {{results}} SET created_at = :created_at WHERE {{key}} = :key AND {_IN_PERIOD}"
+        )
+        self._database.execute(
+            sql, created_at=self._lost.until + 1, key=self._row.stored_key, **self._period
+        )
+
+    def _conflicts(self, row: _LostRow) -> bool:
+        if not row.is_committed:
+            return False
+        if self._lost.is_repeated_start and row.generation >= self._context.generation:
+            return True  # Even with this run's key, it is unreached, and may be from another path.
+        return self._is_same_call(row) and not self._has_own_key(row, row.generation)
+
+    def _is_same_call(self, row: _LostRow) -> bool:
+        if row.step != self._context.path:
+            return False
+        found, ours = Digests.parse(row.arguments), Digests.parse(self._row.arguments)
+        # All parts of a step share the workflow's call.
+        return found == ours if self._context.part else found.step == ours.step
+
+    def _own_key(self, step: str, generation: int) -> str:
+        """Return a key of this run. No column names a part, so other steps are taken to have none."""
+        context = self._context
+        part = context.part if step == context.path else ""
+        return key_from(context.run_id, self._lineage, generation, step, part)
+
+    def _has_own_key(self, row: _LostRow, generation: int) -> bool:
+        key = self._own_key(row.step, generation)
+        return row.key in (key, as_mariadb_uuid(key))
+
+    # -------------------------------------------------------------- reading
+    def _table_name(self) -> Hashable:
+        return self._database.name, schema_of(self._database, "results"), self._lost.until
+
+    def _read_ids(self) -> _Table:
+        name = self._table_name()
+        table = _tables.get(name)
+        if table is None or table.since > self._lost.since:
+            # MariaDB's collations would merge ids that differ in case.
+            exact = ", HEX(run_id)" if self._database.vendor == MYSQL else ""
+            sql = f"SELECT DISTINCT run_id{exact} FROM {{results}} WHERE {_IN_PERIOD}"
+            found = self._database.execute(sql, **self._period).rows
+            run_ids = (text.unescaped(each[0]) for each in found)
+            table = _tables[name] = _Table(self._lost.since, dict.fromkeys(run_ids))
+        return table
+
+    def _read_rows(self) -> list[_LostRow]:
+        """Return the lost rows with the run's id, oldest first."""
+        database, context = self._database, self._context
+        newer = "NULL, NULL" if self._row.is_old else "failed_in, arguments"
+        # The period also spans the time between two restores, whose earlier generations this cluster knows.
+        sql = (
+            f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, {newer} "
+            f"FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
+            "AND (generation >= :generation OR created_at > :created_at3) ORDER BY created_at"
+        )
+        plain, escaped = text.spellings(database, context.run_id)
+        values = {"generation": context.generation, "created_at3": self._lost.last_backup}
+        found = database.execute(sql, run_id1=plain, run_id2=escaped, **values, **self._period)
+        return [
+            _LostRow(hex_of(key), number, text.unescaped(step), is_done or bar is None, call or "")
+            for key, run_id, number, step, is_done, bar, call in found.rows
+            if text.unescaped(run_id) == context.run_id and hex_of(key) != self._row.stored_key
+        ]
+
+    # -------------------------------------------------------------- advice
+    def _reason(self, rows: list[_LostRow]) -> str:
+        last = [*filter(self._conflicts, rows)][-1]
+        reason = (
+            "may repeat SQL: the cluster was restored, and the lost one has committed "
+            f"step `{last.step:.60}` of another run with this id. "
+            "To leave the database as it is, terminate the top-level run. Or change the table of results, and then "
+            "`raftoral resume` this run. If it is new work, delete the rows with its `run_id` and a `created_at` from "
+            f"{self._lost.since + 1} to {self._lost.until}"
+        )
+        if changes := ", ".join(self._key_changes(rows)[:NAMED_MAX]):
+            reason += f". If it is the same work, give it their results: change the `key` {changes}"
+        return reason
+
+    def _key_changes(self, rows: list[_LostRow]) -> list[str]:
+        """Describe the changes that give this run the rows of the lost generation that it repeats."""
+        path, ours = self._context.path, self._context.generation
+        same_calls = filter(self._conflicts, filter(self._is_same_call, rows))
+        repeated = next((each.generation for each in same_calls), ours)
+        rows = [each for each in rows if each.generation == repeated]
+        if any(each.step.startswith(UNDO) for each in rows):
+            return []  # The run would build on a step that was compensated.
+        rows.sort(key=lambda each: (self._is_same_call(each), each.step == path), reverse=True)
+        changes: dict[str, str] = {}
+        taken = {each.step for each in rows if self._has_own_key(each, ours)}
+        for each in rows:
+            if each.step not in taken:
+                key = self._own_key(each.step, ours)
+                key = as_mariadb_uuid(key) if self._database.vendor == MYSQL else key
+                changes.setdefault(key, f"{each.key} to {key} (`{each.step:.30}`)")
+        return [*changes.values()]
