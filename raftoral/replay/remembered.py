@@ -75,6 +75,8 @@ class Memory:
     """Whether `unreadable` was set before any of the activity's code ran."""
     is_ending = False
     """Whether the attempt must end after a part. It then starts no other, and has no outcome."""
+    is_over = False
+    """Whether the attempt has ended. Code that outlasts it starts no part, whose result would be lost."""
     has_skipped_changes = False
     """Whether a recalled part had changed the activity's state, so that later parts may have other names now."""
     newest = ""
@@ -171,7 +173,7 @@ class Memory:
         if part in self._known:
             self._used.add(part)
             return (self.peek(part),)
-        if self.is_ending and part not in self._in_progress:
+        if (self.is_ending or self.is_over) and part not in self._in_progress:
             raise Cancelled("this attempt ends here")
         self._raise_if_parked()
         if self.settle is None:
@@ -235,6 +237,10 @@ class Memory:
     def tries(self) -> int:
         """The number of attempts since the step last made progress, including this one."""
         return 1 if self._settled and self.count_used() > self._reached else self._tries
+
+    def is_in_progress(self, scope: str = "") -> bool:
+        """Return whether any part is in progress, or any part inside ``scope``."""
+        return any(not scope or is_inside(part, [scope]) for part in tuple(self._in_progress))
 
     def is_waiting_for(self, blocked: Collection[str]) -> bool:
         """Return whether the attempt is only waiting: each part in progress is or encloses one in ``blocked``."""

@@ -16,6 +16,7 @@ from raftoral.replay.context import attempt_context
 from raftoral.replay.transactional import SETTLE, Barred, is_transactional
 from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.results import PlainResults, step_info
+from raftoral.testing.timing import keeping_parts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -59,7 +60,7 @@ class Tables:
         results = self._attach(run, wait, context, "", None, transactional=bool(marked))
         untouched = deepcopy((args, kwargs)) if marked else (args, kwargs)
         try:
-            return _call_in(context, partial(function, *args, **kwargs))
+            return _call_in(context, wait, partial(function, *args, **kwargs))
         finally:
             self._calls.pop((run.id, wait.path), None)
             if marked and results.is_used:
@@ -69,7 +70,7 @@ class Tables:
         """Probe a step that is about to end with ``failure``. Return the result, or the exception."""
         self._attach(run, wait, context, SETTLE, failure, transactional=True)
         try:
-            return _call_in(context, self._calls.pop((run.id, wait.path)))
+            return _call_in(context, wait, self._calls.pop((run.id, wait.path)))
         except (Exception, Barred) as error:
             return error
 
@@ -93,11 +94,11 @@ class Tables:
         return results
 
 
-def _call_in(context: ActivityContext, call: Callable[[], Any]) -> Any:
+def _call_in(context: ActivityContext, wait: ComputeWait, call: Callable[[], Any]) -> Any:
     """Call a function as an attempt, and run a coroutine to completion."""
     variables = copy_context()
     variables.run(attempt_context.set, context)
     result = variables.run(call)
     if inspect.iscoroutine(result):
-        return variables.run(django_support.run_coroutine, result)
+        return variables.run(django_support.run_coroutine, keeping_parts(result, wait))
     return result

@@ -13,7 +13,9 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
+from raftoral.replay.context import current
 from raftoral.runtime.execution.activities import django_support
+from raftoral.runtime.remembering import finish_parts, may_resume
 from raftoral.testing.mocks import Takes
 from raftoral.values import millis_of
 
@@ -45,7 +47,8 @@ def with_timeouts(
             try:
                 outcome = function(*args, **kwargs)
                 if inspect.iscoroutine(outcome):
-                    outcome = django_support.run_coroutine(watchdog.run_cancellable(outcome))
+                    work = keeping_parts(outcome, wait)
+                    outcome = django_support.run_coroutine(watchdog.run_cancellable(work))
             except (Exception, asyncio.CancelledError):
                 if not watchdog.has_expired():
                     raise
@@ -53,6 +56,17 @@ def with_timeouts(
             return watchdog.as_mock() if watchdog.has_expired() else outcome
 
     return call
+
+
+async def keeping_parts(work: Coroutine[Any, Any, Any], wait: ComputeWait) -> Any:
+    """Await an async activity. As on a node, its failure waits for the parts in progress."""
+    try:
+        return await work
+    except Exception as error:
+        context = current()
+        if context.memory.is_in_progress() and may_resume(wait.effect, context, error):
+            await finish_parts(context)
+        raise
 
 
 class _Watchdog:
