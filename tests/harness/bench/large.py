@@ -10,6 +10,7 @@ import sys
 import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 
 from tests.harness.bench.ten.load import addresses
@@ -17,7 +18,7 @@ from tests.harness.bench.ten.load import addresses
 SUSTAINED = {"250kb": (400, 250_000), "3mb": (100, 3_000_000)}
 """The number of results and their size."""
 AT_LIMITS = {"text": 8_388_000, "vectors": 258, "models": 4_400}
-PATHS = ("result", "input", "signal")
+PATHS = ("result", "input", "signal", "update", "callback", "checkpoint", "child")
 REPEATS = 5
 SETTLED_S = 6
 
@@ -88,7 +89,8 @@ def at_limits(storage, repeats):
                 yield (
                     f"{kind} ({size:,}) as {path}: no term rise in {sum(not each['terms'] for each in seen)} of "
                     f"{repeats} runs; at most {max(each['seconds'] for each in seen):.1f} s, "
-                    f"{max(each['memory'] for each in seen):.0f} MB more memory"
+                    f"{max(each['memory'] for each in seen):.0f} MB more memory; "
+                    f"longest pause: median {1000 * median(each['pause'] for each in seen):.0f} CPU ms"
                 )
 
 

@@ -8,6 +8,7 @@ import asyncio
 import json
 import logging
 import sys
+import threading
 import time
 from contextlib import suppress
 from itertools import chain
@@ -18,10 +19,24 @@ from uuid import uuid4
 
 from pydantic import BaseModel
 
-from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, workflow
+from raftoral import (
+    Callback,
+    CallWorkflow,
+    Checkpoint,
+    Compute,
+    Flow,
+    Node,
+    ReceiveSignal,
+    Registry,
+    Update,
+    activity,
+    workflow,
+)
 from raftoral.errors import Unavailable
 
 VALUES = {}
+TOKEN = Path("../token")
+"""Passes the token of a callback from its run's owner to the first node."""
 
 
 class Row(BaseModel):
@@ -74,7 +89,45 @@ def flows_for(name, kind):
     def as_signal() -> Flow[int]:
         return (yield from Compute("use", use, (yield from ReceiveSignal("value", kind))))
 
-    return [as_result, as_input, as_signal], [make, use]
+    @workflow(f"update.{name}", version=1, since=1, edition=2)
+    def as_update() -> Flow[int]:
+        return (yield from Compute("use", use, (yield from Update("value", kind, len))))
+
+    @workflow(f"callback.{name}", version=1, since=1, edition=2)
+    def as_callback() -> Flow[int]:
+        pending = yield from Callback("value", kind)
+        yield from Compute("publish", publish, pending.token)
+        return (yield from Compute("use", use, (yield from pending.wait())))
+
+    @workflow(f"checkpoint.{name}", version=1, since=1, edition=2)
+    def as_checkpoint() -> Flow[int]:
+        return len((yield from Checkpoint("value", (yield from Compute("make", make)), kind)).value)
+
+    @workflow(f"echo.{name}", version=1, since=1, edition=2)
+    def echo(value: kind) -> Flow[kind]:
+        yield from Compute("tiny", tiny)
+        return value
+
+    @workflow(f"child.{name}", version=1, since=1, edition=2)
+    def through_child() -> Flow[int]:
+        return len((yield from CallWorkflow("echo", echo, (yield from Compute("make", make)))))
+
+    messages = [as_signal, as_update, as_callback]
+    return [as_result, as_input, *messages, as_checkpoint, echo, through_child], [make, use]
+
+
+@activity("publish", idempotent=True)
+def publish(token: str) -> None:
+    """Write `TOKEN`."""
+    (draft := Path("token")).write_text(token)
+    draft.replace(TOKEN)
+
+
+def take_token():
+    """Wait for `TOKEN`, and remove it."""
+    while not TOKEN.exists():
+        time.sleep(0.05)
+    return TOKEN.replace("token").read_text()
 
 
 @activity("tiny", idempotent=True)
@@ -99,7 +152,16 @@ class Member:
     """The calls of the benchmark."""
 
     def __init__(self, node):
-        self._node, self._before = node, {}
+        self._node, self._before, self._pause_s = node, {}, 0.0
+        iterate = asyncio.BaseEventLoop._run_once
+
+        def timed(loop):
+            before = time.thread_time()
+            iterate(loop)
+            if threading.current_thread() is not threading.main_thread():
+                self._pause_s = max(self._pause_s, time.thread_time() - before)
+
+        asyncio.BaseEventLoop._run_once = timed
 
     async def terms(self):
         """Return the sum of all groups' terms, or None until each has three members."""
@@ -115,14 +177,13 @@ class Member:
         VALUES.clear()
         VALUES[kind] = await asyncio.to_thread(build, kind, size)
         await asyncio.to_thread(Path("/proc/self/clear_refs").write_text, "5")
-        self._before = await self._totals("VmRSS")
+        self._before, self._pause_s = await self._totals("VmRSS"), 0.0
 
     async def used(self):
-        """Return the growth of each total since `prepare`."""
-        return {
-            name: total - self._before[name]
-            for name, total in (await self._totals("VmHWM")).items()
-        }
+        """Return the growth of each total since `prepare`, and the CPU time of the node's longest loop iteration."""
+        totals = await self._totals("VmHWM")
+        growth = {name: total - self._before[name] for name, total in totals.items()}
+        return {**growth, "pause": self._pause_s}
 
     async def _totals(self, memory):
         return {
@@ -153,6 +214,10 @@ class Member:
                 run = await self._node.start(f"{path}.{kind}", *inputs, id=run_id)
         if path == "signal":
             await self._node.signal(run_id, "value", value)
+        elif path == "update":
+            await self._node.update(run_id, "value", value)
+        elif path == "callback":
+            await self._node.complete_callback(await asyncio.to_thread(take_token), value)
         return await run.result()
 
 
@@ -160,7 +225,9 @@ async def main(listen, seeds, storage):
     """Serve the calls."""
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
     flows, activities = zip(*(flows_for(*each) for each in KINDS.items()), strict=True)
-    registry = Registry(workflows=[small, *chain(*flows)], activities=[tiny, *chain(*activities)])
+    registry = Registry(
+        workflows=[small, *chain(*flows)], activities=[tiny, publish, *chain(*activities)]
+    )
     settings = {
         "data": "data",
         "storage": storage,
