@@ -62,6 +62,7 @@ class Signalled:
 
     run_id: RunId
     name: str
+    is_large: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,19 +15,23 @@ from dataclasses import astuple, dataclass, replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import normalize_packed, pack, pack_record, unpack_record
+from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, Position, RunId
 from raftoral.machines import keyspace
 from raftoral.machines.asks import asks
 from raftoral.machines.children import children
-from raftoral.machines.context import Refused, check_sealed, check_size_for, unpack_canonical
+from raftoral.machines.context import (
+    Refused,
+    check_sealed,
+    check_size_for,
+    unpack_outcome,
+)
 from raftoral.machines.events import CallbackMarked
 from raftoral.machines.records import runs
 from raftoral.machines.retry import outcomes
 from raftoral.machines.runs.appends import append_arrival
 from raftoral.replay import history
-from raftoral.replay.history import EVENT_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -149,9 +153,7 @@ def _put(txn: Transaction, run_id: RunId, path: str, record: Open) -> None:
 
 
 def _digest(ok: bool, value: Value) -> bytes:
-    return sha256(
-        normalize_packed(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))
-    ).digest()
+    return sha256(normalize_packed(history.pack_pair(ok, value))).digest()
 
 
 def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
@@ -285,7 +287,7 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
-    value = unpack_canonical(command.value, "the result of a callback")
+    value = unpack_outcome(command.ok, command.value, "the result of a callback")
     check_size_for(context.txn, run, command.value, "the result of a callback")
     check_sealed(run, value)
     event = history.CallbackEnded(path, command.ok, value)
@@ -293,7 +295,7 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
         history.check(event)
     except CorruptionError:
         raise UsageError("a failure must be a list of a name, a message and a map") from None
-    if record.outcome == _digest(command.ok, value):
+    if record.outcome and record.outcome == _digest(command.ok, value):
         return ["ok", "seen"]
     _check_pending(context.txn, run, path, record)
     if (outcome := _before_retry(context.txn, run, path, record.token)) and outcome.is_withheld:

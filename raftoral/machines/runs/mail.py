@@ -21,7 +21,16 @@ from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.codec import normalize_packed, pack, pack_record, trim_defaults, unpack, unpack_record
+from raftoral.codec import (
+    Encoded,
+    may_be_sealed,
+    normalize_packed,
+    pack,
+    pack_record,
+    trim_defaults,
+    unpack,
+    unpack_record,
+)
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace
 from raftoral.machines.asks import waiters
@@ -288,7 +297,9 @@ def _deliver(
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
-    check_sealed(run, unpack_canonical(payload, f"the payload of a {kind.noun}"))
+    # `_payload_digests` has checked the form already.
+    if not seen.digests or run.encrypted or may_be_sealed(payload):
+        check_sealed(run, unpack_canonical(payload, f"the payload of a {kind.noun}"))
     check_size_for(context.txn, run, payload, f"the payload of a {kind.noun}")
     count_key = kind.count_key(run.id, name)
     number = keyspace.number_of(context.txn.get(count_key))
@@ -304,7 +315,7 @@ def _deliver(
     kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
     idle_runs.wake(context.txn, run)
-    context.events.append(Signalled(run.id, name))
+    context.events.append(Signalled(run.id, name, len(payload) > VALUE_BYTES_MAX))
 
 
 def _count_large(txn: Transaction, run: Run, message: list[Any], bounded: bool) -> None:
@@ -436,18 +447,22 @@ def _remove_oldest(
 ) -> _MessageRecord:
     """Remove a message and return its record; raise `Refused` unless it is the oldest and has this ``value``."""
     seen = kind.find(txn, run_id, mail_id)
-    oldest = None if seen is None else runs.oldest_mail(txn, run_id, seen.name, kind.box)
-    if seen is None or oldest is None or not _is_same_message(oldest, (mail_id, value)):
+    if seen is None or not _is_oldest(
+        txn, runs.mailbox_prefix(run_id, seen.name, kind.box), mail_id, value
+    ):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
     txn.delete(kind.mail_key(run_id, seen.name, seen.number))
     return seen
 
 
-def _is_same_message(first: tuple[str, Value], second: tuple[str, Value]) -> bool:
-    """Compare the bytes of two ids with their payloads, because ``True == 1`` in Python."""
-    one = pack(first, floats=True, bytes_max=EVENT_BYTES_MAX)
-    other = pack(second, floats=True, bytes_max=EVENT_BYTES_MAX)
-    return one == other or normalize_packed(one) == normalize_packed(other)
+def _is_oldest(reader: Reader, prefix: bytes, mail_id: str, value: Value) -> bool:
+    """Compare a message with the first of a mailbox by their bytes, because ``True == 1`` in Python."""
+    for _, data in reader.scan(prefix):
+        oldest_id, payload = unpack_record(data)
+        one = history.pack_pair(oldest_id, Encoded(payload))
+        other = history.pack_pair(mail_id, value)
+        return one == other or normalize_packed(one) == normalize_packed(other)
+    return False
 
 
 def mailbox_name(kind: _Kind, name: str) -> str:

@@ -31,14 +31,16 @@ current_ticket: Final[ContextVar[Ticket | None]] = ContextVar("current_ticket", 
 class Ticket:
     """One request's slot in a lane, whether it is still waiting or already admitted."""
 
-    __slots__ = ("admitted", "lane")
+    __slots__ = ("admitted", "is_large", "lane")
 
     def __init__(self, lane: Lane) -> None:
         self.lane = lane
+        self.is_large = False
         self.admitted: asyncio.Future[None] | None = None
 
     def release(self) -> None:
         """Release the slot. Idempotent."""
+        self.is_large = False
         self.lane.release(self)
 
 
@@ -106,6 +108,12 @@ def lanes() -> dict[str, Lane]:
     """Create the lanes of one node. They are separate, so that a burst of starts cannot delay cancels or reads."""
     usual = {name: Lane() for name in (WORK, CONTROL, READ)}
     return {**usual, LARGE: Lane(LARGE_ADMITTED_MAX, LARGE_WAITING_MAX)}
+
+
+def is_request_large() -> bool:
+    """Return whether the current request has a large value. A task that outlives its request has none."""
+    ticket = current_ticket.get()
+    return ticket is not None and ticket.is_large
 
 
 def release_early() -> None:
