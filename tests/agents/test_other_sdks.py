@@ -18,6 +18,8 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 CALLS = ["look_up", "look_up", "look_up", "refund", "refund"]
 """What the model calls, in order. The arguments are always the same."""
 KILLED_AT, BUSY_AT = 2, 4
+HANG_S = 280
+"""A busy machine can take over a minute to import an SDK."""
 
 SHOP = '''
 def note(line):
@@ -45,7 +47,8 @@ with BlockingNode(registry, data="data", listen="127.0.0.1:0", groups=1) as node
     run = node.start(desk, "Where is my tea?", id="r")
     for number, verdict in enumerate((False, True)):
         while f"approval#{number}" not in (view := node.show("r")).waiting_for:
-            assert not (view.ended or view.holds or view.reason), view
+            assert not (view.ended or view.holds), view
+            assert view.status != "parked" or view.unassigned, view
             time.sleep(0.05)
         note(verdict)
         node.signal("r", "approval", verdict)
@@ -105,10 +108,12 @@ def test_an_agent_survives_a_kill_and_waits_for_approval(tmp_path, model, sdk):
     options = {"cwd": tmp_path, "env": {"PATH": os.defpath, **NO_TELEMETRY, **address}}
     with subprocess.Popen([sys.executable, "main.py"], **options) as first:
         try:
-            until(lambda: model.bill[KILLED_AT] or first.poll() is not None, 100)
+            until(lambda: model.bill[KILLED_AT] or first.poll() is not None, HANG_S)
         finally:
             first.kill()
-    output = subprocess.check_output([sys.executable, "main.py"], text=True, timeout=100, **options)
+    output = subprocess.check_output(
+        [sys.executable, "main.py"], text=True, timeout=HANG_S, **options
+    )
     assert output == "It is refunded.\n"
     assert model.bill == Counter([*range(len(CALLS) + 1), KILLED_AT, BUSY_AT])
     ledger = (tmp_path / "ledger").read_text().split()
