@@ -284,6 +284,7 @@ def publishing(result, *, mode="run"):
     [
         ("link", "stream"),
         (None, "run"),
+        pytest.param("x" * 300_000, "run", id="large", marks=pytest.mark.long),
         (Link(url="a"), "run"),
         ({1: [Link(url="a"), (Decimal("1.10"), b"\xff")], "days": {date(2026, 1, 1)}}, "run"),
     ],

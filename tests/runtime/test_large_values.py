@@ -193,6 +193,34 @@ async def test_rwf_passes_a_large_value_on_but_does_not_split_it():
 
 
 @in_virtual_time
+async def test_rwf_takes_a_large_signal_and_passes_it_through_a_child():
+    """A checkpoint holds it in between."""
+    async with virtual_node(REGISTRY) as node:
+        await node.deploy(
+            """workflow same version 1 (text: string) -> string { return text }
+            workflow w version 1 () -> string {
+                signal page(text: string)
+                await page as sent
+                checkpoint kept = sent.text
+                call back = same(text: kept)
+                return back
+            }"""
+        )
+        run = await node.start("w", id="r")
+        await node.signal("r", "page", {"text": TEXT})
+        assert await run.result() == TEXT
+
+
+@in_virtual_time
+async def test_a_fork_copies_more_than_8_mib():
+    """No step runs again."""
+    async with virtual_node(REGISTRY) as node:
+        await node.run(ingest, 5, 2 * MB, id="r")
+        fork = await node.fork("r", (await node.show("r")).events - 1, new_id="f")
+        assert await fork.result() == PAID.total() == 5
+
+
+@in_virtual_time
 async def test_small_results_wait_for_a_large_one_of_their_run():
     """They would overtake it, and be refused for their position."""
     async with virtual_node(REGISTRY) as node:

@@ -93,6 +93,8 @@ def test_a_large_command_applies_whole_and_leaves_no_piece(seed, monkeypatch):
     with quiet():
         report = (cluster := Heavy(seed)).run()
     assert report.violation is None, report.violation
+    if seed == 0:  # Other seeds may leave out a kind of fault.
+        assert {"frames lost", "frames doubled", "frames reordered"} <= {*+cluster.network.count}
     for number in range(RUNS):
         text = text_of(run_id := f"heavy-{number}")
         [history] = filter(None, (runs.history(state, run_id) for state in cluster.states()))
