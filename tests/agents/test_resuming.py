@@ -253,8 +253,9 @@ def test_a_hook_that_now_rejects_a_response_repeats_no_tool(shop):
 
 # ------------------------------------------------------------------ useless responses
 @pytest.mark.parametrize("sibling", ["none", "finished", "in flight"])
-def test_a_tool_without_retries_left_repeats_no_sibling(shop, sibling):
+def test_a_tool_without_retries_left_repeats_no_sibling(shop, sibling, monkeypatch):
     """Alone, its response is requested again. Otherwise only the tool is called again."""
+    monkeypatch.setattr("raftoral.runtime.remembering.FINISH_S", 0.01)
 
     async def slow() -> str:
         await shop.refund()
