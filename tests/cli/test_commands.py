@@ -234,7 +234,7 @@ def test_taken_http_port_is_told() -> None:
     """Starting on a taken port exits with 5 and names who has it."""
     with open_listener("127.0.0.1", 0) as sock:
         port = sock.getsockname()[1]
-        done = raftoral("start", "--http", f"127.0.0.1:{port}")
+        done = raftoral("start", "--listen", "127.0.0.1:0", "--http", f"127.0.0.1:{port}")
     assert done.returncode == 5
     assert f"port {port}" in done.stderr
     assert f"process {os.getpid()}" in done.stderr

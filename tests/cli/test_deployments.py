@@ -29,6 +29,7 @@ from raftoral import BlockingNode, Client
 from raftoral.cli import main
 from raftoral.runtime.settings import find
 from raftoral.security.certificates import create_authority, issue
+from tests.ports import own_network
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -232,7 +233,7 @@ def test_an_example_starts_a_cluster_and_stops_a_node(
     In Kubernetes it comes back, as in an update, which goes on when the node is ready.
     """
     machines = example()
-    here = Here(machines, tmp_path, f"127.{os.getpid() % 250 + 1}.{len(example.__name__)}")
+    here = Here(machines, tmp_path, f"127.{own_network()}.{len(example.__name__)}")
     assert not here.is_ready(machines[-1])
     processes = [begin(here, machine, stack) for machine in machines]
     for machine in machines:
@@ -314,7 +315,7 @@ def test_a_service_waits_for_the_machines_that_its_file_names(
 ) -> None:
     """The unit, the file and the certificates fit together; the first machine says whom it needs."""
     machines = systemd()
-    here = Here(machines, tmp_path, f"127.{os.getpid() % 250 + 1}.1")
+    here = Here(machines, tmp_path, f"127.{own_network()}.1")
     here.certify()
     process = begin(here, machines[0], stack)
     waits = ""

@@ -16,7 +16,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from raftoral.cli.demo.cluster import _is_free
+from tests.ports import free_hundreds
 
 README = Path(__file__).parents[2] / "README.md"
 DOCS = README.with_name("docs")
@@ -24,22 +24,13 @@ DOCS = README.with_name("docs")
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
-def free_hundreds(*ends: int) -> tuple[str, str]:
-    """Return two numbers that can stand for 74 in ports with these ends."""
-    # Below the ports of the other tests, so that none of them takes one before the script does.
-    free = [
-        str(start)
-        for start in range(100, 200)
-        if all(_is_free(100 * start + port) for port in ends)
-    ]
-    return free[os.getpid() % len(free)], free[(os.getpid() + 1) % len(free)]
-
-
 def test_the_application_in_the_readme_runs_as_it_stands(tmp_path: Path) -> None:
     """The text greets once, and run again it gives the recorded result without a second mail."""
     blocks = re.findall(r"```python[^\n]*\n(.*?)```", README.read_text(), re.DOTALL)
     (text,) = [block for block in blocks if "asyncio.run(main())" in block]
-    (tmp_path / "app.py").write_text(text)
+    data = 'data="./data"'
+    assert text.count(data) == 1
+    (tmp_path / "app.py").write_text(text.replace(data, f'{data}, listen="127.0.0.1:0"'))
 
     def run() -> str:
         done = subprocess.run(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import httpx
 
-from raftoral.cli.demo.cluster import free_ports
+from tests.ports import next_port
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -23,9 +23,8 @@ APP = Path(__file__).with_name("app.py")
 
 
 def free_port() -> int:
-    """Return a port of loopback that nothing listened on a moment ago, each time another one."""
-    (port,) = free_ports(1)
-    return port
+    """Return a port of loopback that no other test uses, each time another one."""
+    return next_port()
 
 
 @dataclass

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import httpx
 
 from tests.harness.bench.processes import Cluster, Member
+from tests.ports import own_network
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -58,7 +59,7 @@ class Network:
     def __init__(self, seed: int) -> None:
         # An interface has a name of at most 15 characters; the number keeps runs beside each other.
         self._mark = f"rf{os.getpid() % 100_000}-"
-        self._net = f"10.77.{os.getpid() % 250}"
+        self._net = f"10.77.{own_network()}"
         self._seed = seed
         self._stack = ExitStack()
         self._process: subprocess.Popen[str] | None = None
