@@ -15,6 +15,7 @@ from raftoral.errors import CorruptionError, PeerError
 from raftoral.ids import Index, NodeId, Term
 from raftoral.raft.messages import (
     CONTEXT_BYTES_MAX,
+    MEMBERS_MAX,
     ConfChange,
     ConfOp,
     ConfState,
@@ -26,6 +27,7 @@ from raftoral.raft.messages import (
     SnapshotMeta,
     Transition,
     check,
+    meta_from_wire,
 )
 from raftoral.transport.frame import Decoder, Kind
 
@@ -190,3 +192,23 @@ def test_damaged_changes_are_corruption(data: bytes) -> None:
     """Bytes that hold no change are named as corruption."""
     with pytest.raises(CorruptionError):
         ConfChange.decode(data)
+
+
+@pytest.mark.parametrize(
+    ("wire", "problem"),
+    [
+        ([7, 5], "a list of 3 items"),
+        ([-1, 5, CONF.to_wire()], "not -1"),
+        ([7, 2**63, CONF.to_wire()], f"not {2**63}"),
+        ([7, 5, CONF.to_wire()[:4]], "a list of 5 items"),
+        ([7, 5, [1, [], [], [], 0]], "a list of at most"),
+        ([7, 5, [[1] * (MEMBERS_MAX + 1), [], [], [], 0]], "a list of at most"),
+        ([7, 5, [[1], [True], [], [], 0]], "not True"),
+        ([7, 5, [[1], [], [], [], 2]], "must be 0 or 1"),
+    ],
+)
+def test_malformed_metadata_of_a_snapshot_is_refused(wire: object, problem: str) -> None:
+    """It would become the stored membership and the base of the log."""
+    assert meta_from_wire([7, 5, CONF.to_wire()]) == SnapshotMeta(Index(7), Term(5), CONF)
+    with pytest.raises(PeerError, match=problem):
+        meta_from_wire(wire)

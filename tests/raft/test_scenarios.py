@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftoral.errors import CorruptionError, ProposalDropped
 from raftoral.ids import Index, NodeId
+from raftoral.raft.log import LogsDisagree
 from raftoral.raft.messages import ConfChange, ConfOp, Message, MessageType
 from raftoral.raft.node import RawNode, Role
 from tests.raft.network import Network
@@ -189,3 +191,49 @@ def test_a_stored_commit_beyond_the_log_is_refused() -> None:
     assert log.hard_state.commit > log.last_index()
     with pytest.raises(CorruptionError):
         network.start(NodeId(1), log, Index(1))
+
+
+@pytest.mark.parametrize("later", [0, 3])
+def test_a_member_stops_when_the_leader_has_replaced_a_committed_entry(later: int) -> None:
+    """Two of three start on older copies of their disks. The third keeps the only copy, and acknowledges nothing."""
+    network = Network(3)
+    leader = network.elect(1)
+    copies = {node: deepcopy(network.log(node)) for node in (2, 3)}
+    leader.propose(b"acknowledged")
+    network.settle()
+    lost = network.log(1).last_index()
+    term = network.log(1).term(lost)
+
+    network.isolate(1)
+    for node, log in copies.items():
+        network.start(NodeId(node), log, log.last_index())
+    successor = network.elect(2)
+    for _ in range(later):
+        successor.propose(b"later")
+    network.settle()
+
+    network.heal()
+    with pytest.raises(LogsDisagree, match=f"entry {lost} is committed here in term {term}"):
+        network.tick([2], times=3)
+    assert network.applied(1) == [b"acknowledged"]
+    assert (network.log(1).last_index(), network.log(1).term(lost)) == (lost, term)
+    assert match(successor, 1) == 0
+
+
+def test_removing_a_voter_commits_what_the_smaller_majority_has() -> None:
+    """Two of four have the entry after the removal. Both apply it, without a further acknowledgement or tick."""
+    network = Network(4)
+    leader = network.elect(1)
+    leader.propose_conf_change(ConfChange(((ConfOp.REMOVE, NodeId(4)),)))
+    network.process(1)
+    delayed = [message for message in network.wire if message.to == 3]
+    network.isolate(3, 4)
+    leader.propose(b"after")
+    network.settle()
+    assert network.applied(1) == []
+
+    for message in delayed:
+        network[3].step(message)
+    network.lose = lambda message: message.to in (3, 4)
+    network.settle()
+    assert [network.applied(node) for node in (1, 2, 3)] == [[b"after"], [b"after"], []]

@@ -146,6 +146,35 @@ def test_a_conversion_checks_the_free_space_first(tmp_path, monkeypatch, old, ne
     assert start(tmp_path) == old
 
 
+@pytest.mark.long
+@pytest.mark.rocksdb
+@each_direction
+@pytest.mark.parametrize(
+    "damage",
+    [{b"25": b"other"}, {max(PAIRS): None}, {b"99": b"more"}],
+    ids=["changed", "last lost", "added"],
+)
+def test_a_copy_that_differs_never_replaces_the_original(in_memory, monkeypatch, old, new, damage):
+    """The folder keeps its engine and its pairs, and the next conversion succeeds."""
+    data, opened = filled(in_memory / "data", old), []
+
+    def damage_at_second_opening(path, *arguments, **options):
+        disk = open_disk(path, *arguments, **options)
+        if path in opened:
+            write(disk, damage, sync=True)
+        opened.append(path)
+        return disk
+
+    with monkeypatch.context() as patch:
+        patch.setattr(conversion, "open_disk", damage_at_second_opening)
+        with pytest.raises(StorageFailed, match=r"differs from the original\. No data is lost"):
+            start(data, new)
+    assert stored_engine(data) == old
+    check_whole(data)
+    assert start(data, new) == new
+    check_whole(data)
+
+
 @pytest.mark.rocksdb
 @pytest.mark.parametrize("number", [5, 6])
 def test_a_conversion_warns_while_a_downgrade_is_possible(tmp_path, caplog, number):

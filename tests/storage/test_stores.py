@@ -17,7 +17,12 @@ from raftoral.storage.base import Identity, NodeStore
 from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore
 from raftoral.storage.opening import FolderStore, open_disk
 from raftoral.storage.records import IDENTITY_KEY, seal
-from raftoral.storage.snapshots import CHUNK_BYTES_MAX, SnapshotImport
+from raftoral.storage.snapshots import (
+    CHUNK_BYTES_MAX,
+    PAIR_BYTES_MAX,
+    SnapshotImport,
+    encode_chunks,
+)
 from tests.storage.disks import ENGINES
 
 if TYPE_CHECKING:
@@ -590,6 +595,27 @@ def test_a_stream_that_is_not_what_was_sent_changes_nothing(bench: Bench, damage
     for group in bench.twice(target):
         assert list(group.machine.scan(b"")) == [(b"old", b"kept")]
         assert everything(group) == entries(1, 4)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("key", "size", "problem"),
+    [(b"a", 0, "not in order"), (b"b", 0, "not in order"), (b"c", PAIR_BYTES_MAX, "oversized")],
+)
+def test_a_malformed_snapshot_is_refused_despite_its_digest(
+    bench: Bench, key: bytes, size: int, problem: str
+) -> None:
+    """The group stays as it was, and the pair before the bad one is not part of the next snapshot."""
+    source = filled(MemoryNodeStore(), {b"new": b"1"})
+    header = len(key).to_bytes(4, "big") + size.to_bytes(4, "big")
+    chunks = [*encode_chunks([(b"b", b"stray")], 0), header + key]
+    target = bench.open().group(G)
+    with pytest.raises(PeerError, match=problem):
+        taken(target.importer(source.export().meta), chunks, sha256(b"".join(chunks)).digest())
+    assert (target.applied, list(target.machine.scan(b""))) == (0, [])
+    assert copied(source, target)
+    for group in bench.twice(target):
+        assert list(group.machine.scan(b"")) == [(b"new", b"1")]
 
 
 def test_a_snapshot_that_the_log_already_covers_is_not_taken(bench: Bench) -> None:
