@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, Any
 
 from tests.harness.bench.processes import free_port
 from tests.harness.bench.ten import PYDANTIC, Program, environment, running
-from tests.harness.bench.ten.load import WORKERS
+from tests.harness.bench.ten.load import IN_FLIGHT, TASKS, TEXTS_IN_FLIGHT, WORKERS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
 RESTATE = "@restatedev/restate-server@1.8.1"
 PACKAGES = ("restate-sdk==1.5.5", "hypercorn", "aiohttp", "dbos==3.9.0", "psycopg[binary]")
@@ -40,12 +40,29 @@ MARK = "<!-- make bench RIVALS=1 -->\n"
 SYSTEMS = {1: ("Raftoral", "Restate", "DBOS"), 3: ("Raftoral", "Restate")}
 """The systems that take turns, by number of nodes."""
 
-SHAPES = {"tiny": "tiny values", "list_json": "5 KB of JSON", "list_model": "5 KB as models"}
+SHAPES = {
+    "tiny": "tiny values",
+    "list_json": "5 KB of JSON",
+    "list_model": "5 KB as models",
+    "text": "1 MB of text",
+}
 FIGURES = {
-    "steps_per_s": ("steps a second, 100 runs in flight", ",.0f"),
+    "steps_per_s": ("steps a second", ",.0f"),
     "median_ms": ("ms for a run, one after the other", ".1f"),
 }
 """The title and the number format of each figure."""
+
+TASK_RATE = "tasks_per_s tiny"
+
+PHASES = (
+    [f"{figure} {shape}" for figure in reversed(FIGURES) for shape in SHAPES if shape != "text"],
+    [TASK_RATE],
+    [f"{figure} text" for figure in reversed(FIGURES)],
+)
+"""All rounds of one phase precede the next, so that compacting gigabytes of text slows no other figure."""
+
+TEXT_SHARE = 0.5
+"""The length of a slice with text, relative to one with another shape."""
 
 LATENCY_SHARE = 0.25
 """The length of a slice for the latency, relative to one for the throughput."""
@@ -136,30 +153,52 @@ def with_best_restate(seen: list[Round]) -> list[Round]:
     return seen
 
 
-def measure(nodes: int, rounds: range, seconds: float, python: Path) -> Iterator[Round]:
-    """Start the systems of one size, and yield the rounds in which they take the load in turn."""
+def slice_s(name: str, seconds: float) -> float:
+    """Return for how long a turn starts runs."""
+    figure, shape = name.split()
+    seconds *= TEXT_SHARE if shape == "text" else 1
+    return seconds * (LATENCY_SHARE if figure == "median_ms" else 1)
+
+
+def missing_turns(rounds: list[Round], phase: list[str]) -> list[tuple[Round, str, str]]:
+    """Return the round, the name and the variant of each figure to measure. Every second round is in reverse."""
+    turns = []
+    for number, each in enumerate(rounds):
+        order = reversed if number % 2 else iter
+        for name in phase:
+            takers = variants(each["nodes"])
+            if name == TASK_RATE:
+                takers = [variant for variant in takers if not variant.startswith("Restate")]
+            if any(name not in each.get(variant, ()) for variant in takers):
+                turns += [(each, name, variant) for variant in order(takers)]
+    return turns
+
+
+def measure(nodes: int, rounds: list[Round], seconds: float, python: Path) -> Iterator[str]:
+    """Start the systems of one size, and add the missing figures to the rounds. Yield a line for each."""
     with ExitStack() as stack:
         programs, versions = {}, {}
         for system in SYSTEMS[nodes]:
             programs[system] = stack.enter_context(started(system, nodes, python))
             versions[system] = programs[system].read()
 
-        def ask(variant: str, request: str) -> float:
+        def ask(variant: str, name: str, seconds: float) -> float:
             system, _, workers = variant.partition(" ")
             if workers:
                 programs[system].ask(f"workers {workers} 0")
-            return programs[system].ask(request)
+            if name.endswith("text"):
+                os.sync()  # No system waits for what the previous one has written.
+            return programs[system].ask(f"{name} {slice_s(name, seconds)}")
 
-        for variant, shape in product(variants(nodes), SHAPES):  # The warm-up.
-            ask(variant, f"steps_per_s {shape} {seconds / 2}")
-        slices = {"median_ms": seconds * LATENCY_SHARE, "steps_per_s": seconds}
-        for number in rounds:
-            seen = {each: {"version": versions[each.split()[0]]} for each in variants(nodes)}
-            order = reversed if number % 2 else iter
-            for figure, shape, variant in product(slices, SHAPES, order(seen)):
-                name = f"{figure} {shape}"
-                seen[variant][name] = ask(variant, f"{name} {slices[figure]}")
-            yield {"nodes": nodes, "seconds": seconds, **seen}
+        for phase in PHASES:
+            turns = missing_turns(rounds, phase)
+            for name, variant in dict.fromkeys(turn[1:] for turn in turns):
+                if not name.startswith("median_ms"):
+                    ask(variant, name, seconds / 2)  # The warm-up.
+            for each, name, variant in turns:
+                figures = each.setdefault(variant, {"version": versions[variant.split()[0]]})
+                figures[name] = ask(variant, name, seconds)
+                yield f"{size(nodes)}, {variant}: {name} {figures[name]:,.1f}"
 
 
 def of_size(seen: list[Round], nodes: int) -> list[Round]:
@@ -185,10 +224,27 @@ def ratio_row(label: str, rounds: list[Round], figure: str, rival: str) -> list[
     return [label, *(spread(each, ".2f") for each in columns)]
 
 
-def table(title: str, rows: list[list[str]]) -> str:
-    """Return a Markdown table with a column for each shape."""
-    head = [[title, *SHAPES.values()], ["---", *["---:"] * len(SHAPES)]]
+def task_cells(rounds: list[Round]) -> list[str]:
+    """Return the tasks a second of Raftoral and of DBOS, and their ratio."""
+    ours = [each["Raftoral"][TASK_RATE] for each in rounds]
+    if "DBOS" not in rounds[0]:
+        return [spread(ours, ",.0f"), "", ""]
+    theirs = [each["DBOS"][TASK_RATE] for each in rounds]
+    ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
+    return [spread(ours, ",.0f"), spread(theirs, ",.0f"), spread(ratios, ".2f")]
+
+
+def table(title: str, rows: list[list[str]], columns: Collection[str] = SHAPES.values()) -> str:
+    """Return a Markdown table, by default with a column for each shape."""
+    head = [[title, *columns], ["---", *["---:"] * len(columns)]]
     return "".join(f"| {' | '.join(cells)} |\n" for cells in head + rows)
+
+
+def task_table(seen: list[Round]) -> str:
+    """Return the table of tasks a second."""
+    rows = [[size(nodes), *task_cells(of_size(seen, nodes))] for nodes in SYSTEMS]
+    columns = ("Raftoral", "DBOS", "Raftoral divided by DBOS")
+    return table("tasks a second, through a queue", rows, columns)
 
 
 def size(nodes: int) -> str:
@@ -221,13 +277,17 @@ def tables(seen: list[Round], hardware: str) -> str:
     method = (
         f"Medians and ranges of {len(rounds)} rounds on {hardware}. Each ratio is taken within a round.\n"
         "Systems of the same size are started once, and take the load in turn while the others are idle.\n"
-        f"A turn starts runs for {seconds:g} s, or for {seconds * LATENCY_SHARE:g} s one after the other, "
+        f"A turn keeps {IN_FLIGHT} runs in flight for {seconds:g} s, or one for {seconds * LATENCY_SHARE:g} s, "
         "and lasts until they have ended.\n"
-        "So the ranges do not show how one start of a cluster differs from another.\n"
+        f"With text, it is {TEXTS_IN_FLIGHT} runs for {slice_s('steps_per_s text', seconds):g} s, "
+        f"or one for {slice_s('median_ms text', seconds):g} s: a burst, not a sustained load.\n"
+        f"For tasks, {IN_FLIGHT} callers enqueue {TASKS} with tiny values. The queue runs {IN_FLIGHT} at once. "
+        "The time includes enqueuing.\n"
+        "The ranges do not show how one start of a cluster differs from another.\n"
         "Raftoral's workflows have `since` and edition 2, as in a new project.\n"
         "Restate runs with 1, 2 and 8 hypercorn workers, and each figure is that of the best median.\n"
     )
-    return "\n".join([*parts, method])
+    return "\n".join([*parts, task_table(seen), method])
 
 
 def headline(seen: list[Round], hardware: str) -> str:
@@ -241,9 +301,10 @@ def headline(seen: list[Round], hardware: str) -> str:
             ratio_row(f"{on}: times Restate's steps", rounds, "steps_per_s", "Restate"),
         ]
     return (
-        "A run has ten steps, each synced to disk. Steps a second are measured with 100 runs in flight.\n"
+        "A run has ten steps, each synced to disk. "
+        f"Steps a second are measured with {IN_FLIGHT} runs in flight, or {TEXTS_IN_FLIGHT} with 1 MB.\n"
         f"These are medians and ranges of {len(rounds)} rounds on {hardware}.\n\n"
-        + table("steps pass on", rows)
+        + "\n".join([table("steps pass on", rows), task_table(seen)])
     )
 
 
@@ -259,7 +320,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--no-write", action="store_true", help="leave the documentation as it is")
-    parser.add_argument("--resume", action="store_true", help=f"keep the rounds that {RAW} has")
+    parser.add_argument("--resume", action="store_true", help=f"keep the figures that {RAW} has")
     args = parser.parse_args()
     if args.rounds < (1 if args.no_write else ROUNDS):
         parser.error(f"--rounds must be at least {ROUNDS}, or 1 with --no-write")
@@ -270,11 +331,13 @@ def main() -> None:
     if seen and seen[0]["seconds"] != args.seconds:
         parser.error(f"the rounds in {RAW} were measured with --seconds {seen[0]['seconds']:g}")
     for nodes in SYSTEMS:
-        if missing := range(len(of_size(seen, nodes)), args.rounds):
-            for figures in measure(nodes, missing, args.seconds, python):
-                seen.append(figures)
+        new = range(len(of_size(seen, nodes)), args.rounds)
+        seen += [{"nodes": nodes, "seconds": args.seconds} for _ in new]
+        rounds = of_size(seen, nodes)
+        if any(missing_turns(rounds, phase) for phase in PHASES):
+            for line in measure(nodes, rounds, args.seconds, python):
                 RAW.write_text(json.dumps(seen, indent=1))
-                print(f"{size(nodes)}: round {len(of_size(seen, nodes))} is in {RAW}", flush=True)
+                print(line, flush=True)
     seen = with_best_restate(seen)
     texts = {PAGE: tables(seen, machine()), README: headline(seen, machine())}
     print("", *texts.values(), sep="\n")

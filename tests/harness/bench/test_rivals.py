@@ -9,9 +9,14 @@ ROOT = Path(__file__).parents[3]
 
 
 def figures_of(rate):
-    """Return a system's part of a round, in which only the throughput of JSON varies."""
+    """Return a system's part of a round, in which only the throughputs of JSON and of tasks vary."""
     names = [f"{figure} {shape}" for figure in rivals.FIGURES for shape in rivals.SHAPES]
-    return {"version": "1", **dict.fromkeys(names, 10), "steps_per_s list_json": rate}
+    return {
+        "version": "1",
+        **dict.fromkeys(names, 10),
+        "steps_per_s list_json": rate,
+        rivals.TASK_RATE: rate,
+    }
 
 
 def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
@@ -27,7 +32,9 @@ def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
         rivals.README: rivals.headline(seen, "2 cores"),
     }
     for page, figures in texts.items():
-        assert "| tiny values | 5 KB of JSON | 5 KB as models |" in figures
+        assert "| tiny values | 5 KB of JSON | 5 KB as models | 1 MB of text |" in figures
+        assert "| 1 node | 3,000 (2,000 to 4,000) | 2,000 (1,000 to 3,000) | 2.00 (1.00" in figures
+        assert "| 3 nodes | 3,000 (2,000 to 4,000) |  |  |" in figures
         assert "| 10 (10 to 10) | 3,000 (2,000 to 4,000) | 10 (10 to 10) |" in figures
         assert "| 1.00 (1.00 to 1.00) | 2.00 (1.00 to 2.00) | 1.00 (1.00 to 1.00) |" in figures
         written = rivals.with_figures((ROOT / page).read_text(), figures)
@@ -51,7 +58,16 @@ def test_restate_gets_the_number_of_workers_with_the_best_median():
     assert [each["median_ms tiny"] for each in best] == [1, 2, 8]
 
 
+def test_a_resumed_measurement_repeats_an_incomplete_figure_for_all_systems():
+    """A ratio needs turns that followed each other."""
+    complete = {"nodes": 1, "Raftoral": figures_of(1), "DBOS": figures_of(1)}
+    partial = {"nodes": 1, "DBOS": figures_of(1)}
+    turns = rivals.missing_turns([complete, partial], [rivals.TASK_RATE])
+    assert turns == [(partial, rivals.TASK_RATE, each) for each in ("DBOS", "Raftoral")]
+
+
 def test_each_shape_has_the_size_that_the_pages_name():
-    """5 KB, as JSON without spaces."""
+    """5 KB, as JSON without spaces, and 1 MB of text."""
     sizes = [len(each.model_dump_json()) for each in (shapes.ORDER, shapes.CLAIM, shapes.CHAT)]
     assert all(5_000 <= size < 5_500 for size in sizes), sizes
+    assert len(shapes.edit_text(None, 0)["text"].encode()) == 1_000_000

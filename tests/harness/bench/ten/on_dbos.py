@@ -2,12 +2,16 @@
 
 import asyncio
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
 
 import load
 import shapes
 from dbos import DBOS, SetWorkflowID
+
+POLL_S = 0.05
+"""How often the queue is polled in a turn. The default, 1 s, suits a queue that is mostly idle."""
 
 
 @DBOS.step()
@@ -28,6 +32,12 @@ def order_step(number: int, last: shapes.Order | None) -> shapes.Order:
     return shapes.edit_model(last or shapes.ORDER, number)
 
 
+@DBOS.step()
+def text_step(number: int, last: dict | None) -> dict:
+    """Pass on the text."""
+    return shapes.edit_text(last, number)
+
+
 @DBOS.workflow()
 def ten(run: str) -> int:
     """Run tiny steps one after the other."""
@@ -40,10 +50,10 @@ def ten(run: str) -> int:
 @DBOS.workflow()
 def ten_large(shape: str) -> int:
     """Give each step what the previous one returned."""
-    edit, last = {"list_json": json_step, "list_model": order_step}[shape], None
+    edit, last = {"list_json": json_step, "list_model": order_step, "text": text_step}[shape], None
     for number in range(load.STEPS):
         last = edit(number, last)
-    return last["total"] if edit is json_step else last.total
+    return last.total if edit is order_step else last["total"]
 
 
 def run(name: str, shape: str) -> int:
@@ -52,11 +62,39 @@ def run(name: str, shape: str) -> int:
         return ten(name) if shape == "tiny" else ten_large(shape)
 
 
+@DBOS.workflow()
+def job(number: int) -> dict:
+    """Return a small record. A step would cost another commit."""
+    return load.output("task", number, 0)
+
+
+def tasks_per_s(callers: ThreadPoolExecutor) -> float:
+    """Return the rate of tasks, until the queue is empty. Polling for each result would slow them down."""
+    # In one process this limit equals a global one, which needs serializable transactions.
+    queue = DBOS.register_queue(
+        f"jobs-{time.monotonic_ns()}",
+        worker_concurrency=load.IN_FLIGHT,
+        polling_interval_sec=POLL_S,
+    )
+    # A new queue is noticed only after a while.
+    queue.enqueue(job, 0).get_result(polling_interval_sec=POLL_S)
+    start = time.perf_counter()
+    handles = [*callers.map(lambda number: queue.enqueue(job, number), range(load.TASKS))]
+    while DBOS.list_queued_workflows(queue_name=queue.name, limit=1, load_input=False):
+        time.sleep(POLL_S)
+    took = time.perf_counter() - start
+    load.check_tasks([each.get_result() for each in handles])
+    DBOS.delete_queue(queue.name)  # Its polling would slow the other systems down.
+    return load.TASKS / took
+
+
 async def main() -> None:
     """Measure; the caller ends the process."""
     loop, threads = asyncio.get_running_loop(), ThreadPoolExecutor(load.IN_FLIGHT)
     runs = load.Load(lambda name, shape: loop.run_in_executor(threads, run, name, shape))
-    await load.serve(runs, version("dbos"))
+    await load.serve(
+        runs, version("dbos"), tasks_per_s=lambda *_: asyncio.to_thread(tasks_per_s, threads)
+    )
 
 
 if __name__ == "__main__":

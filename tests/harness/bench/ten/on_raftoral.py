@@ -13,7 +13,7 @@ import load
 import shapes
 from shapes import Chat, Claim, Order
 
-from raftoral import Compute, Flow, Node, Registry, __version__, activity, workflow
+from raftoral import Compute, Flow, Node, Queue, Registry, __version__, activity, workflow
 
 
 def known_to(function: Callable[..., object], **options: object) -> dict[str, object]:
@@ -24,6 +24,9 @@ def known_to(function: Callable[..., object], **options: object) -> dict[str, ob
 # As in the projects of `raftoral init`.
 WORKFLOW = known_to(workflow, since=1, edition=2)
 ACTIVITY = known_to(activity, idempotent=True)
+TASK = known_to(
+    activity, idempotent=True, task=True, queue=Queue("jobs", concurrency=load.IN_FLIGHT)
+)
 
 
 @activity("step", **ACTIVITY)
@@ -56,6 +59,18 @@ async def chat_step(number: int, last: Chat | None) -> Chat:
     return shapes.edit_model(last or shapes.CHAT, number)
 
 
+@activity("text_step", **ACTIVITY)
+async def text_step(number: int, last: dict | None) -> dict:
+    """Pass on the text."""
+    return shapes.edit_text(last, number)
+
+
+@activity("job", **TASK)
+async def job(number: int) -> dict:
+    """Return a small record."""
+    return load.output("task", number, 0)
+
+
 @workflow("ten", version=1, **WORKFLOW)
 def ten(run: str, steps: int) -> Flow[int]:
     """Run tiny steps one after the other."""
@@ -84,9 +99,18 @@ def ten_models(shape: str, steps: int) -> Flow[int]:
     return last.total
 
 
+@workflow("ten_texts", version=1, **WORKFLOW)
+def ten_texts(steps: int) -> Flow[int]:
+    """Give each step the text that the previous one returned."""
+    last = None
+    for number in range(steps):
+        last = yield from Compute(f"s{number}", text_step, number, last)
+    return last["total"]
+
+
 registry = Registry(
-    workflows=[ten, ten_json, ten_models],
-    activities=[step, json_step, order_step, claim_step, chat_step],
+    workflows=[ten, ten_json, ten_models, ten_texts],
+    activities=[step, json_step, order_step, claim_step, chat_step, text_step, job],
     **known_to(Registry, arguments="converted"),
 )
 
@@ -146,6 +170,21 @@ async def entries(runs: load.Load, node: Node, shape: str, seconds: float) -> fl
     return (await committed() - before) / steps
 
 
+async def tasks_per_s(node: Node) -> float:
+    """Return the rate of tasks, from the first start to the last result."""
+    callers, start = asyncio.Semaphore(load.IN_FLIGHT), time.perf_counter()
+
+    async def result(number: int) -> object:
+        async with callers:
+            handle = await node.start(job.task, number)
+        return await handle.result()
+
+    results = await asyncio.gather(*map(result, range(load.TASKS)))
+    took = time.perf_counter() - start
+    load.check_tasks(results)
+    return load.TASKS / took
+
+
 async def main(size: int) -> None:
     """Measure; the caller ends the processes."""
     listen, *free = load.addresses(2 * size - 1)  # At once, so that they differ.
@@ -160,6 +199,8 @@ async def main(size: int) -> None:
         def run(name: str, shape: str) -> Awaitable[object]:
             if shape == "tiny":
                 return node.run(ten, name, load.STEPS, id=name)
+            if shape == "text":
+                return node.run(ten_texts, load.STEPS, id=name)
             flow = ten_json if shape in shapes.JSON else ten_models
             return node.run(flow, shape, load.STEPS, id=name)
 
@@ -167,6 +208,7 @@ async def main(size: int) -> None:
         await load.serve(
             runs,
             __version__,
+            tasks_per_s=lambda *_: tasks_per_s(node),
             cpu_us=lambda shape, seconds: cpu_us(runs, pids, shape, seconds),
             entries=lambda shape, seconds: entries(runs, node, shape, seconds),
             idle_ms_per_s=lambda _, seconds: idle_ms_per_s(pids, seconds),

@@ -36,6 +36,11 @@ async def order_step(number: int, last: shapes.Order | None) -> shapes.Order:
     return shapes.edit_model(last or shapes.ORDER, number)
 
 
+async def text_step(number: int, last: dict | None) -> dict:
+    """Pass on the text."""
+    return shapes.edit_text(last, number)
+
+
 @ten.main()
 async def run(context: restate.WorkflowContext, shape: str) -> int:
     """Run the steps for a shape."""
@@ -54,10 +59,10 @@ async def tiny(context: restate.WorkflowContext) -> int:
 
 async def large(context: restate.WorkflowContext, shape: str) -> int:
     """Give each step what the previous one returned. The SDK serializes it by the step's annotation."""
-    edit, last = {"list_json": json_step, "list_model": order_step}[shape], None
+    edit, last = {"list_json": json_step, "list_model": order_step, "text": text_step}[shape], None
     for number in range(load.STEPS):
         last = await context.run_typed(f"s{number}", edit, number=number, last=last)
-    return last["total"] if edit is json_step else last.total
+    return last.total if edit is order_step else last["total"]
 
 
 app = restate.app([ten])

@@ -1,7 +1,10 @@
-"""Values of about 5 KB of JSON in three shapes, since what is fast for one shape can be slow for another."""
+"""A text of 1 MB, and 5 KB of JSON in three shapes, since what is fast for one shape can be slow for another."""
 
 from datetime import UTC, datetime, timedelta
 from enum import Enum
+from functools import cache
+from random import Random
+from string import ascii_lowercase
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import BaseModel, Field, create_model
@@ -26,6 +29,21 @@ def edit_json(value: dict, number: int) -> dict:
 def edit_model(value: Model, number: int) -> Model:
     """Like `edit_json`, for a model."""
     return value.model_copy(update={"total": value.total + number})
+
+
+# ------------------------------------------------------------------ text
+@cache
+def _text() -> str:
+    """Return 1 MB of random words. A repeated character would compress to nothing."""
+    random = Random(0)
+    words = ["".join(random.choices(ascii_lowercase, k=2 + number % 8)) for number in range(2_000)]
+    return " ".join(random.choices(words, k=160_000))[:1_000_000]
+
+
+def edit_text(value: dict | None, number: int) -> dict:
+    """Like `edit_json`, for a record with the text, which each step shifts by one character."""
+    total, text = (value["total"], value["text"]) if value else (0, _text())
+    return {"total": total + number, "text": text[1:] + text[0]}
 
 
 # ------------------------------------------------------------------ list
