@@ -152,6 +152,14 @@ class Drill:
             process.wait()
         self._watch.dispose()
 
+    def restore(self, backup):
+        """Replace the cluster with one from a backup, and open the closed accounts meanwhile."""
+        self.stop()
+        self.query("update accounts set closed = false")
+        restore = [sys.executable, "-m", "raftoral", "restore", backup]
+        subprocess.run([*restore, "--data", self.folder / "new0"], check=True, capture_output=True)
+        self.start("new")
+
     def verdict(self):
         """Count the transfers by what has become of them."""
         entries, statuses, after = defaultdict(list), {}, None
@@ -209,11 +217,7 @@ def run_drill(folder, postgres, tenth, fence):
         drill.until(lambda: drill.query(f"{newer} 'credit'")[0][0] >= 1.5 * tenth)
         drill.until(lambda: drill.query(f"{newer} 'undo debit'")[0][0])
 
-        drill.stop()
-        drill.query("update accounts set closed = false")
-        restore = [sys.executable, "-m", "raftoral", "restore", backup, "--data", folder / "new0"]
-        subprocess.run(restore, check=True, capture_output=True)
-        drill.start("new")
+        drill.restore(backup)
         drill.fault("kill", tenth)
         drill.settle()
         verdict = drill.verdict()
@@ -221,6 +225,25 @@ def run_drill(folder, postgres, tenth, fence):
         drill.stop()
     print(f"\n{drill.ordered} transfers, fence {fence}: {verdict}")
     return verdict
+
+
+def test_twenty_transfers_outlast_a_kill_and_a_restore(tmp_path, postgres):
+    """The backup has none of them. Compensated ones stay so, although their accounts are open now."""
+    drill, backup = Drill(tmp_path, postgres, "on"), tmp_path / "backup"
+    try:
+        drill.start("old")
+        backup.write_bytes(drill.until(lambda: drill.call("backup")))
+        drill.fault("kill", 20)
+        drill.settle()
+        before = drill.verdict()
+        assert before.keys() == {"posted", "compensated"}
+        assert sum(before.values()) == 20
+        drill.restore(backup)
+        drill.until(lambda: len(drill.call("list", name="transfer", limit=500)) == 20)
+        drill.settle()
+        assert drill.verdict() == before
+    finally:
+        drill.stop()
 
 
 @pytest.mark.release

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 import pytest
 
 from raftoral import Client
+from raftoral.runtime.config import GROUPS
 from tests.harness.bench.processes import Cluster
 
 APP = """
@@ -31,7 +32,6 @@ def rental(id: str) -> Flow[None]:
 
 registry = Registry(workflows=[rental], activities=[pay])
 """
-RENTALS = 500
 
 
 def payments(ledger):
@@ -51,27 +51,30 @@ def wait_for(client, expected):
         time.sleep(0.5)
 
 
-@pytest.mark.release
+@pytest.mark.long
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize(("rentals", "groups"), [(20, 2), (500, GROUPS)])
 @pytest.mark.processes
 @pytest.mark.timeout(900)
-def test_one_release_completes_every_rental(tmp_path):
+def test_one_release_completes_every_rental(tmp_path, rentals, groups):
     """A tenth of them meet the bug, and a node is killed meanwhile. The operator gives no command."""
     app, ledger = tmp_path / "rentals.py", tmp_path / "ledger"
     app.write_text(APP)
-    damages = {f"r{n}": "scratch" if n % 10 else "dent" for n in range(RENTALS)}
+    damages = {f"r{n}": "scratch" if n % 10 else "dent" for n in range(rentals)}
     dented = [id for id, damage in damages.items() if damage == "dent"]
-    with Cluster(tmp_path, app=app, environment={"LEDGER": str(ledger)}) as cluster:
+    environment = {"LEDGER": str(ledger), "RAFTORAL_GROUPS": str(groups)}
+    with Cluster(tmp_path, app=app, environment=environment) as cluster:
         victim, *_ = members = cluster.members
         with Client([each.url for each in members[::-1]]) as client:
             for id in damages:
                 client.start("rental", id, id=id)
             for number, (id, damage) in enumerate(damages.items()):
                 client.signal(id, "returned", damage)
-                if number == RENTALS // 2:
+                if number == rentals // 2:
                     victim.kill()
             victim.start()
             victim.wait_ready(cluster.client, 120)
-            wait_for(client, {"completed": RENTALS - len(dented), "parked": len(dented)})
+            wait_for(client, {"completed": rentals - len(dented), "parked": len(dented)})
             assert [payments(ledger)[id] for id in dented] == [["hold"]] * len(dented)
 
             app.write_text(APP.replace('"scratch": 500', '"scratch": 500, "dent": 900'))
@@ -79,7 +82,7 @@ def test_one_release_completes_every_rental(tmp_path):
                 member.stop()
                 member.start()
                 member.wait_ready(cluster.client, 120)
-            wait_for(client, {"completed": RENTALS})
+            wait_for(client, {"completed": rentals})
     assert payments(ledger) == {
         id: ["hold", f"charge-{900 if damage == 'dent' else 500}", "release"]
         for id, damage in damages.items()

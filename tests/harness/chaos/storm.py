@@ -36,8 +36,8 @@ class Storm:
     random: Random
     count: Counter[str] = field(default_factory=Counter)
 
-    def until(self, end: float) -> None:
-        """Bring trouble until ``end`` on the monotonic clock; then all is well again."""
+    def until(self, end: float, kinds_min: int) -> None:
+        """Bring trouble until ``end`` on the monotonic clock, of at least so many kinds; then all is well again."""
         kinds: list[tuple[str, Callable[[Member], None]]] = [
             ("two-way partition", self._partition),
             ("one-way partition, nothing goes out", self._mute),
@@ -52,7 +52,7 @@ class Storm:
         # Each kind comes before any comes again, and the leader is struck first.
         turns: list[tuple[str, Callable[[Member], None]]] = []
         while (
-            time.monotonic() < end or len(self.count) < 3
+            time.monotonic() < end or len(self.count) < kinds_min
         ):  # A busy machine restarts nodes slowly.
             turns = turns or self.random.sample(kinds, len(kinds))
             name, strike = turns.pop()
@@ -121,7 +121,9 @@ class Holders:
     client: httpx.Client
 
 
-def weather(seconds: float, seed: int, folder: Path) -> tuple[Storm, Record, Findings]:
+def weather(
+    seconds: float, seed: int, folder: Path, kinds_min: int = 3
+) -> tuple[Storm, Record, Findings]:
     """Let five nodes in five namespaces have trouble for so long; return all that was found."""
     journal = folder / "journal"
     journal.touch()
@@ -132,7 +134,7 @@ def weather(seconds: float, seed: int, folder: Path) -> tuple[Storm, Record, Fin
         callers = [Caller(number, urls, ids, record, over) for number in range(CLIENTS)]
         storm = Storm(cluster, network, Random(seed))
         with asking(callers, over):
-            storm.until(time.monotonic() + seconds)
+            storm.until(time.monotonic() + seconds, kinds_min)
         cluster.wait_full(HEALED_SECONDS_MAX)
         runs = finish(cluster.members[0].url, ids, record)
         holders = Holders(cluster.holders(1), cluster.client)

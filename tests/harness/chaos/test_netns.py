@@ -75,6 +75,15 @@ def test_the_lines_are_as_bad_as_they_are_told_to_be() -> None:
         assert 200 < arrived(network, 3, 1, 400) < 360
 
 
+@pytest.mark.long
+def test_one_partition_loses_nothing_acknowledged(tmp_path: Path) -> None:
+    """Two of the five nodes are cut off under load."""
+    storm, record, findings = weather(0, 1, tmp_path, kinds_min=1)
+    assert findings.holds, findings
+    assert storm.count == {"minority of two cut off": 1}
+    assert record.writes
+
+
 @pytest.mark.release
 def test_partitions_loss_and_killed_leaders_lose_nothing_acknowledged(tmp_path: Path) -> None:
     """Cut one way and both, lossy, slow, killed and stopped: nothing lost, and linearizable."""

@@ -16,7 +16,7 @@ from tests.harness.drill.routine import FULL, SHORT, drill
 def main() -> int:
     """Return 0 if the drill has cost no run. Otherwise its folder is kept."""
     parser = argparse.ArgumentParser(prog="python -m tests.harness.drill", description=__doc__)
-    parser.add_argument("--short", action="store_true", help="the form that CI runs")
+    parser.add_argument("--short", action="store_true", help="the form of `make test-release`")
     size = SHORT if parser.parse_args().short else FULL
     folder = Path(tempfile.mkdtemp(prefix="drill-"))
     print(f"logs, data and the ledger are in {folder}", flush=True)

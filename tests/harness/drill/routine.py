@@ -131,14 +131,29 @@ class Drill:
         self._check_ledger()
         return self._verdict
 
+    async def replace_a_node(self) -> Verdict:
+        """Do a part of `run`, with two groups."""
+        nodes = [self._node(f"n{number}") for number in (1, 2, 3, 4)]
+        await self._found(nodes[:3], groups=2)
+        async with self._under_load(nodes):
+            await self._fill()
+            await self._add(nodes[3])
+            await self._remove(nodes[0])
+            await self._burst()
+            await self._nodes[0].call("wake", self._size.runs)
+        async with self._phase("check every run"):
+            await self._check_first()
+        self._check_ledger()
+        return self._verdict
+
     # -------------------------------------------------------------- the routine
-    async def _found(self, nodes: list[NodeProcess]) -> None:
+    async def _found(self, nodes: list[NodeProcess], **settings: object) -> None:
         async with self._phase("found a cluster of three"):
             await command("keys", "create", nodes[0].keys)
             for node in nodes[1:]:
                 shutil.copy(nodes[0].keys, node.keys)
             seeds = ",".join(node.listen for node in nodes)
-            await asyncio.gather(*(node.start(join=seeds, expect=3) for node in nodes))
+            await asyncio.gather(*(node.start(join=seeds, expect=3, **settings) for node in nodes))
             self._nodes = nodes
 
     async def _fill(self) -> None:

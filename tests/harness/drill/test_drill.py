@@ -2,11 +2,13 @@
 
 import asyncio
 import re
+from contextlib import AsyncExitStack
+from dataclasses import replace
 
 import pytest
 
 from tests.harness.drill.ledger import audit
-from tests.harness.drill.routine import SHORT, drill
+from tests.harness.drill.routine import SHORT, Drill, drill
 
 
 def evidence(folder, violations):
@@ -22,6 +24,21 @@ def evidence(folder, violations):
         if " run " not in line or " INFO " not in line or any(run in line for run in runs)
     ]
     return "\n".join(found + logs)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_replacing_a_node_costs_no_run(tmp_path):
+    """A node is added and another removed, under the drill's load."""
+    size = replace(SHORT, runs=20, burst=20, export_seconds=2.0)
+
+    async def run():
+        async with AsyncExitStack() as stack:
+            return await Drill(size, tmp_path, print, stack).replace_a_node()
+
+    verdict = asyncio.run(run())
+    assert verdict.violations == [], evidence(tmp_path, verdict.violations)
+    assert verdict.runs > size.runs + size.burst
 
 
 @pytest.mark.release

@@ -400,11 +400,24 @@ def test_every_row_and_every_command_of_the_page_is_known():
 def test_each_row_works_as_it_is_written_and_charges_every_order_once(tmp_path, monkeypatch):
     """One cluster suffers all losses in turn."""
     monkeypatch.chdir(tmp_path)
+    recover_from(LOSSES, tmp_path)
+
+
+@pytest.mark.long
+def test_the_row_for_most_disks_works_as_it_is_written(tmp_path, monkeypatch):
+    """It includes the last section, and nodes that join with empty disks."""
+    monkeypatch.chdir(tmp_path)
+    recover_from(["most disks, permanently"], tmp_path)
+
+
+def recover_from(losses, folder):
+    """Follow these rows on one cluster, and check the ledger after each."""
+    rows = rows_of("what is lost")
     with ExitStack() as stack:
-        site = Site(tmp_path, stack)
-        for loss, text in rows_of("what is lost").items():
+        site = Site(folder, stack)
+        for loss in losses:
             print(f"lost: {loss}")
-            LOSSES[loss](site, commands_of(text))
+            LOSSES[loss](site, commands_of(rows[loss]))
             site.check()
     for machine in site.machines:
         assert (machine.data / "lost+found").is_dir()

@@ -14,7 +14,6 @@ from raftoral.machines.placement import slot_of
 from raftoral.machines.records import runs
 from raftoral.machines.runs import listing
 from raftoral.raft.messages import ConfState
-from raftoral.runtime.config import GROUPS
 from raftoral.transport.frame import encode
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.faults import CALM
@@ -48,12 +47,12 @@ def progress(steps: int) -> Flow[None]:
 
 
 class LargeCluster(StackCluster):
-    """The default groups start on three nodes, and the other nodes join at once."""
+    """The groups start on three nodes, and the other nodes join at once."""
 
-    execution = tuple(map(GroupId, range(1, GROUPS + 1)))
     join_every_s = 0.05
 
-    def __init__(self, nodes: int) -> None:
+    def __init__(self, nodes: int, groups: int) -> None:
+        self.execution = tuple(map(GroupId, range(1, groups + 1)))
         super().__init__(0, Options(nodes=nodes, faults=CALM, clients=0))
         self.shape = replace(self.shape, host=HostConfig())
         self.network.on_arrival = lambda *_: None
@@ -119,12 +118,12 @@ class LargeCluster(StackCluster):
         self.events.run(self.events.now + PERIOD_S)  # The traffic that follows earlier runs ends.
         idle = self._bytes_in_period(lambda: None)
         busy = [self._bytes_in_period(partial(self._load, flow, rounds, steps)) for flow in flows]
-        return [(each - idle) / (rounds * GROUPS * steps) for each in busy]
+        return [(each - idle) / (rounds * len(self.execution) * steps) for each in busy]
 
     def _load(self, flow: str, rounds: int, steps: int) -> None:
         for _ in range(rounds):
             by_group = {}
-            while len(by_group) < GROUPS:
+            while len(by_group) < len(self.execution):
                 run_id = self.unique()
                 by_group[management.group_of_slot(self.topology, slot_of(run_id))] = run_id
             self.complete([*by_group.values()], flow, steps)
