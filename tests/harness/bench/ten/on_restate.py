@@ -1,4 +1,4 @@
-"""Ten steps on Restate with its defaults, which sync its log; of three nodes, two store each record.
+"""Ten steps on Restate, which syncs its log by default; of three nodes, two store each record.
 
 ``RESTATE_SERVER`` names its program. The service runs on hypercorn once for each of `load.WORKERS`, and the
 client is aiohttp, which calls all nodes in turn.
@@ -82,6 +82,11 @@ advertised-address = "http://{fabric}"
 metadata-client.addresses = {peers}
 ingress.bind-address = "{ingress}"
 admin.bind-address = "{admin}"
+# The nodes share their cores. With the default of 1 s, large values can make a busy node look dead.
+gossip-failure-threshold = 100
+gossip-loneliness-threshold = 300
+gossip-time-skew-threshold = "10s"
+networking.http2-keep-alive-timeout = "10s"
 """
 
 HYPERCORN = """
