@@ -25,6 +25,7 @@ from raftoral.convert.classes import (
 from raftoral.convert.hints import has_fields, type_text
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.tagged import Tagged
+from raftoral.values import is_vector
 
 T = TypeVar("T")
 S = TypeVar("S")
@@ -57,7 +58,7 @@ def _writer(kind: Any) -> Callable[[Any], object]:
     if issubclass(kind, Mapping):
         return _plain_map
     if issubclass(kind, (list, tuple)):
-        return lambda value: [to_plain(item) for item in value]
+        return lambda value: [*value] if is_vector(value) else [*map(to_plain, value)]
     if issubclass(kind, (set, frozenset)):
         return lambda value: sort_members(to_plain(item) for item in value)
     if dataclasses.is_dataclass(kind):

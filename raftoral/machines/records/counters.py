@@ -15,7 +15,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import group_time, keyspace
 from raftoral.machines.records.held_steps import CHECKED, HELD, IN_DOUBT
 from raftoral.replay.describe import step_name
-from raftoral.replay.history import StepEnd, decode
+from raftoral.replay.history import StepEnd, decode, decode_lightly
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -112,7 +112,8 @@ def _remove_cause(txn: Transaction, run: Run, suffix: bytes = b"") -> None:
 def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     """Return a failed run's error name, and the event of the step that caused the error, if any."""
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
-    events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)
+    read = decode_lightly if run.is_large else decode
+    events: Iterator[Any] = (read(data[keyspace.STAMP_BYTES :]) for _, data in stored)
     name = str(next(events).value[0])
     for event in islice(events, EVENTS_SEARCHED):
         has_failed = isinstance(event, StepEnd) and not event.ok

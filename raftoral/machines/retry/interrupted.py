@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.machines.retry import truncation
+from raftoral.machines.retry.effectless import has_only_parts
 from raftoral.machines.retry.steps import path_of
 from raftoral.replay import history as h
 from raftoral.replay.attempt_outcomes import has_whole_result, is_in_doubt
@@ -59,7 +60,8 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
         handled={*cut.handled} - interrupted,
         pinned={*cut.pinned} - interrupted,
     )
-    return cut, {*repeatable, *held, *children, *(each.path for each in ends if _is_reused(each))}
+    stored = {each.path for each in ends if has_whole_result(each) or has_only_parts(each)}
+    return cut, repeatable | held | children | stored
 
 
 def _held(events: Sequence[h.Event], paths: Collection[str]) -> set[str]:
@@ -70,10 +72,3 @@ def _held(events: Sequence[h.Event], paths: Collection[str]) -> set[str]:
         if isinstance(each, h.AttemptFailed | h.StepResolved) and each.path in paths
     }
     return {path for path in is_held if is_held[path]}
-
-
-def _is_reused(end: h.ActivityEnded) -> bool:
-    """Return whether all that a step has done is stored, as its result or as parts."""
-    if end.ok:
-        return has_whole_result(end)
-    return not (isinstance(end, h.AskEnded) or is_in_doubt(end))
