@@ -2,8 +2,9 @@
 
 import pytest
 
+from raftoral.machines.records import runs
 from raftoral.machines.runs import appends
-from raftoral.replay.history import capacity_of
+from raftoral.replay.history import ContinuedAsNew, capacity_of, is_kind
 from tests.harness.runs.generator import ONLY_HOLDS, generate
 from tests.harness.runs.places import PLACES
 
@@ -23,8 +24,11 @@ def _story(seed):
 def test_a_retry_after_a_full_history_keeps_the_laws(monkeypatch, place, length):
     """Places may differ: their histories have other lengths, and so are full at other steps."""
 
-    def is_full(_reader, run):
-        return (run.id, run.generation) == ("r0", 0) and run.length >= length
+    def is_full(reader, run):
+        if (run.id, run.generation) != ("r0", 0) or run.length < length:
+            return False
+        # The laws expect no event after this one, and such a run needs no retry.
+        return not is_kind(runs.event(reader, run, run.length - 1), ContinuedAsNew)
 
     monkeypatch.setattr(appends, "_is_full", is_full)
     continued = 0
