@@ -38,7 +38,7 @@ def test_a_field_is_shown_by_its_meaning(event, field, text):
     [
         ENDED,
         h.ChildEnded("child", True, LONG),
-        h.Remembered("pay", "part", LONG),
+        h.Remembered("pay", "part", 1, LONG),
         h.CellSet("state", LONG),
         h.SignalReceived("go#0", "id", LONG),
         h.RunEnded("completed", LONG),
