@@ -105,7 +105,7 @@ def test_a_test_is_replayed_forwards_and_backwards(page):
     expect(line).to_contain_text("saga")
     page.get_by_role("button", name="Back").click()
     expect(line).to_contain_text("checkpoint stage")
-    command(page, "goto :35")
+    command(page, "goto :31")
     expect(page.locator("#diagram .current")).to_contain_text("hotel.book")
     expect(page.locator("#variables")).to_contain_text("BER")
     screenshot(page, "wide")
