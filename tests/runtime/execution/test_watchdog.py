@@ -6,6 +6,7 @@ import logging
 import subprocess
 import sys
 import time
+import weakref
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -87,6 +88,25 @@ def test_handlers_of_a_stopped_step_are_seen_anew(by_hand: ByHand) -> None:
     with pytest.raises(StepTooLong), by_hand:
         step()
     assert stopped == 1
+
+
+@pytest.mark.parametrize("later_checks", [0, 2])
+def test_a_step_ends_although_a_finalizer_has_discarded_its_abort(by_hand, later_checks):
+    """Each import runs such a callback. The step is aborted again by a later check, or else at its end."""
+    reached = []
+
+    def step():
+        referent = set()
+        reference = weakref.ref(referent, lambda _: seen(by_hand, CHECKS_PER_LIMIT + 1))
+        del referent
+        assert (reference(), by_hand.aborts) == (None, 1)
+        reached.append("finalized")
+        seen(by_hand, later_checks)
+        reached.append("end")
+
+    with pytest.raises(StepTooLong), by_hand:
+        step()
+    assert reached == (["finalized"] if later_checks else ["finalized", "end"])
 
 
 @pytest.mark.long
