@@ -128,17 +128,30 @@ STARTS = {
     "update": (lambda node: node.update("a", "pay", "5", start=counter), 1),
     "ask": (lambda node: node.run(sender, id="sender"), 1),
 }
+MESSAGES = ("signal", "update", "ask")
 
 
 @pytest.mark.parametrize("kind", STARTS)
 def test_a_repeated_start_parks_until_it_is_given_its_rows(app, kind):
     """No SQL is repeated."""
     start, parks = STARTS[kind]
-    with after_losing(app, lambda node: (start(node), ended(node, "a"))) as node:
+    options = {"pause_timers": kind in MESSAGES}
+    with after_losing(app, lambda node: (start(node), ended(node, "a")), **options) as node:
         before = app.entries()
         start(node)
         assert (finish_as_same_work(app, node), app.entries()) == (parks, before)
         assert node.show("a").status == "completed"
+
+
+@pytest.mark.parametrize("kind", MESSAGES)
+def test_a_message_that_equals_a_lost_one_is_new_work_with_a_warning(app, kind, caplog):
+    """The operator has not said that requests are being repeated."""
+    start, _ = STARTS[kind]
+    with after_losing(app, lambda node: (start(node), ended(node, "a"))) as node:
+        start(node)
+        assert node.wait("a", 60).status == "completed"
+    assert app.entries() == ["5", "5"]
+    assert caplog.text.count("run a: step `post` is taken as new work") == 1
 
 
 @pytest.mark.parametrize("called", ["post", "parts"])
@@ -202,13 +215,21 @@ def test_a_branch_without_a_row_continues_once_the_others_have_found_theirs(app)
     assert app.entries() == ["a", "b", "c"]
 
 
-def test_new_signals_restart_a_run_before_and_after_the_lost_one(app):
-    """The lost signal then starts a later generation than it did. Once it is settled, an equal one is new work."""
+def test_new_signals_restart_a_run_without_parking(app, caplog):
+    """Only the one that equals the lost signal is reported."""
     with after_losing(app, pay, before=lambda node: pay(node, "1")) as node:
-        assert [pay(node, each) for each in "175"] == ["completed", "completed", "parked"]
+        assert [pay(node, each) for each in "175"] == ["completed"] * 3
+    assert app.entries() == [*"11557"]
+    assert caplog.text.count("is taken as new work") == 1
+
+
+def test_a_repeated_signal_restarts_a_run_with_the_lost_result(app):
+    """Once it is settled, an equal one is new work."""
+    with after_losing(app, pay, before=lambda node: pay(node, "1"), pause_timers=True) as node:
+        assert pay(node) == "parked"
         finish_as_same_work(app, node)
         assert pay(node) == "completed"
-    assert app.entries() == [*"11557"]
+    assert app.entries() == [*"155"]
 
 
 def test_a_signal_under_paused_timers_parks_whatever_its_step_is_called_with(app):
