@@ -3,6 +3,7 @@
 # ruff: noqa: D103
 
 import asyncio
+import runpy
 
 import pytest
 from pydantic_ai import Agent
@@ -12,6 +13,7 @@ from raftoral.agents import Durable
 from raftoral.runtime.remembering import FINISH_S
 from raftoral.testing import run
 from tests.agents.playing import Scripted, is_first, play
+from tests.docs.check import ROOT, blocks_of
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -88,6 +90,24 @@ def test_a_tool_beside_a_failing_one_is_paid_for_once():
 
     async def work():
         await agent.run("go")
+
+    play(work)
+    assert BILL == [0.05]
+
+
+def test_a_tool_that_another_sdk_cancels_is_paid_for_once(tmp_path):
+    """The guide's recipe shields it."""
+    recipe = blocks_of(ROOT / "docs/integrate/sdks.md")[0]
+    (tmp_path / recipe.title).write_text(recipe.text)
+    parts = runpy.run_path(str(tmp_path / recipe.title))["Parts"]
+
+    async def work():
+        call = asyncio.create_task(parts().tool(paid)())
+        try:
+            await refused_once()
+            await call
+        finally:
+            call.cancel()
 
     play(work)
     assert BILL == [0.05]

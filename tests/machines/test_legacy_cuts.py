@@ -30,7 +30,7 @@ def test_a_failed_callback_opens_again():
 
 
 def test_a_later_result_of_an_open_callback_is_kept():
-    """Nobody would send it again."""
+    """The caller would not send it again."""
     signed = h.CallbackEnded("sign", True, "yes")
     assert _split_at_failure([STARTED, OPENED, FAILED, signed, END])[0] == [STARTED, OPENED, signed]
 

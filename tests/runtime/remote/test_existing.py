@@ -9,6 +9,8 @@ import pytest
 pytestmark = pytest.mark.long
 
 ACTIVITIES = [
+    "tests/agents/test_concurrent_parts.py::test_a_part_beside_a_failure_is_paid_for_once",
+    "tests/agents/test_concurrent_parts.py::test_the_wait_is_bounded_and_keeps_the_error",
     "tests/runtime/streams",
     "tests/runtime/test_value_limits.py::test_an_unexpected_error_parks_its_run_and_spares_the_batch",
     "tests/runtime/test_remembering.py",
