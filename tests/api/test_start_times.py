@@ -169,12 +169,24 @@ def test_a_worker_runs_a_delayed_task_and_is_stopped_at_the_limit(tmp_path, monk
     declared = activity("greet", task=True, remote=True, idempotent=True)(greet)
     registry = Registry(activities=[declared])
     create_ring(tmp_path / "keys")
-    node = Node(registry, encryption=tmp_path / "keys", groups=1, dev=True, **ANYWHERE)
+    # A node that registers the activity would take its steps too.
+    only_task = Registry(workflows=[declared.task])
+    node = Node(only_task, encryption=tmp_path / "keys", groups=1, dev=True, **ANYWHERE)
+
+    async def attempts_of(run_id):
+        return (await node.show(run_id)).attempts
 
     async def scenario():
         async with node:
+            # Until a worker has offered the activity, a run parks, which suspends its limit.
+            async with Worker(registry, node.url, token=await node.create_token("work")):
+                await node.start_run(declared.task, ["first"], id="first")
+                assert (await node.wait("first", 60)).result == "hello first"
+            started.clear()
+            stopped.clear()
             await node.start_run(declared.task, ["later"], id="later", delay="1d")
             await node.start_run(declared.task, ["never"], id="never", cancel_after="1h")
+            await until_async(lambda: attempts_of("never"))
             await node.advance_clock("2h")
             assert (await node.wait("never", 60)).status == "cancelled"
             async with Worker(registry, node.url, token=await node.create_token("work")):
