@@ -46,7 +46,9 @@ def test_only_an_unlocated_that_misses_the_locator_is_reported():
 
 
 @pytest.mark.long
-def test_features_pass_their_own_tests_on_grown_clusters(tmp_path):
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("subset", [SUBSET[:2], SUBSET[2:]], ids=["control", "others"])
+def test_features_pass_their_own_tests_on_grown_clusters(tmp_path, subset):
     """The subset has those that find runs by id from outside a plain request."""
     options = (
         "-q",
@@ -63,7 +65,7 @@ def test_features_pass_their_own_tests_on_grown_clusters(tmp_path):
         "-m",
         "pytest",
         *options,
-        *(f"tests/runtime/{each}" for each in SUBSET),
+        *(f"tests/runtime/{each}" for each in subset),
     ]
     done = subprocess.run(
         command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False

@@ -83,11 +83,13 @@ def goes_on(view: HistoryView, new: Definition, watchdog: Watchdog) -> bool:
 
 
 @pytest.mark.long
-def test_the_verdict_is_that_of_replaying_every_live_run() -> None:
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("edits", [10, EDITS])
+def test_the_verdict_is_that_of_replaying_every_live_run(edits: int) -> None:
     """Runs are counted in the shape that they belong to, and each of them as it would go on alone."""
     watchdog, found, seed = Watchdog(1.0), Counter[bool](), 0
     watchdog.start()
-    while found.total() < EDITS:
+    while found.total() < edits:
         seed += 1
         chance = Random(seed)
         text = Pair(lambda below, chance=chance: chance.randrange(below)).text

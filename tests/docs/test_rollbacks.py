@@ -99,7 +99,7 @@ def test_the_tables_say_what_the_law_checks():
     assert rollback_column("docs/reference/models.md") == models
 
 
-@pytest.mark.in_ci("changes-1", "models-1")
+@pytest.mark.in_ci("models-1")
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("table", [CHANGES, MODELS], ids=["changes", "models"])

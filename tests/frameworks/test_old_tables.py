@@ -95,6 +95,7 @@ def test_a_new_cluster_writes_one_form(new_backend, monkeypatch):
     assert (len(keys), keys) == (30, [*map(as_mariadb_uuid, keys)])
 
 
+@pytest.mark.release
 @pytest.mark.processes
 def test_0_5_and_this_release_take_over_each_others_steps(new_backend, tmp_path):
     """The libraries' assumptions change with the upgrade, which is not finished."""

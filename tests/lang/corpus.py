@@ -7,6 +7,8 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from raftoral._assets import asset
 from raftoral.lang import grammar
 from raftoral.lang.diagnostics import Diagnostics
@@ -44,15 +46,23 @@ def corpus() -> dict[str, str]:
     return {name: text for name, text in sources() if formatted(text) is not None}
 
 
-def for_each(cases):
-    """Turn a law that takes a name into one test, with a subtest for each name in ``cases()``."""
+def for_each(cases, *, in_ci_every=1):
+    """Turn a law that takes a name into a test, with a subtest for each name in ``cases()``.
+
+    With ``in_ci_every=5``, CI takes every fifth name, and the release set takes the others.
+    """
+    parts = ["ci"]
+    if in_ci_every > 1:
+        parts.append(pytest.param("others", marks=pytest.mark.release))
 
     def decorate(law):
-        def test(subtests):
+        @pytest.mark.parametrize("part", parts)
+        def test(subtests, part):
             assert cases()
-            for name in cases():
-                with subtests.test(name):
-                    law(name)
+            for number, name in enumerate(cases()):
+                if (number % in_ci_every == 0) == (part == "ci"):
+                    with subtests.test(name):
+                        law(name)
 
         test.__doc__ = law.__doc__
         return test

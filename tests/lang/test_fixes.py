@@ -38,7 +38,7 @@ def offered() -> dict[str, tuple[Source, Diagnostic, Fix]]:
 
 
 @pytest.mark.long
-@for_each(offered)
+@for_each(offered, in_ci_every=5)
 def test_a_fix_answers_its_report(name: str) -> None:
     """After the change the report is gone, and what is read before it is as it was."""
     source, report, fix = offered()[name]

@@ -79,7 +79,7 @@ def test_the_layout_of_the_author_does_not_matter(name: str) -> None:
 
 
 @pytest.mark.long
-@for_each(corpus)
+@for_each(corpus, in_ci_every=5)
 def test_comments_anywhere_are_kept(name: str) -> None:
     """A comment between any two tokens, behind the first or on its own line, survives as it is."""
     text = corpus()[name]
@@ -98,7 +98,7 @@ def test_comments_anywhere_are_kept(name: str) -> None:
 
 
 @pytest.mark.long
-@for_each(corpus)
+@for_each(corpus, in_ci_every=5)
 def test_the_meaning_stays(name: str) -> None:
     """A formatted text compiles to the same meaning, or has the same mistakes."""
     before = compile_source(Source("x.rwf", corpus()[name]))

@@ -108,7 +108,7 @@ def test_every_node_has_its_whole_text_as_a_tooltip(name: str) -> None:
 
 
 @pytest.mark.long
-@for_each(workflows)
+@for_each(workflows, in_ci_every=5)
 def test_every_line_of_a_chart_leads_from_a_node_to_a_node(name: str) -> None:
     """In the Mermaid text every node is declared once, and all but the first are reached.
 

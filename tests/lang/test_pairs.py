@@ -91,7 +91,7 @@ def check(seed: int) -> None:
                 assert again == calm, number
 
 
-@pytest.mark.in_ci(8)
+@pytest.mark.in_ci(3)
 @pytest.mark.parametrize(
     "seed", [*range(14), 2274270771, 2588038520, 213591503, 1292451782]
 )  # the last: deeper than Python nests

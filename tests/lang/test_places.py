@@ -6,7 +6,7 @@ from raftoral.lang.builtins import NAMES
 from tests.lang import places
 
 
-@pytest.mark.in_ci(15)
+@pytest.mark.in_ci(5)
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 160, 4))
 def test_pure_code_has_one_value_in_every_place(first):

@@ -75,6 +75,7 @@ def seen(parser: Lark, text: str) -> list[Any]:
     return found
 
 
+@pytest.mark.in_ci(10)
 @pytest.mark.long
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_it_finds_what_larks_own_finds(path: Path) -> None:

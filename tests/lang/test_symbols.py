@@ -34,7 +34,7 @@ def test_the_corpus_is_large_enough() -> None:
 
 
 @pytest.mark.long
-@for_each(sound)
+@for_each(sound, in_ci_every=5)
 def test_renaming_everywhere_changes_nothing(name: str) -> None:
     """A name of a program, changed at its declaration and all its uses, is as good as before."""
     document = Document("x.rwf", sound()[name], lambda path: None)

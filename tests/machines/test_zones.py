@@ -71,6 +71,7 @@ def check(zero, replicas):
     assert not is_possible([*zones, *"wxyz"[: count - 1]], replicas)
 
 
+@pytest.mark.in_ci(5)
 @pytest.mark.sampled
 @pytest.mark.parametrize("replicas", [3, 5])
 @pytest.mark.parametrize("count", [4, 3, 5, 6, 7, 8, 9])

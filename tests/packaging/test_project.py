@@ -107,6 +107,7 @@ def edit_in_the_repl(shell, language):
         os.close(theirs)
 
 
+@pytest.mark.in_ci("python")
 @pytest.mark.parametrize("language", SOURCES)
 def test_a_new_project_is_tested_developed_and_installed(shell, language, tmp_path):
     """The commands need no argument, and the installed package is the version of the checkout."""

@@ -135,6 +135,7 @@ def test_a_type_without_a_valid_sample_is_shown_as_a_placeholder():
     assert hinted(typed(session, "new waits()")) == ["signal change_plan(n=<int>)"]
 
 
+@pytest.mark.in_ci(8)
 @pytest.mark.sampled
 @pytest.mark.parametrize("file", sorted(PATTERNS.glob("*.rwf")), ids=lambda path: path.stem)
 def test_the_hints_of_the_patterns_work(file):

@@ -69,6 +69,7 @@ def test_the_sample(file, capsys, rewrite):
         assert shown in (ROOT / "docs" / "test" / "repl.md").read_text()
 
 
+@pytest.mark.in_ci(12)
 @pytest.mark.long
 @pytest.mark.parametrize("file", sorted(PATTERNS.glob("*.*")), ids=lambda path: path.name)
 def test_each_pattern_is_driven_from_new_to_its_end(file):

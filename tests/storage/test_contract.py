@@ -74,7 +74,7 @@ def compare_with_memory(folder, seed, steps):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 4))]
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.release) for n in range(1, 4))]
 )
 def test_it_agrees_with_memory(in_memory, monkeypatch, seed):
     """With views, suspended scans, range deletions, compactions, restarts and kills."""

@@ -99,6 +99,7 @@ def test_the_argument_overrides_the_variable_and_both_are_checked(tmp_path, monk
     assert start(tmp_path, "sqlite") == "sqlite"
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.rocksdb
 @each_direction

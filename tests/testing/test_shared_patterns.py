@@ -106,6 +106,7 @@ class Lab:
         assert self.keys == {f"measure-{job}" for job in jobs}
 
 
+@pytest.mark.in_ci("2-cancel-python", "2-terminate-rwf")
 @pytest.mark.long
 @pytest.mark.parametrize("stop", [Lab.cancel, Lab.terminate])
 @pytest.mark.parametrize("edition", [1, 2])

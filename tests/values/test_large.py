@@ -116,6 +116,7 @@ def test_large_values_survive_retry_fork_export_and_restore(tmp_path, encrypted)
     asyncio.run(after())
 
 
+@pytest.mark.release
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(300)

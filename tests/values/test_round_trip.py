@@ -140,13 +140,15 @@ def relayed(kind, value):
 
 
 @pytest.mark.long
-def test_a_value_comes_back_equal_or_is_refused():
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("examples", [EXAMPLES // 4, EXAMPLES])
+def test_a_value_comes_back_equal_or_is_refused(examples):
     """And most are accepted: what is refused is a subclass, or an object where no class is declared."""
     counts = Counter()
 
     @seed(27)
     @settings(
-        max_examples=EXAMPLES,
+        max_examples=examples,
         deadline=None,
         database=None,
         phases=[Phase.generate],
@@ -166,6 +168,6 @@ def test_a_value_comes_back_equal_or_is_refused():
 
     check()
     print(dict(counts))
-    assert counts.total() >= EXAMPLES
+    assert counts.total() >= examples
     assert counts["accepted"] > 0.6 * counts.total()
     assert {*counts} == {"accepted", "refused"}

@@ -126,7 +126,9 @@ def test_added_groups_keep_the_laws(place, seeds):
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_a_real_node_keeps_the_laws_and_agrees():
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("number", [2, 4])
+def test_a_real_node_keeps_the_laws_and_agrees(number):
     """The first stories that are short in real time, and have steps in worker processes."""
 
     def uses_a_worker(record):
@@ -138,8 +140,8 @@ def test_a_real_node_keeps_the_laws_and_agrees():
         record = play(story)
         return uses_a_worker(record) and record.ended_at - record.requests[0].started < 15_000
 
-    stories = filter(is_suitable, map(generate, count()))
-    records = [*map(on_real_node, islice(stories, 4))]
+    stories = filter(is_suitable, map(generate, count(52)))  # No earlier seed is suitable.
+    records = [*map(on_real_node, islice(stories, number))]
     for record in records:
         check(record)
     assert any(map(uses_a_worker, records))

@@ -98,9 +98,11 @@ class Queued(MovingCluster):
 
 
 @pytest.mark.long
-def test_runs_never_make_more_calls_at_once_than_their_queue_allows() -> None:
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("first_seed", [4, 1])
+def test_runs_never_make_more_calls_at_once_than_their_queue_allows(first_seed: int) -> None:
     """Also while owners are killed, cut off or frozen; all runs end."""
-    for seed in range(1, 9):
+    for seed in range(first_seed, 9):
         with quiet():
             cluster = Queued(seed, Options(nodes=5, clients=0, seconds=20.0, faults=FAULTS))
             report = cluster.run()

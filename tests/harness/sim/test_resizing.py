@@ -13,9 +13,11 @@ from tests.harness.sim.stack.resizing import SURVIVES, ResizingCluster
 pytestmark = pytest.mark.long
 
 
-def test_groups_grow_and_shrink_under_all_faults() -> None:
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("first_seed", [4, 1])
+def test_groups_grow_and_shrink_under_all_faults(first_seed: int) -> None:
     """Nothing is lost, and in the end all groups continue without two nodes."""
-    for seed in range(1, 10):
+    for seed in range(first_seed, 10):
         with quiet():
             report = ResizingCluster(seed, Options(seconds=20.0)).run()
         assert report.violation is None, report.violation
@@ -25,7 +27,6 @@ def test_groups_grow_and_shrink_under_all_faults() -> None:
     pytest.fail("no seed grew a group, shrank one and lost two nodes")
 
 
-@pytest.mark.in_ci(f"1-{SURVIVES}")
 @pytest.mark.parametrize(("number", "promise"), [(0, CONVERGES), (1, SURVIVES)])
 def test_a_planted_bug_is_caught(number: int, promise: str) -> None:
     """Growth that never ends, and a status that counts members who do not vote yet."""

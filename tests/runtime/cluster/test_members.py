@@ -294,6 +294,7 @@ def test_a_lost_node_is_removed_after_a_while_if_that_is_wished_and_others_take_
     assert management.staying_nodes(zero(cluster)) == [1, 3, 4], "nobody is left to take its places"
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 106))
 def test_removals_go_on_whoever_dies_in_the_middle(seed: int) -> None:
