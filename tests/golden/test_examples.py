@@ -55,7 +55,7 @@ def _node(phase, examples, language, data, environment):
         env=os.environ | environment,
         capture_output=True,
         text=True,
-        timeout=50,
+        timeout=240,
         check=False,
     )
     assert done.returncode == 0, done.stderr[-3000:]

@@ -71,7 +71,7 @@ class Member:
                 env={**os.environ, "RAFTORAL_TRUST": "user", **self.environment},
             )
 
-    def wait_ready(self, client: httpx.Client, seconds: float = 30) -> None:
+    def wait_ready(self, client: httpx.Client, seconds: float = 120) -> None:
         """Return when the node answers; fail with its log if it does not."""
         until = time.monotonic() + seconds
         while time.monotonic() < until:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from tests.harness.bench.processes import Member
     from tests.harness.chaos.record import Record
-    from tests.harness.sim.linearizability import Model
+    from tests.harness.sim.linearizability import Model, Operation
 
 SETTLED_SECONDS_MAX = 30.0
 
@@ -76,13 +76,12 @@ def verify(cluster: Nodes, record: Record, runs: list[str], journal: Path) -> Fi
         _steps(run_id, events, tokens, findings)
         _promises(run_id, events, record, findings)
     findings.wrong += [f"{run_id} was shown with two ends" for run_id in record.contradictions]
-    judge(record, run_model(), findings)
+    judge(record.history.operations(), run_model(), findings)
     return findings
 
 
-def judge(record: Record, model: Model, findings: Findings) -> None:
+def judge(operations: list[Operation], model: Model, findings: Findings) -> None:
     """Note whether all that clients asked and were told could have happened one at a time."""
-    operations = record.history.operations()
     finding = check(parted(operations), model)
     findings.verdict = finding.verdict
     findings.checked = len(operations)

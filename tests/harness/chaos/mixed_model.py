@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.harness.chaos.record import ABSENT, ENDED, RUNNING, fits
-from tests.harness.sim.linearizability import UNKNOWN_RESULT, Action, Model
+from tests.harness.sim.linearizability import UNKNOWN_RESULT, Action, Model, Operation
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable
+    from collections.abc import Hashable, Sequence
 
 DONE = "done"
 PAUSED = "paused"
@@ -70,6 +70,24 @@ def mixed_model() -> Model:
     return Model(RunState(), _step)
 
 
+def with_signal_order(operations: Sequence[Operation]) -> list[Operation]:
+    """Add to each signal the longest order of signals that a read of its run has shown.
+
+    Signals are only appended, so no other order fits that read. This changes no verdict, but the search rejects a wrong
+    order at once, instead of at a read that may come hundreds of calls later.
+    """
+    orders: dict[Hashable, tuple[str, ...]] = {}
+    for each in operations:
+        if isinstance(each.result, Seen):
+            orders[each.key] = max(orders.get(each.key, ()), each.result.taken, key=len)
+    return [
+        each._replace(action=(*each.action, *orders.get(each.key, ())))
+        if each.action[0] == "signal"
+        else each
+        for each in operations
+    ]
+
+
 def _step(before: Any, action: Action, result: Hashable) -> tuple[Hashable] | None:
     state: RunState = before
     match action:
@@ -79,8 +97,8 @@ def _step(before: Any, action: Action, result: Hashable) -> tuple[Hashable] | No
             return _shown(state, result)
         case ("look",):
             return _looked(state, result)
-        case ("signal", str(mark)):
-            return _signalled(state, mark, result)
+        case ("signal", str(mark), *order):
+            return _signalled(state, mark, order, result)
         case ("add", str(mark), int(amount)):
             return _added(state, mark, amount, result)
         case ("read",):
@@ -126,14 +144,17 @@ def _in_phase(state: RunState, phase: Any, shown: Any) -> tuple[RunState] | None
     return (state._replace(phase=after),)
 
 
-def _signalled(state: RunState, mark: str, result: Any) -> tuple[RunState] | None:
-    """Append a signal, once."""
+def _signalled(
+    state: RunState, mark: str, order: Sequence[Hashable], result: Any
+) -> tuple[RunState] | None:
+    """Append a signal, once, and only at its position in ``order``."""
     known = mark in state.signals
     if result == ENDED:
         return None if known else _in_phase(state, state.phase, (ENDED,))
     if known and result in (DONE, UNKNOWN_RESULT):
         return (state,)
-    if state.phase == RUNNING:
+    position = len(state.signals)
+    if state.phase == RUNNING and (position >= len(order) or order[position] == mark):
         return (state._replace(signals=(*state.signals, mark)),)
     return (state,) if result is UNKNOWN_RESULT else None
 

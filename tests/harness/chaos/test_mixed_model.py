@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.harness.chaos.mixed_model import DONE, Seen, Standing, mixed_model
+from tests.harness.chaos.mixed_model import DONE, Seen, Standing, mixed_model, with_signal_order
 from tests.harness.chaos.record import ABSENT, ENDED, RUNNING, parted
-from tests.harness.sim.linearizability import History, Verdict, check
+from tests.harness.sim.linearizability import UNKNOWN_RESULT, History, Operation, Verdict, check
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -80,7 +81,8 @@ def test_answers_one_after_the_other(answers: list[tuple[Action, Hashable]], rig
     for action, result in answers:
         history.begin(1, "r", action)
         history.end(1, result)
-    assert (check(history.operations(), mixed_model()).verdict is Verdict.YES) == right
+    for operations in (history.operations(), with_signal_order(history.operations())):
+        assert (check(operations, mixed_model()).verdict is Verdict.YES) == right
 
 
 def test_a_start_may_show_what_came_while_it_was_answered() -> None:
@@ -107,3 +109,49 @@ def test_a_change_that_nobody_was_told_of_may_come_late_but_once() -> None:
         history.begin(1, "r", action)
         history.end(1, result)
     assert check(history.operations(), mixed_model()).verdict is Verdict.NO
+
+
+def busy_ledger(random, lost):
+    """Return a correct history of 400 calls by eight callers, of which the share ``lost`` get no response.
+
+    Half of those take effect.
+    """
+    signals, sums, requests, paused = [], {}, set(), False
+    operations = [Operation("r", START, at(1), -200, -100)]
+    for turn in range(400):
+        number = random.randrange(10)
+        action = random.choice(
+            [("signal", f"go-{number}"), ("add", f"add-{number}", number + 1), READ, LOOK] * 4
+            + [("pause", f"pause-{number}"), ("resume", f"resume-{turn}")]
+        )
+        began, ended = 10 * turn - random.randrange(40), 10 * turn + random.randrange(40)
+        is_lost = random.random() < lost
+        if is_lost:
+            operations.append(Operation("r", action, UNKNOWN_RESULT, began, None))
+            if random.random() < 0.5:
+                continue
+        result = DONE
+        match action:
+            case ("signal", mark) if mark not in signals:
+                signals.append(mark)
+            case ("add", mark, amount):
+                result = sums.setdefault(mark, amount + max(sums.values(), default=0))
+            case ("pause" | "resume" as what, mark) if mark not in requests:
+                requests.add(mark)
+                paused = what == "pause"
+            case ("read",):
+                taken = () if turn < 200 else tuple(signals)
+                result = Seen(taken, max(sums.values(), default=0), tuple(sums))
+            case ("look",):
+                result = at(turn + 1, "paused" if paused else "running")
+        if not is_lost:
+            operations.append(Operation("r", action, result, began, ended))
+    return operations
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(12))
+def test_a_run_with_many_lost_responses_is_decided(seed):
+    """Forty calls without a response, and signals that are received late, stay within the limit of the search."""
+    operations = with_signal_order(busy_ledger(Random(seed), lost=0.1))
+    assert check(operations, mixed_model()).verdict is Verdict.YES

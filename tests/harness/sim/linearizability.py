@@ -12,7 +12,8 @@ concern each other: a history is linearizable if and only if it is so for each k
 The search keeps one order and extends it by an operation that had begun before the first end that
 is not in it. It never extends the same set of operations in the same state twice, never by an
 endless operation that would change nothing, and of endless operations that ask for the same only by
-the first.
+the first. It tries endless operations last: one that is placed too early may turn out to be wrong only
+hundreds of operations later.
 
 Source: Wing and Gong, "Testing and Verifying Concurrent Objects" (1993); Lowe, "Testing for
 linearizability" (2017) for the memory; Herlihy and Wing (1990), theorem 1, for the keys.
@@ -128,40 +129,49 @@ class _Search:
 
     def run(self, steps_max: int) -> Verdict:
         """Search until an order is found, none is left, or the limit is reached."""
-        operations, step, following, twin = self._operations, self._step, self._next, self._twin
         done = 0
         seen: set[tuple[int, Hashable]] = set()
-        path: list[tuple[int, Hashable]] = []
-        event = following[0]
+        path: list[tuple[int, Hashable, list[int]]] = []
+        untried = self._candidates()
         for _ in range(steps_max):
             if not self._missing:
                 return Verdict.YES
-            if event % 2:
-                number = event // 2
-                operation = operations[number]
-                after = step(self._state, operation.action, operation.result)
-                if after is not None and (
-                    operation.ended is not None
-                    or (after[0] != self._state and twin[number] & ~done == 0)
-                ):
-                    place = (done | 1 << number, after[0])
-                    if place not in seen:
-                        seen.add(place)
-                        path.append((event, self._state))
-                        done, self._state = place
-                        self._take_out(event)
-                        event = following[0]
-                        continue
-                event = following[event]
+            if untried:
+                event = untried.pop()
+                place = self._extended(done, event // 2)
+                if place is not None and place not in seen:
+                    seen.add(place)
+                    path.append((event, self._state, untried))
+                    done, self._state = place
+                    self._take_out(event)
+                    untried = self._candidates()
             elif path:
-                # Somebody saw an end whose operation is not in the order: the order is wrong.
-                event, self._state = path.pop()
+                event, self._state, untried = path.pop()
                 done ^= 1 << event // 2
                 self._put_back(event)
-                event = following[event]
             else:
                 return Verdict.NO
         return Verdict.UNKNOWN
+
+    def _candidates(self) -> list[int]:
+        """Return the starts that precede the first end, as a stack with the endless operations at its bottom."""
+        ended: list[int] = []
+        endless: list[int] = []
+        event = self._next[0]
+        while event % 2:
+            (endless if self._operations[event // 2].ended is None else ended).append(event)
+            event = self._next[event]
+        return endless + ended[::-1]
+
+    def _extended(self, done: int, number: int) -> tuple[int, Hashable] | None:
+        """Return the operations and the state after operation ``number``; None if it does not fit or is useless."""
+        operation = self._operations[number]
+        after = self._step(self._state, operation.action, operation.result)
+        if after is None:
+            return None
+        if operation.ended is None and (after[0] == self._state or self._twin[number] & ~done):
+            return None
+        return done | 1 << number, after[0]
 
     def _take_out(self, event: int) -> None:
         following, before = self._next, self._before
