@@ -19,6 +19,7 @@ from raftoral.cli import main
 from raftoral.transport.unix import socket_of
 from tests.console import load, shop
 from tests.harness.bench.processes import Cluster
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,7 +29,8 @@ pytestmark = pytest.mark.skipif(
     not CHROMIUM, reason="there is no Chromium: apt-get install chromium"
 )
 
-SCREENS = Path(__file__).parents[2] / "build" / "screens"
+ROOT = Path(__file__).parents[2]
+SCREENS = ROOT / "build" / "screens"
 AUDIT = Path(__file__).with_name("audit.js").read_text()
 CONTROLS = {
     "button",
@@ -464,6 +466,43 @@ def test_a_payment_in_doubt_is_not_attempted_with_harmless_ones(page: Page, day:
     assert [each.id for each in day.client.list(where="held == true")] == ["t-2"]
     day.client.terminate("t-2")
     day.client.resolve("t-2", "payment", "fail")
+
+
+def test_the_example_order_is_held_and_attempted_again(browser: Browser, tmp_path: Path) -> None:
+    """The gateway rejects the shop's key. `run.png` and `runs.png` are the pictures of the docs."""
+    (down := tmp_path / "down").touch()
+    environment = {"GATEWAY_DOWN": str(down)}
+    with Cluster(tmp_path, app=Path(shop.__file__), environment=environment) as nodes:
+        url = nodes.members[0].url
+        with Client(url) as client, browser.new_context(base_url=url) as context:
+            client.deploy((ROOT / "workflows/order.rwf").read_text(), path="order.rwf")
+            for run_id, card in (("o-7712", "4111-1111"), ("o-7713", "declined")):
+                shop.order(client, run_id, card)
+                client.wait(run_id)
+            shop.order(client, "o-7719", "unauthorized", 658)
+            client.signal("o-7719", "approved", {"by": "mo", "ok": True}, by="mo")
+            for run_id in shop.FAILED[1:]:
+                shop.order(client, run_id, "unauthorized")
+            for run_id in shop.FAILED:
+                client.wait(run_id, or_parked=True)
+            shop.order(client, "o-7724", euros=778)
+            until(lambda: "approved" in str(client.show("o-7724").waiting_for))
+
+            page = context.new_page()
+            page.set_viewport_size({"width": 1280, "height": 1000})
+            visit(page, "/runs/o-7719")
+            expect(page.locator("#state")).to_have_text("Held")
+            look(page, "run")
+            page.set_viewport_size({"width": 1280, "height": 760})
+            visit(page, "/")
+            expect(page.locator("#table tbody tr")).to_have_count(7)
+            look(page, "runs")
+
+            down.unlink()
+            page.get_by_role("button", name="Attempt again").click()
+            page.locator("dialog .first").click()
+            expect(page.locator("#said")).to_have_text("Done for 4 of 4.")
+            assert [client.wait(each).status for each in shop.FAILED] == ["completed"] * 4
 
 
 def test_the_new_owner_appears_without_a_reload(page: Page, day: Shop) -> None:

@@ -43,6 +43,8 @@ def charge(order: str, amount: Money, card: str) -> str:
         raise WorkflowFailed("CardDeclined", "the bank says no", {"code": "51"})
     if card == "down" and Path(os.environ["GATEWAY_DOWN"]).exists():
         raise WorkflowFailed("Unavailable", "gateway answered 503")
+    if card == "unauthorized":
+        take(401)
     return f"p-{order}"
 
 
