@@ -51,7 +51,16 @@ def own_frames(error: BaseException, package: str) -> list[Frame]:
 
 def is_own_frame(frame: FrameType, package: str) -> bool:
     """Return whether a frame belongs to ``package``, to its distribution, or to code that is no library."""
-    module, file = _module(frame), frame.f_code.co_filename
+    return _is_own_module(_module(frame), frame.f_code.co_filename, package)
+
+
+def is_own_class(kind: type, package: str) -> bool:
+    """Return whether a class is defined in such code as `is_own_frame` accepts."""
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    return _is_own_module(kind.__module__, file or "", package)
+
+
+def _is_own_module(module: str, file: str, package: str) -> bool:
     top = module.partition(".")[0]
     return top not in ("raftoral", "raftoral_repl") and (
         top == package or not is_library(module, file) or is_installed_with(package, file)

@@ -110,6 +110,29 @@ def test_each_declared_field_that_can_be_stored_is_kept() -> None:
     assert "field `body` is left out" in failure.message
 
 
+@pytest.mark.long
+def test_a_field_that_only_a_library_declares_is_left_out_silently():
+    """Users cannot change an SDK's error. They learn of the fields that they declare themselves."""
+    openai, httpx2 = pytest.importorskip("openai"), pytest.importorskip("httpx2")
+
+    class TooLong(openai.BadRequestError):
+        response: Any
+
+    def failure(kind, declared=None):
+        response = httpx2.Response(400, request=httpx2.Request("POST", "http://model.test"))
+        error = kind("too long", response=response, body={"code": "context_length"})
+        return as_error(attempt_failure(error, declared))
+
+    plain = failure(openai.BadRequestError)
+    assert (plain.message, plain.details["code"]) == ("too long", "context_length")
+    for named in (
+        failure(TooLong),
+        failure(openai.BadRequestError, {"BadRequestError": ["response"]}),
+    ):
+        assert named.message.startswith("too long (field `response` is left out")
+        assert "`request`" not in named.message
+
+
 def descend(depth: int, cause: BaseException | None = None) -> None:
     """Raise so many calls further down."""
     if depth:
