@@ -10,6 +10,7 @@ from raftoral.machines import deduplication, keyspace
 from raftoral.machines.context import Refused, check_size_for, get_run, unpack_canonical
 from raftoral.machines.events import Parked
 from raftoral.machines.records import held_steps, runs
+from raftoral.machines.retry import not_done
 from raftoral.machines.runs import held_runs, lifecycle, restored_runs
 from raftoral.machines.runs.appends import append_arrival, capacity_for_parts
 from raftoral.replay import history
@@ -78,6 +79,8 @@ def _close(context: CommandContext, run: Run, hold: held_steps.Hold, verdict: st
             f"step `{hold.name(run)}` of run {run.id} has ended, and cannot be attempted again. Check the other "
             "system, and close the entry with `--result null` if the work was done, or else with `--fail`"
         )
+    if verdict == "fail":
+        not_done.record(context, run, hold)
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     context.events.append(Parked(closed))  # Its owner needs the new record.

@@ -14,7 +14,7 @@ from raftoral.runtime.views import Overlap, Policy
 from tests.harness.runs.bugs import add_bugs, twin_story
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards
-from tests.harness.runs.holds import with_holds
+from tests.harness.runs.holds import add_late_verdicts, with_holds
 from tests.harness.runs.loops import looping_story
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
@@ -133,6 +133,8 @@ WITH_BUGS = WITH_LOOPS + 1_000_000
 """From this seed on, every second story is in edition 2, and stories may have `tests.harness.runs.bugs`."""
 WITH_TURNS = WITH_BUGS + 1_000_000
 """From this seed on, every fourth of the other stories is one of `tests.harness.runs.turns`."""
+WITH_LATE_VERDICTS = WITH_TURNS + 1_000_000
+"""From this seed on, stories of edition 2 may have `add_late_verdicts`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -161,6 +163,8 @@ def generate(seed, without=()):
         add_hazards(story, Random(f"hazards {seed}"))
     if seed >= WITH_HOLDS and (seed % 2 or ONLY_HOLDS <= seed < WITH_BUGS):
         story = with_holds(story, Random(f"holds {seed}"))
+        if seed >= WITH_LATE_VERDICTS:
+            add_late_verdicts(story, Random(f"late verdicts {seed}"))
     if seed >= WITH_BUGS and seed % 5 in (1, 2):
         add_bugs(story, Random(f"bugs {seed}"))
     if seed >= WITH_BUGS and seed % 5 in (2, 3):

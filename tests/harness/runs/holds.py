@@ -128,6 +128,17 @@ def _add_operator(story, random):
         actions.insert(random.randint(0, len(actions) - ("id_retention" in story)), action)
 
 
+def add_late_verdicts(story, random):
+    """Follow some stops of a run with a verdict on a step that they leave in doubt, and with a retry."""
+    actions = story["actions"]
+    for at, action in reversed([*enumerate(actions)]):
+        if action["do"] in ("cancel", "terminate") and random.random() < 0.5:
+            actions[at + 1 : at + 1] = [
+                {"do": do, "gap": random.choice((0, 0.5, 3)), "who": action.get("who", 0)}
+                for do in ("resolve", "retry")
+            ]
+
+
 def with_holds(story, random):
     """Return a story in edition 2: this one, changed in place, or more often a small one."""
     if is_small := random.random() < 0.7:

@@ -1,0 +1,87 @@
+"""The verdict *not done* on a step that has ended in doubt. A retry starts such a step again, without that doubt.
+
+No history can record this verdict, since the step has ended, and perhaps the run. So it is stored beside the history,
+until the next generation starts. It does not cover a step with stored parts, which are work.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.machines import keyspace
+from raftoral.machines.records import held_steps
+from raftoral.machines.retry.steps import path_of
+from raftoral.replay.history import ActivityEnded, AttemptOutcome, AttemptState, Remembered
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.records.runs import Run
+    from raftoral.machines.retry.truncation import Cut
+    from raftoral.replay.history import Event
+
+FEATURE: Final = "retry.not_done"
+
+
+class Verdicts(NamedTuple):
+    """The steps of an ended run to which this verdict was ``given``, and those for which it is still ``possible``."""
+
+    given: Collection[str] = ()
+    possible: Collection[str] = ()
+
+
+NO_VERDICTS: Final = Verdicts()
+
+
+def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
+    """Store the verdict with the length of the history, so that it covers no later attempt."""
+    if hold.keys == run.keys and context.supports(FEATURE):
+        context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
+
+
+def stored(reader: Reader, run: Run) -> dict[str, int]:
+    """Return the length of the history at each verdict, by path."""
+    prefix = keyspace.not_done_key(run.id, "")
+    return {
+        key[len(prefix) :].decode(): keyspace.number_of(data) for key, data in reader.scan(prefix)
+    }
+
+
+def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
+    """Return the verdicts on a run that has ended with these events."""
+    lengths = stored(reader, run)
+    listed = {each.path for each in held_steps.listed(reader, run) if each.keys == run.keys}
+    if not (lengths or listed):
+        return NO_VERDICTS
+    with_parts = {each.path for each in events if isinstance(each, Remembered)}
+    last_at = {path_of(each): at for at, each in enumerate(events)}
+    given = {path for path, length in lengths.items() if last_at.get(path, 0) < length}
+    return Verdicts(given - with_parts, listed - with_parts)
+
+
+def without_doubt(events: Sequence[Event], steps: Collection[str]) -> Sequence[Event]:
+    """Return the events as if ``steps`` had ended without effect."""
+    if not steps:
+        return events
+    return [
+        each._replace(outcome=AttemptOutcome.NO_EFFECT.value)
+        if type(each) is ActivityEnded and each.path in steps and not each.ok
+        else each
+        for each in events
+    ]
+
+
+def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
+    """Return the cut without the attempts of the ``steps`` that it leaves open, which would be in doubt again."""
+    if not steps:
+        return cut
+    ended = {path_of(events[at]) for at in cut.kept if isinstance(events[at], ActivityEnded)}
+    restarted = {*steps} - ended
+    kept = [
+        at
+        for at in cut.kept
+        if not (isinstance(events[at], AttemptState) and path_of(events[at]) in restarted)
+    ]
+    return cut._replace(kept=kept)
