@@ -92,6 +92,6 @@ class AlarmRunner:
         response: Any = await self._routing.propose(group, Many(batch).encode())
         for run_id, result in zip(run_ids, response[1], strict=True):
             if result[:2] == ["ok", "overdue"]:
-                log.error("run %s is cancelled: %s", run_id, result[2])
+                log.error("the cancellation of run %s is requested: %s", run_id, result[2])
         if any(result[0] != "ok" for result in response[1]):
             await asyncio.sleep(PAUSE_S)

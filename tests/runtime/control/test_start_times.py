@@ -2,12 +2,14 @@
 
 import asyncio
 import shlex
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from raftoral import (
     CallWorkflow,
+    Cancelled,
     Compute,
     ContinueAsNew,
     InvalidInput,
@@ -73,6 +75,13 @@ def loop(turn: int):
     """Never end."""
     yield from Sleep("3s")
     yield from ContinueAsNew(turn + 1)
+
+
+@workflow("patient", version=1, since=1, edition=2)
+def patient():
+    """Complete when it is cancelled."""
+    with suppress(Cancelled):
+        yield from ReceiveSignal("go")
 
 
 def registry():
@@ -212,7 +221,7 @@ async def test_an_overdue_run_is_compensated_listed_and_logged(caplog):
         assert "10s; the run is cancelled in" in time_limit_text(view, await now(node))
         view = await after(2, node)
         assert (view.status, view.overdue, ledger) == ("cancelled", True, ["book", "undo"])
-        assert caplog.text.count("run r is cancelled: it has not ended within its time limit") == 1
+        assert caplog.text.count("cancellation of run r is requested: it has not ended within") == 1
         (cause,) = (await node.attention()).causes
         assert [each.id for each in await node.list(where=cause.where)] == cause.examples == ["r"]
 
@@ -236,6 +245,16 @@ async def test_a_run_whose_limit_passes_before_its_start_runs_no_code(cause, que
         assert (view.status, view.overdue, ledger) == ("cancelled", True, [])
         await node.retry("r")
         assert ((await after(1, node)).status, ledger) == ("completed", ["late"])
+
+
+@in_virtual_time
+async def test_the_log_calls_no_run_cancelled_that_completes(caplog):
+    """Its code may catch the cancellation."""
+    async with virtual_node(Registry(workflows=[patient])) as node:
+        await node.start_run(patient, id="r", cancel_after="1s")
+        assert (await after(2, node)).status == "completed"
+        assert "cancellation of run r is requested" in caplog.text
+        assert "is cancelled" not in caplog.text
 
 
 @in_virtual_time
