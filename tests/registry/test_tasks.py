@@ -1,12 +1,16 @@
 """An activity with `task=True` is also a workflow of one step."""
 
+import re
 import sys
 from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
+from threading import Event
 
 import pytest
 
 from raftoral import (
+    BlockingNode,
     CallWorkflow,
     DefinitionRefused,
     InvalidInput,
@@ -20,7 +24,7 @@ from raftoral import (
 )
 from raftoral.registry.accepted import identity_of
 from raftoral.registry.apps import load_code
-from raftoral.registry.definition import python_definition
+from raftoral.registry.definition import declared_errors, python_definition
 from raftoral.testing import run
 from tests.harness.runs.virtual_stage import VirtualStage
 from tests.runtime.remote.rig import in_virtual_time
@@ -142,6 +146,23 @@ def test_a_function_that_cannot_be_a_task_is_refused(function, task):
         activity("a", task=task)(function)
 
 
+@pytest.mark.long
+def test_the_guides_workflow_keeps_what_its_task_declares(tmp_path):
+    """Otherwise `attention` would list the expected failures of a task that has grown."""
+    guide = (Path(__file__).parents[2] / "docs/write/tasks.md").read_text()
+    jobs, *_, recipe = re.findall(r"```python.*?\n(.*?)```", guide, re.DOTALL)
+    (tmp_path / "grown_jobs.py").write_text(
+        "from raftoral import Compute, Flow, workflow\n"
+        + jobs.replace("task=True, ", "")
+        + recipe.replace("from jobs import Bounced", "")
+    )
+    task = task_in(tmp_path, jobs)
+    grown = load_code(f"{tmp_path / 'grown_jobs.py'}:send_mail")[1].workflows["mail.send", 2]
+    del sys.modules["grown_jobs"]
+    declared = [[*declared_errors(python_definition(each))] for each in (task, grown)]
+    assert declared == [["Bounced"]] * 2
+
+
 def test_a_task_runs_in_a_test():
     """Its activity can be mocked."""
     assert run(send.task, Mail("a"), real=True).result == Mail("Ak")
@@ -220,3 +241,27 @@ def test_a_refused_release_advises_the_next_number_of_the_task():
         await release(lambda to, cc="": to + cc, 2)
 
     assert stage.run(story()) == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stop", ["cancel", "terminate"])
+def test_a_thread_keeps_its_permit_after_its_run_has_ended(stop):
+    """Otherwise more calls would run than the queue allows."""
+    started, released = Event(), Event()
+
+    @activity("hang", task=True, idempotent=True, queue=mails)
+    def hang() -> None:
+        started.set()
+        released.wait(60)
+
+    with BlockingNode(Registry(activities=[hang]), listen="127.0.0.1:0", groups=1) as node:
+        first = node.start(hang.task, id="first")
+        try:
+            assert started.wait(30)
+            getattr(node, stop)("first")
+            with pytest.raises(WorkflowFailed):
+                first.result()
+            assert [each.running for each in node.queues()] == [1]
+        finally:
+            released.set()
+        node.run(hang.task)
