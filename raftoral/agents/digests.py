@@ -11,17 +11,18 @@ import dataclasses
 import sys
 from base64 import urlsafe_b64encode
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
 from functools import partial
 from hashlib import blake2b
+from io import IOBase
 from numbers import Number
 from pathlib import PurePath
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftoral.agents.packages import is_own
 from raftoral.convert import has_fields, to_plain
@@ -38,6 +39,11 @@ _INCIDENTAL: Final = frozenset({"metadata", "retry", "timestamp", "tool_call_id"
 def digest(*values: object) -> str:
     """Return a 16-byte digest of the values, encoded as 22 characters."""
     return _Reader().digest(values)
+
+
+def digest_with_contents(values: tuple[object, ...], content_of: Callable[[object], bytes]) -> str:
+    """Like `digest`, but add ``content_of`` each object that is read only in part. Empty content adds nothing."""
+    return _Reader(content_of).digest(values)
 
 
 def request_digests(request: Any) -> tuple[str, dict[str, str]]:
@@ -78,10 +84,17 @@ def _drop_incidental(item: Any) -> dict[str, object]:
     return {name: value for name in names if (value := getattr(item, name)) is not None}
 
 
+class _Incomplete(NamedTuple):
+    """The ``state`` of an object that has more state, which is not stable or not accessible."""
+
+    state: object
+
+
 class _Reader:
     """Digests each object only once, so that cycles terminate and shared objects are not read repeatedly."""
 
-    def __init__(self) -> None:
+    def __init__(self, content_of: Callable[[object], bytes] = lambda _: b"") -> None:
+        self._content_of = content_of
         self._seen: dict[int, tuple[object, bytes]] = {}
 
     def digest(self, values: tuple[object, ...]) -> str:
@@ -110,7 +123,10 @@ class _Reader:
             return b"".join(sorted(map(self.read, [*value])))
         if isinstance(value, list | tuple | deque):
             return b"".join(map(self.read, [*value]))
-        return self.read(_object_state(value))
+        state = _object_state(value)
+        if isinstance(state, _Incomplete):
+            return self.read(state.state) + self._content_of(value)
+        return self.read(state)
 
 
 def _is_scalar(value: object) -> bool:
@@ -127,12 +143,17 @@ def _object_state(value: Any) -> object:
         return value.__name__, value.__self__
     if isinstance(value, FunctionType):
         own = is_own(value.__module__ or "", value.__code__.co_filename)
-        return value.__qualname__, (value.__defaults__, _captured_values(value)) if own else None
+        if own:
+            return value.__qualname__, (value.__defaults__, _captured_values(value))
+        return _Incomplete((value.__qualname__, None))
     attributes = _attributes(value)
     module = type(value).__module__
     file = getattr(sys.modules.get(module), "__file__", None) or ""
     own = isinstance(value, SimpleNamespace) or has_fields(type(value)) or is_own(module, file)
-    return attributes if own else _library_state(value, attributes)
+    if not own:
+        return _library_state(value, attributes)
+    # The content of a stream is in none of its attributes.
+    return _Incomplete(attributes) if isinstance(value, IOBase) else attributes
 
 
 def _library_state(value: Any, attributes: dict[str, Any]) -> object:
@@ -151,7 +172,7 @@ def _library_state(value: Any, attributes: dict[str, Any]) -> object:
     if name.endswith("Auth"):
         return attributes
     if type(value).__module__.startswith("sqlalchemy."):
-        return None  # Sessions and row states contain serial numbers.
+        return _Incomplete(None)  # Sessions and row states contain serial numbers.
     public = {
         key: member for key, member in attributes.items() if key[:1] != "_" and _is_scalar(member)
     }
@@ -159,7 +180,7 @@ def _library_state(value: Any, attributes: dict[str, Any]) -> object:
         with suppress(Exception):  # The attribute is missing, or its property raises.
             member = getattr(value, key)
             public[key] = None if isinstance(member, MethodType) else member
-    return public
+    return _Incomplete(public)
 
 
 def _captured_values(function: FunctionType) -> list[object]:
