@@ -10,7 +10,7 @@ import ast
 import re
 from typing import TYPE_CHECKING, Final
 
-from raftoral.lint.names import Builtin
+from raftoral.lint.names import Builtin, operand_text
 from raftoral.lint.uses import Uses
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class Body(Uses, ast.NodeVisitor):
             "RPY18",
             f"the order of the set `{text}` differs between processes",
             node,
-            help=(f"sort it first: `sorted({text})`",),
+            help=(f"sort it first: `sorted({operand_text(self._names.function.module, value)})`",),
         )
 
     # -------------------------------------------------------------- formatted floats

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import builtins
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -180,3 +181,13 @@ class Targets:
 def source_text(module: Module, node: ast.expr) -> str:
     """Return the source of an expression, on one line."""
     return " ".join(module.source.text[slice(*module.span(node))].split())
+
+
+def operand_text(module: Module, node: ast.expr) -> str:
+    """Return an expression as one line of code that advice can use as an argument, or after ``yield from``."""
+    text = source_text(module, node)
+    # The source lacks enclosing parentheses, and joining its lines may have changed a comment or a string.
+    with suppress(SyntaxError):
+        if ast.unparse(ast.parse(f"f(x={text})")) == f"f(x={ast.unparse(node)})":
+            return text
+    return ast.unparse(node)

@@ -6,10 +6,11 @@ Reports effects that are never yielded (RPY01), yields of non-effects (RPY02), a
 from __future__ import annotations
 
 import ast
+import re
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lint.modules import own_nodes
-from raftoral.lint.names import External, source_text
+from raftoral.lint.names import External, operand_text, source_text
 
 if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
@@ -63,6 +64,12 @@ class Steps:
     def _text(self, node: ast.expr) -> str:
         return source_text(self._function.module, node)
 
+    def _operand(self, node: ast.expr) -> str:
+        return operand_text(self._function.module, node)
+
+    def _yield_from_help(self, node: ast.expr) -> str:
+        return f"write `yield from {self._operand(node)}`"
+
     # -------------------------------------------------------------- durations
     def _check_durations(self, node: ast.Call) -> None:
         """Report a number where an effect expects a duration."""
@@ -88,7 +95,7 @@ class Steps:
                     f"`{text}` is a number, not a duration",
                     argument,
                     "seconds, minutes or hours?",
-                    help=(f'write the unit, such as `"{text}s"`, or pass a `timedelta`',),
+                    help=(_duration_help(self._operand(argument)),),
                 )
 
     # -------------------------------------------------------------- effects that are never yielded
@@ -102,7 +109,7 @@ class Steps:
             message = f"the steps of `{text}` never run: nothing yields them"
         else:
             message = f"`{text}` is created but never yielded"
-        self._visitor.report("RPY01", message, value, label, help=(f"write `yield from {text}`",))
+        self._visitor.report("RPY01", message, value, label, help=(self._yield_from_help(value),))
 
     def _is_passed_on(self, name: str, nodes: list[ast.AST], parents: dict[int, ast.AST]) -> bool:
         """Return whether a variable is used anywhere in a way that could lead to it being yielded."""
@@ -135,13 +142,15 @@ class Steps:
         if effect is not None:
             if effect == "Saga" and isinstance(node, ast.Yield):
                 self._report_non_effect(
-                    value, "a saga must be run with `yield from`", f"write `yield from {text}`"
+                    value, "a saga must be run with `yield from`", self._yield_from_help(value)
                 )
             return
         target = self._names.target(value)
         if isinstance(target, External) and target.dotted.startswith("raftoral."):
             self._report_non_effect(
-                value, f"`{text}` is the class, not an effect", f"call it: `{text}(...)`"
+                value,
+                f"`{text}` is the class, not an effect",
+                f"call it: `{self._operand(value)}(...)`",
             )
             return
         kind = self._names.kind(value)
@@ -154,11 +163,11 @@ class Steps:
     ) -> None:
         """Report a yielded value whose inferred ``kind`` is not an effect. ``text`` is its source."""
         if isinstance(value, ast.List | ast.Tuple) and _has_only_effects(self._names, value):
-            inner = ", ".join(self._text(element) for element in value.elts)
+            inner = ", ".join(self._operand(element) for element in value.elts)
             self._report_non_effect(
                 value,
                 "a list of effects is not an effect",
-                f'run them concurrently: `yield from Parallel("key", {_truncate(inner)})`',
+                f'run them concurrently: `yield from Parallel("key", {inner})`',
             )
             return
         description = _NO_EFFECT.get(kind) if isinstance(kind, str) else None
@@ -167,7 +176,7 @@ class Steps:
         if description is None:
             return
         if kind == "flow":
-            help_ = f"write `yield from {text}`"
+            help_ = self._yield_from_help(value)
         else:
             help_ = (
                 'yield effects only; record a value with `yield from Checkpoint("key", value)`, '
@@ -179,6 +188,13 @@ class Steps:
         self._visitor.report(
             "RPY02", message, node, "a workflow yields effects only", help=(help_,)
         )
+
+
+def _duration_help(number: str) -> str:
+    """Return how to make a duration of the expression ``number``. Only plain digits can go into a string."""
+    if re.fullmatch(r"\d+(\.\d+)?", number):
+        return f'write the unit, such as `"{number}s"`, or pass a `timedelta`'
+    return f"write the unit, such as `timedelta(seconds={number})`"
 
 
 def _has_only_effects(names: Names, value: ast.expr) -> bool:
