@@ -54,6 +54,7 @@ def to_page(
     """Return the page for the rows that `select` has found.
 
     It lacks the rows whose keys cannot be computed again: those of other runs with the same id, and of named parts.
+    It also lacks the bars that a retry has lifted, since they do not show that the lost cluster got past their steps.
     """
     info, size, key = results.info, 0, ""
     rows: list[ListedRow] = []
@@ -66,6 +67,9 @@ def to_page(
         if key not in (expected, as_mariadb_uuid(expected)):
             continue
         stop = ""
+        is_bar = failed_in is not None and not has_result
+        if is_bar and row_run == run_id and failed_in < info.generation:
+            continue
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
             stop = str(ended[0]) if tuple(ended[:2]) in STOPS else "Cancelled" * cancelling
