@@ -95,6 +95,8 @@ class _MessageRecord(NamedTuple):
     """The path of the update's latest `UpdateAccepted`, even if a retry has dropped that event."""
     unanswered: str = ""
     """Why an accepted update gets no response."""
+    sent_at: int = 0
+    """See `commands.Signal`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +154,7 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         if is_late(context.txn, run, command.signal_id):
             raise Refused("run_ended", late_message(run.id, command.name))
         return ["ok", "seen", AFTER_TIMER] if seen.after_timer and run.live else ["ok", "seen"]
-    seen = _MessageRecord(command.name, 0)
+    seen = _MessageRecord(command.name, 0, sent_at=command.sent_at)
     if command.ordered:
         seen = seen._replace(log_index=context.index)
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
@@ -487,10 +489,19 @@ def unread_numbers(reader: Reader, run_id: RunId, mailbox: str) -> range:
 def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
     """Return the log index of a mailbox's oldest message, or None if it is empty. Before format 4 it is 0."""
     box, _, name = mailbox.partition("/")
-    kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
+    oldest = _oldest_record(reader, run_id, SIGNAL if box.encode() == SIGNAL.box else UPDATE, name)
+    return None if oldest is None else oldest.log_index
+
+
+def oldest_sent_at(reader: Reader, run_id: RunId, name: str) -> int:
+    """Return the `commands.Signal.sent_at` of the oldest unread signal with this name; 0 if there is none."""
+    oldest = _oldest_record(reader, run_id, SIGNAL, name)
+    return 0 if oldest is None else oldest.sent_at
+
+
+def _oldest_record(reader: Reader, run_id: RunId, kind: _Kind, name: str) -> _MessageRecord | None:
     for _, data in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
-        seen = kind.find(reader, run_id, unpack_record(data)[0])
-        return 0 if seen is None else seen.log_index
+        return kind.find(reader, run_id, unpack_record(data)[0]) or _MessageRecord(name, 0)
     return None
 
 

@@ -6,12 +6,28 @@ founding group of the run's id, and ``CLUSTER/GROUP`` for a group that was added
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines.placement import chains, slot_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+
+FEATURE: Final = "signal.sent_at"
+
+_RESENT: Final = re.compile("~resent:([0-9]{1,15}):(.+)")
+
+
+def resent_id(signal_id: str, sent_at: int) -> str:
+    """Return the id with which to deliver a signal again, so that it keeps its place among its run's timers."""
+    return f"~resent:{sent_at}:{signal_id}"
+
+
+def split_resent(signal_id: str) -> tuple[str, int]:
+    """Return the arguments of `resent_id`, or any other id and 0."""
+    found = _RESENT.fullmatch(signal_id)
+    return (found[2], int(found[1])) if found else (signal_id, 0)
 
 
 def receiver_of(cluster: str, added_group: int = 0) -> str:

@@ -1,0 +1,196 @@
+"""After a restore, the rows of an outbox take effect as they did before: on their version, and between their timers."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from raftoral import Flow, Race, ReceiveSignal, SleepUntil, run_version, workflow
+from raftoral.machines.runs.restored_runs import TIMER_REASON
+from raftoral.owner import decisions
+from raftoral.security.keys import create_ring
+from raftoral.transactions import outbox
+from raftoral.values import millis_since_epoch
+from tests.frameworks.test_restores import ended, post, shop
+from tests.waiting import until
+
+__all__ = ["shop"]
+
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
+
+
+def charge_daily(days: list[datetime]) -> Flow[int]:
+    """Post a fee on each day until the return, and return how many there were."""
+    for number, day in enumerate(days):
+        won = yield from Race(f"day{number}", back=ReceiveSignal("back"), tick=SleepUntil(day))
+        if won.name == "back":
+            return number
+        yield from post(f"fee{number}")
+    return len(days)
+
+
+def remind_once() -> Flow[str]:
+    """Wait for the return, and note if it takes too long."""
+    if (yield from ReceiveSignal("back", str).timeout("1ms")):
+        return "in time"
+    yield from ReceiveSignal("back", str)
+    return "reminded"
+
+
+def in_edition(function, edition):
+    """Return a function as a workflow."""
+    return workflow("rental", version=1, since=1, edition=edition)(function)
+
+
+def send(shop, *message):
+    """Send a signal through the outbox."""
+    with shop.engine.begin() as connection:
+        shop.sql.signal(connection, "a", *message)
+
+
+def resume_timers(node):
+    """Resume the run whenever it is parked before a timer. Return how often that was, and its result."""
+
+    def at_rest(events):
+        run = node.show("a")
+        return run if run.ended or (run.status == "parked" and run.events > events) else None
+
+    resumes, run = 0, until(lambda: at_rest(0))
+    while not run.ended:
+        assert run.reason == TIMER_REASON
+        node.resume("a")
+        resumes, run = resumes + 1, until(lambda seen=run.events: at_rest(seen))
+    return resumes, node.wait("a").result
+
+
+@pytest.mark.parametrize(
+    ("edition", "options"),
+    [(1, ("pause_timers",)), (2, ()), (2, ("pause_timers", "encryption"))],
+)
+def test_a_signal_keeps_its_place_between_overdue_timers(
+    shop, tmp_path, monkeypatch, edition, options
+):
+    """The two timers before it fire, and the one after it does not."""
+    create_ring(tmp_path / "keys")
+    keys = {"encryption": tmp_path / "keys"} if "encryption" in options else {}
+    rental = in_edition(charge_daily, edition)
+    shop.workflows, now = [rental], datetime.now(UTC).replace(microsecond=0)
+    days = [now - timedelta(days=ago) for ago in (3, 2, 1)]
+    returned_at, when_due = millis_since_epoch(days[1]) + 1, decisions._settle_when_due
+    with monkeypatch.context() as patch, shop.node(**keys) as node:
+        # For the lost cluster's timers and rows, it is the second day.
+        patch.setattr(outbox, "now", lambda: returned_at)
+        patch.setattr(
+            decisions,
+            "_settle_when_due",
+            lambda due, *rest: when_due(due, *rest) if due < returned_at else decisions.Later(),
+        )
+        backup = shop.backup(node)
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, rental, [days], id="a")
+        until(lambda: len(shop.entries()) == 2)
+        send(shop, "back")
+        assert (node.wait("a").result, shop.states()) == (2, ["delivered"] * 2)
+    with shop.node(backup, pause_timers="pause_timers" in options, **keys) as node:
+        until(lambda: node.list())
+        assert shop.states() == ["delivered"] * 2
+        assert resume_timers(node) == (2, 2)
+    assert shop.entries() == ["fee0", "fee1"]
+
+
+def test_a_signal_that_missed_its_timeout_misses_it_again(shop, tmp_path, monkeypatch):
+    """Also after a second restore of the same backup."""
+    rental = in_edition(remind_once, 2)
+    shop.workflows = [rental]
+    with monkeypatch.context() as patch:
+        patch.setattr(decisions, "_settle_when_due", lambda *_: decisions.Later())
+        with shop.node(data=tmp_path / "lost") as node:
+            node.start(rental, id="a")
+            until(lambda: node.show("a").events == 2)
+            backup = shop.backup(node)
+    with shop.node(data=tmp_path / "lost") as node:
+        until(lambda: node.show("a").events == 3)
+        send(shop, "back", "bike")
+        assert (node.wait("a").result, shop.states()) == ("reminded", ["delivered"])
+    for _ in range(2):
+        with shop.node(backup) as node:
+            assert resume_timers(node) == (1, "reminded")
+            assert shop.states() == ["delivered"]
+
+
+def with_cleaning() -> Flow[None]:
+    """Post a deposit, and from version 2 on a fee."""
+    yield from post("deposit")
+    if run_version() >= 2:
+        yield from post("cleaning")
+
+
+FIRST, SECOND, THIRD = (
+    workflow("rental", version=version, since=1, edition=2)(with_cleaning) for version in (1, 2, 3)
+)
+
+
+def takes_new_runs(node, code):
+    """Return whether a version is active."""
+    return any(each.version == code.version and each.share == 100 for each in node.definitions())
+
+
+def start_after_a_backup(shop, data, code):
+    """Back up a cluster with version 1, complete a run on ``code``, and return the backup."""
+    shop.workflows = [FIRST]
+    with shop.node(data=data) as node:
+        backup = shop.backup(node)
+    shop.workflows = [code]
+    with shop.node(data=data) as node:
+        until(lambda: takes_new_runs(node, code))
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, "rental", id="a")
+        assert (ended(node, "a").version, shop.states()) == (code.version, ["delivered"])
+    return backup
+
+
+def test_a_start_keeps_its_version_after_a_release(shop, tmp_path):
+    """It does not take the steps that the release has added. A new row does."""
+    backup = start_after_a_backup(shop, tmp_path / "lost", FIRST)
+    shop.workflows = [SECOND]
+    with shop.node(backup) as node:
+        assert (ended(node, "a").version, shop.entries()) == (1, ["deposit"])
+        until(lambda: takes_new_runs(node, SECOND))
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, "rental", id="b")
+        assert ended(node, "b").version == 2
+
+
+@pytest.mark.parametrize("remedy", ["release", "row"])
+def test_a_start_waits_for_a_version_that_was_lost(shop, tmp_path, remedy):
+    """Its row names both remedies."""
+    backup = start_after_a_backup(shop, tmp_path / "lost", SECOND)
+    shop.workflows = [FIRST if remedy == "release" else THIRD]
+    with shop.node(backup, data=tmp_path / "new"):
+        (error,) = until(lambda: shop.query("select error from raftoral_outbox where error > ''"))
+        assert "on version 2. Deploy that version, or set this row's `version`" in error
+    if remedy == "release":
+        shop.workflows = [SECOND]
+    else:
+        shop.query("update raftoral_outbox set version = 3")
+    with shop.node(data=tmp_path / "new") as node:
+        assert ended(node, "a").version == shop.workflows[0].version
+    assert shop.entries() == ["cleaning", "deposit"]
+
+
+def test_a_restored_cluster_can_roll_back(shop, tmp_path):
+    """Its node is new, but the cluster has run that code. Runs of the later version park."""
+    first, second = (
+        workflow("rental", version=version, since=1, edition=2)(remind_once) for version in (1, 2)
+    )
+    for code in (first, second):
+        shop.workflows = [code]
+        with shop.node(data=tmp_path / "lost") as node:
+            node.start_run("rental", id=f"v{code.version}", version=code.version)
+            until(lambda run_id=f"v{code.version}": node.show(run_id).events == 3)
+            backup = shop.backup(node)
+    with shop.node(backup, data=tmp_path / "new"):
+        shop.workflows = [first]
+    with shop.node(data=tmp_path / "new") as node:
+        node.signal("v1", "back", "bike")
+        assert node.wait("v1").result == "reminded"
+        assert until(lambda: node.show("v2").status == "parked")
