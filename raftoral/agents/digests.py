@@ -11,7 +11,7 @@ import dataclasses
 import sys
 from base64 import urlsafe_b64encode
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import date, time, timedelta
@@ -41,9 +41,10 @@ def digest(*values: object) -> str:
     return _Reader().digest(values)
 
 
-def digest_with_contents(values: tuple[object, ...], content_of: Callable[[object], bytes]) -> str:
-    """Like `digest`, but add ``content_of`` each object that is read only in part. Empty content adds nothing."""
-    return _Reader(content_of).digest(values)
+def digest_and_opaque(*values: object) -> tuple[str, list[object]]:
+    """Return the `digest`, and the *opaque* objects: those whose state it covers only in part."""
+    reader = _Reader()
+    return reader.digest(values), reader.opaque
 
 
 def request_digests(request: Any) -> tuple[str, dict[str, str]]:
@@ -93,8 +94,8 @@ class _Incomplete(NamedTuple):
 class _Reader:
     """Digests each object only once, so that cycles terminate and shared objects are not read repeatedly."""
 
-    def __init__(self, content_of: Callable[[object], bytes] = lambda _: b"") -> None:
-        self._content_of = content_of
+    def __init__(self) -> None:
+        self.opaque: list[object] = []
         self._seen: dict[int, tuple[object, bytes]] = {}
 
     def digest(self, values: tuple[object, ...]) -> str:
@@ -125,7 +126,8 @@ class _Reader:
             return b"".join(map(self.read, [*value]))
         state = _object_state(value)
         if isinstance(state, _Incomplete):
-            return self.read(state.state) + self._content_of(value)
+            self.opaque.append(value)
+            return self.read(state.state)
         return self.read(state)
 
 
