@@ -20,6 +20,7 @@ from tests.harness.runs.generator import (
     ONLY_HOLDS,
     WITH_BUGS,
     WITH_HAZARDS,
+    WITH_LATE_VERDICTS,
     WITH_LOOPS,
     WITH_TURNS,
 )
@@ -37,6 +38,7 @@ SEEDS = [
     *range(WITH_LOOPS, WITH_LOOPS + 12),
     *(WITH_BUGS + n for n in (*range(20), 63, 208, 242)),
     *range(WITH_TURNS + 3, WITH_TURNS + 80, 4),
+    *(WITH_LATE_VERDICTS + n for n in (1, 569, 789)),
 ]
 MORE_SEEDS = [
     seed for n in range(400) for seed in (220 + n, COORDINATED + 30 + n, ONLY_HOLDS + 70 + n)
