@@ -164,12 +164,12 @@ def resume(
 ) -> None:
     """Resume the runs that have stopped before a timer or a message.
 
-    These runs have an overdue timer or start after a restore, or a message whose target needs a migration. First
-    repeat the lost requests, or migrate the targets. Runs that are parked for other reasons are left out.
+    These runs have an overdue timer, start or signal after a restore, or a message whose target needs a migration.
+    First repeat the lost requests, or migrate the targets. Runs that are parked for other reasons are left out.
     """
     from raftoral.errors import Forbidden
 
-    codes = "restored_timer", "restored_start", "target_version"
+    codes = "restored_timer", "restored_signal", "restored_start", "target_version"
 
     def select(_http: Client, runs: list[RunView]) -> list[RunView]:
         runs = [run for run in runs if run.status == "parked" or run.park_code]
@@ -187,8 +187,13 @@ def resume(
         if http.show(run.id).park_code in codes:
             http.resume(run.id)
 
+    def is_overdue(run: RunView, last_due: float) -> bool:
+        if run.park_code == "restored_timer":
+            return any(0 < each.due <= last_due for each in run.standing)
+        return run.park_code == "restored_signal"
+
     def rounds(runs: list[RunView]) -> Iterator[list[RunView]]:
-        """Yield the runs again that have reached their next overdue timer."""
+        """Yield the runs again that have reached their next overdue timer or signal."""
         last_due = time.time() * 1000  # With paused timers, the rounds would otherwise never end.
         seen = {run.id: (run.generation, run.events) for run in runs}
         with client(node) as http:
@@ -198,8 +203,7 @@ def resume(
                 runs = [
                     run
                     for run in iter_runs(http, ("parked",))
-                    if run.park_code == "restored_timer"
-                    and any(0 < each.due <= last_due for each in run.standing)
+                    if is_overdue(run, last_due)
                     and seen.get(run.id) not in (None, (run.generation, run.events))
                 ]
                 seen |= {run.id: (run.generation, run.events) for run in runs}

@@ -19,6 +19,7 @@ _BY_PREFIX: Final = {
     runs.NOBODY_YET: "unassigned",
     restored_runs.REASON: "restored_step",
     restored_runs.TIMER_REASON: "restored_timer",
+    restored_runs.SIGNAL_REASON: "restored_signal",
     restored_runs.ANY_REASON: "restored",
     asks.PARK_REASON: "target_version",
     stalls.LOST_FIELD_REASON: "lost_field",

@@ -1,16 +1,16 @@
 """After a restore, the rows of an outbox take effect as they did before: on their version, and between their timers."""
 
 from datetime import UTC, datetime, timedelta
+from itertools import count
 
 import pytest
 
-from raftoral import Flow, Race, ReceiveSignal, SleepUntil, run_version, workflow
-from raftoral.machines.runs.restored_runs import TIMER_REASON
+from raftoral import Flow, Race, ReceiveSignal, SleepUntil, Update, cli, run_version, workflow
 from raftoral.owner import decisions
 from raftoral.security.keys import create_ring
 from raftoral.transactions import outbox
 from raftoral.values import millis_since_epoch
-from tests.frameworks.test_restores import ended, post, shop
+from tests.frameworks.test_restores import ended, parked, post, shop
 from tests.waiting import until
 
 __all__ = ["shop"]
@@ -47,19 +47,19 @@ def send(shop, *message):
         shop.sql.signal(connection, "a", *message)
 
 
-def resume_timers(node):
-    """Resume the run whenever it is parked before a timer. Return how often that was, and its result."""
+def resume_all(node):
+    """Resume the run whenever it is parked. Return what it was parked before, and its result."""
 
     def at_rest(events):
         run = node.show("a")
         return run if run.ended or (run.status == "parked" and run.events > events) else None
 
-    resumes, run = 0, until(lambda: at_rest(0))
+    stops, run = [], until(lambda: at_rest(0))
     while not run.ended:
-        assert run.reason == TIMER_REASON
+        stops.append(run.park_code.removeprefix("restored_"))
         node.resume("a")
-        resumes, run = resumes + 1, until(lambda seen=run.events: at_rest(seen))
-    return resumes, node.wait("a").result
+        run = until(lambda seen=run.events: at_rest(seen))
+    return stops, node.wait("a").result
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,8 @@ def test_a_signal_keeps_its_place_between_overdue_timers(
     with shop.node(backup, pause_timers="pause_timers" in options, **keys) as node:
         until(lambda: node.list())
         assert shop.states() == ["delivered"] * 2
-        assert resume_timers(node) == (2, 2)
+        stops = ["timer", "timer", "signal"] if options else ["timer", "timer"]
+        assert resume_all(node) == (stops, 2)
     assert shop.entries() == ["fee0", "fee1"]
 
 
@@ -113,8 +114,51 @@ def test_a_signal_that_missed_its_timeout_misses_it_again(shop, tmp_path, monkey
         assert (node.wait("a").result, shop.states()) == ("reminded", ["delivered"])
     for _ in range(2):
         with shop.node(backup) as node:
-            assert resume_timers(node) == (1, "reminded")
+            assert resume_all(node) == (["timer"], "reminded")
             assert shop.states() == ["delivered"]
+
+
+def with_discounts() -> Flow[list[int]]:
+    """Collect discounts by either kind of message, until the return."""
+    discounts = []
+    while True:
+        won = yield from Race(
+            None,
+            back=ReceiveSignal("back"),
+            update=Update("discount", int),
+            signal=ReceiveSignal("coupon", int),
+        )
+        if won.name == "back":
+            return discounts
+        discounts.append(won.value)
+
+
+@pytest.mark.parametrize("then", ["resume", "bulk resume", "restart"])
+def test_with_paused_timers_a_lost_request_can_precede_a_signal(shop, tmp_path, monkeypatch, then):
+    """The run parks before each signal, with its time. Each way to continue keeps their order."""
+    rental = in_edition(with_discounts, 2)
+    shop.workflows, data = [rental], tmp_path / "new"
+    with monkeypatch.context() as patch, shop.node() as node:
+        patch.setattr(outbox, "now", count(1_000_000_000_000).__next__)
+        node.start(rental, id="a")
+        backup = shop.backup(node)
+        node.update("a", "discount", 1)
+        send(shop, "coupon", 2)
+        send(shop, "back")
+        assert (node.wait("a").result, shop.states()) == ([1, 2], ["delivered"] * 2)
+    with shop.node(backup, data=data, pause_timers=True) as node:
+        assert "sent at 2001-09-09T01:46:40.000+00:00" in parked(node, "a")
+        assert shop.states() == ["delivered"] * 2
+        node.update("a", "discount", 1)
+        until(lambda: node.show("a").status == "parked")
+        if then == "resume":
+            assert resume_all(node) == (["signal"] * 2, [1, 2])
+        if then == "bulk resume":
+            command = ["bulk", "resume", "--yes", "--node", str(data)]
+            until(lambda: cli.main(command, ends_process=False) == 0 and node.show("a").ended)
+    with shop.node(data=data) as node:
+        until(lambda: node.show("a").ended)
+        assert node.wait("a").result == [1, 2]
 
 
 def with_cleaning() -> Flow[None]:

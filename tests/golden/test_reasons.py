@@ -57,6 +57,10 @@ TEXTS = [
     (state._NOBODY_UP, "no member of the group is up"),
     (restored_runs.ANY_REASON, "the cluster was restored, and "),
     (restored_runs.TIMER_REASON, TIMER),
+    (
+        restored_runs.SIGNAL_REASON,
+        "the cluster was restored, and an outbox has delivered a signal again that was sent at ",
+    ),
     (restored_runs.park_reason("pay", "a/b"), ONCE),
     (asks.PARK_REASON, "the target of a message is on a version that refuses it: "),
     (queued_runs.DELAYED, "its start is delayed"),
@@ -114,6 +118,7 @@ PARKS = [
     ("target_version", 1, "the target of a message is on a version that refuses it: `add`"),
     ("restored_step", 1, ONCE),
     ("restored_timer", 1, TIMER),
+    ("restored_signal", 1, restored_runs.signal_reason(1)),
     ("restored", 1, "the cluster was restored, and the lost one took another path"),
     ("stalled", 1, "it has stalled: it waits for nothing"),
 ]

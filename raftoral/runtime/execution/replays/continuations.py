@@ -59,7 +59,7 @@ class Continuation:
         if self._port.newest(run)[0] != new:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
-        is_stuck = run.status == runs.PARKED and run.reason != restored_runs.TIMER_REASON
+        is_stuck = run.status == runs.PARKED and not restored_runs.awaits_resume(run.reason)
         if own is None or is_stuck or run.cancel_asked:
             parked = (
                 "it is parked; migrate it without --as-new, or first fix the code of its version"
