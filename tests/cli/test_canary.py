@@ -188,7 +188,7 @@ def test_three_nodes_roll_back_once_though_the_leader_is_killed(tmp_path):
     """Under steady starts the failing version gets only its share."""
     with Cluster(tmp_path) as cluster:
         urls = [member.url for member in cluster.members]
-        with Client(urls, patience=60) as client:
+        with Client(urls, patience=60, timeout=60) as client:
             client.deploy(GOOD)
             names = (f"r-{n}" for n in count())
             client.deploy(BAD, percent=10, max_failed=5, min_runs=10)
