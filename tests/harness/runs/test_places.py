@@ -141,9 +141,13 @@ def test_a_real_node_keeps_the_laws_and_agrees(number):
         return uses_a_worker(record) and record.ended_at - record.requests[0].started < 15_000
 
     stories = filter(is_suitable, map(generate, count(52)))  # No earlier seed is suitable.
-    records = [*map(on_real_node, islice(stories, number))]
-    for record in records:
-        check(record)
+    records = []
+    # On a busy machine, a story may end before its step in a worker. A later one then takes its place.
+    for story in islice(stories, number + 4):
+        check(record := on_real_node(story))
+        records.append(record)
+        if len(records) >= number and any(map(uses_a_worker, records)):
+            break
     assert any(map(uses_a_worker, records))
 
 
