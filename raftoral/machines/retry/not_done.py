@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from raftoral.machines.retry.truncation import Cut
     from raftoral.replay.history import Event
 
-FEATURE: Final = "retry.not_done"
-
 
 class Verdicts(NamedTuple):
     """The steps of an ended run to which this verdict was ``given``, and those for which it is still ``possible``."""
@@ -37,7 +35,7 @@ NO_VERDICTS: Final = Verdicts()
 
 def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
     """Store the verdict with the length of the history, so that it covers no later attempt."""
-    if hold.keys == run.keys and context.supports(FEATURE):
+    if hold.keys == run.keys and context.supports("retry.not_done"):
         context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
 
 

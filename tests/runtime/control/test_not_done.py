@@ -22,7 +22,6 @@ from raftoral import (
 from raftoral.formats import first_format
 from raftoral.ids import RunId
 from raftoral.machines import commands
-from raftoral.machines.retry import not_done
 from raftoral.runtime.cluster import registration
 from raftoral.testing import World
 from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, keyed, reset, state, step, work
@@ -188,7 +187,7 @@ async def test_a_verdict_in_a_child_lets_its_parent_be_retried():
 async def test_a_verdict_that_cannot_help_is_not_advised(obstacle, monkeypatch):
     """The step was done, or a part of it was, or a node of the last release may apply the verdict."""
     if obstacle == "format":
-        monkeypatch.setattr(registration, "NEWEST", first_format(not_done.FEATURE) - 1)
+        monkeypatch.setattr(registration, "NEWEST", first_format("retry.not_done") - 1)
     async with cancelled("parts" if obstacle == "parts" else "") as node:
         assert ("--fail" in await refusal(node)) == (obstacle == "done")
         await node.resolve("r", "card", "done" if obstacle == "done" else "fail")
