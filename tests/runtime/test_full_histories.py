@@ -184,13 +184,25 @@ async def test_a_held_step_takes_a_result_even_if_its_entry_was_closed():
         run = await fill(node, fan, "plain", 70)
         assert "retry the run first" in explanations.resolve_commands(await node.show("r"))[0]
         for _, hold in await holds(node):
-            await node.resolve("r", hold.path, "fail")
+            await node.resolve("r", hold.path, "done")
         await node.retry("r")
         await asyncio.sleep(100)
         for _, hold in (held := await holds(node)):
             await node.resolve("r", hold.path, "done", result=-1)
         assert (await run.result()).count(-1) == len(held) > 0
         assert set(STARTED.values()) == {1}
+
+
+@pytest.mark.usefixtures("_short_histories")
+@in_virtual_time
+async def test_a_step_that_was_not_done_needs_no_second_verdict():
+    async with virtual_node(REGISTRY) as node:
+        run = await fill(node, fan, "plain", 70)
+        for _, hold in (held := await holds(node)):
+            await node.resolve("r", hold.path, "fail")
+        await node.retry("r")
+        assert await run.result() == [*range(70)]
+        assert [*STARTED.values()].count(2) == len(held) > 0
 
 
 @pytest.mark.usefixtures("_short_histories")
