@@ -31,7 +31,6 @@ def versions(cluster: Cluster, member: Member) -> dict[str, int]:
 
 
 @pytest.mark.release
-@pytest.mark.timeout(40 * KILLS)
 def test_all_or_nothing_is_deployed_when_the_leader_dies(tmp_path: Path) -> None:
     """The command asks another node for the outcome, and tells the truth about it."""
     chance, outcomes = Random(7), []

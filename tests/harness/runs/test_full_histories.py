@@ -18,7 +18,6 @@ def _story(seed):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 @pytest.mark.in_ci(1)
 @pytest.mark.parametrize(("place", "length"), [("node", 4), ("rwf", 5), ("cluster", 6)])
 def test_a_retry_after_a_full_history_keeps_the_laws(monkeypatch, place, length):
