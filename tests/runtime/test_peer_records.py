@@ -195,7 +195,7 @@ WITHOUT_FIELDS = """
     group.lost_period run.uncompensated cluster.format run.queue run.awaited_children
     run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
-    check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
+    run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
 """
 """The methods that return nothing, one value, or a list of any length."""
 

@@ -108,6 +108,11 @@ async def refusal(node):
     return str(raised.value)
 
 
+async def doubts(node):
+    """Return whether each step that a retry repeats is shown as in doubt."""
+    return [each.unknown for each in (await node.show("r")).retry_steps]
+
+
 async def say_not_done(node, run="r"):
     """Give the verdict that the refusal names."""
     path = (await node.show(run)).holds[0].path
@@ -122,6 +127,7 @@ async def test_the_verdict_lets_a_retry_attempt_the_step_with_its_key(how):
     async with cancelled(how) as node:
         await say_not_done(node)
         assert (await node.show("r")).retry_refusal == ""
+        assert await doubts(node) == [False]
         FAULTS.clear()
         await node.retry("r")
         assert (await state(node), CALLS, len(DONE)) == ("paid", ["card"] * 2, 1)
@@ -137,7 +143,9 @@ async def test_a_terminated_run_needs_no_second_verdict(how):
         assert await state(node) == "in doubt"
         await node.terminate("r")
         await node.retry("r", dry_run=True)
+        assert await doubts(node) == [True]
         await node.resolve("r", "card", "fail")
+        assert await doubts(node) == [False]
         FAULTS.clear()
         await node.retry("r")
         assert (await state(node), CALLS, len(DONE)) == ("paid", ["card"] * 2, 1)
