@@ -15,6 +15,7 @@ from raftoral.api import proto
 from raftoral.cli import bulk, main
 from raftoral.runtime.backup import rebootstrap
 from raftoral.runtime.cluster.dev_clock import DevClock
+from raftoral.runtime.explanations import why
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import outbox
@@ -36,6 +37,16 @@ def square(n: int = 3) -> int:
 def waits():
     """Wait for a signal."""
     yield from ReceiveSignal("go")
+
+
+def test_show_names_the_missing_code_of_a_delayed_run(tmp_path):
+    """An operator can restore that code before the run is due."""
+    with BlockingNode(Registry(workflows=[waits]), data=tmp_path, listen="127.0.0.1:0") as node:
+        node.start_run(waits, id="r", delay="1d")
+        assert "+00:00. That is in" in str(why(node.show("r"), 0))
+    with BlockingNode(Registry(), data=tmp_path, listen="127.0.0.1:0") as node:
+        until(lambda: "does not register" in str(why(node.show("r"), 0)))
+        assert node.show("r").delayed
 
 
 def test_every_path_delays_and_limits_a_task(tmp_path, monkeypatch, capsys):
