@@ -1,11 +1,25 @@
 """After a restore, the rows of an outbox take effect as they did before: on their version, and between their timers."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from itertools import count
 
 import pytest
 
-from raftoral import Flow, Race, ReceiveSignal, SleepUntil, Update, cli, run_version, workflow
+from raftoral import (
+    BlockingNode,
+    Flow,
+    Race,
+    ReceiveSignal,
+    Registry,
+    SleepUntil,
+    Update,
+    Worker,
+    activity,
+    cli,
+    run_version,
+    workflow,
+)
 from raftoral.owner import decisions
 from raftoral.security.keys import create_ring
 from raftoral.transactions import outbox
@@ -98,19 +112,37 @@ def test_a_signal_keeps_its_place_between_overdue_timers(
     assert shop.entries() == ["fee0", "fee1"]
 
 
-def test_a_signal_that_missed_its_timeout_misses_it_again(shop, tmp_path, monkeypatch):
+REMIND_ONCE = """
+workflow rental version 1 edition 2 () -> string {
+  signal back(item: string)
+  await back as early timeout 1ms else {
+    await back as late
+    return "reminded"
+  }
+  return "in time"
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("shop", "language"),
+    [("sqlite", "python"), ("sqlite", "rwf"), ("postgres", "python"), ("mariadb", "python")],
+    indirect=["shop"],
+)
+def test_a_signal_that_missed_its_timeout_misses_it_again(shop, language, tmp_path, monkeypatch):
     """Also after a second restore of the same backup."""
-    rental = in_edition(remind_once, 2)
-    shop.workflows = [rental]
+    shop.workflows = [in_edition(remind_once, 2)] if language == "python" else []
     with monkeypatch.context() as patch:
         patch.setattr(decisions, "_settle_when_due", lambda *_: decisions.Later())
         with shop.node(data=tmp_path / "lost") as node:
-            node.start(rental, id="a")
+            if language == "rwf":
+                node.deploy(REMIND_ONCE)
+            node.start("rental", id="a")
             until(lambda: node.show("a").events == 2)
             backup = shop.backup(node)
     with shop.node(data=tmp_path / "lost") as node:
         until(lambda: node.show("a").events == 3)
-        send(shop, "back", "bike")
+        send(shop, "back", "bike" if language == "python" else {"item": "bike"})
         assert (node.wait("a").result, shop.states()) == ("reminded", ["delivered"])
     for _ in range(2):
         with shop.node(backup) as node:
@@ -161,6 +193,46 @@ def test_with_paused_timers_a_lost_request_can_precede_a_signal(shop, tmp_path, 
         assert node.wait("a").result == [1, 2]
 
 
+def lose_a_coupon(shop):
+    """Return a backup of a run, after which the outbox has delivered a coupon and the return."""
+    shop.workflows = [in_edition(with_discounts, 2)]
+    with shop.node() as node:
+        node.start("rental", id="a")
+        backup = shop.backup(node)
+        send(shop, "coupon", 2)
+        shop.states()
+        send(shop, "back")
+        assert (node.wait("a").result, shop.states()) == ([2], ["delivered"] * 2)
+    return backup
+
+
+def test_a_run_that_is_parked_before_a_signal_can_migrate(shop):
+    """The move does not count as a resume."""
+    backup = lose_a_coupon(shop)
+    shop.workflows = [second := workflow("rental", version=2, since=1, edition=2)(with_discounts)]
+    with shop.node(backup, pause_timers=True) as node:
+        until(lambda: takes_new_runs(node, second))
+        assert "sent at" in parked(node, "a")
+        node.migrate("a", 2)
+        assert resume_all(node) == (["signal"] * 2, [2])
+        assert node.show("a").version == 2
+
+
+def test_a_worker_delivers_a_signal_again_with_its_time(shop, tmp_path):
+    """Its node knows no database."""
+    backup, data = lose_a_coupon(shop), tmp_path / "new"
+    assert cli.main(["restore", str(backup), "--data", str(data)], ends_process=False) == 0
+    activities = Registry(activities=[activity("post")(shop.sql.transactional(shop._post))])
+    options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "all", "pause_timers": True}
+
+    async def resume_beside_a_worker(node):
+        async with Worker(activities, node.url):
+            return await asyncio.to_thread(resume_all, node)
+
+    with BlockingNode(Registry(workflows=shop.workflows), data=data, **options) as node:
+        assert asyncio.run(resume_beside_a_worker(node)) == (["signal"] * 2, [2])
+
+
 def with_cleaning() -> Flow[None]:
     """Post a deposit, and from version 2 on a fee."""
     yield from post("deposit")
@@ -192,6 +264,7 @@ def start_after_a_backup(shop, data, code):
     return backup
 
 
+@pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
 def test_a_start_keeps_its_version_after_a_release(shop, tmp_path):
     """It does not take the steps that the release has added. A new row does."""
     backup = start_after_a_backup(shop, tmp_path / "lost", FIRST)
