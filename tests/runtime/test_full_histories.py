@@ -241,6 +241,28 @@ async def test_parts_in_flight_are_kept_when_parts_have_used_their_share_of_even
 
 
 @in_virtual_time
+async def test_the_refusal_of_a_finished_part_says_that_its_work_is_done():
+    async def scan() -> bytes:
+        await asyncio.sleep(1)
+        return bytes(7_000_000)
+
+    @activity("scan_all")
+    async def scan_all() -> None:
+        await asyncio.gather(*(remember(f"page-{number}", scan) for number in range(5)))
+
+    @workflow("scans", version=1, since=1, edition=2)
+    def scans():
+        yield from Compute("scan", scan_all)
+
+    async with virtual_node(Registry(workflows=[scans], activities=[scan_all])) as node:
+        with pytest.raises(RunHeld):
+            await node.run(scans, id="r")
+        shown = str(explanations.why(await node.show("r"), 0))
+        assert "events and 28,00" in shown
+        assert "have done their work" in shown
+
+
+@in_virtual_time
 async def test_a_child_continues_with_the_retry_of_its_cancelled_parent_of_edition_1():
     async with virtual_node(REGISTRY) as node:
         run = await node.start(earlier, id="r")
