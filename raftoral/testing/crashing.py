@@ -9,6 +9,8 @@ a `.rwf` file. The *baseline* is the run without a crash. An event is *settled* 
 
 from __future__ import annotations
 
+import warnings
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from raftoral.errors import NonDeterminismError, RunHeld
@@ -27,6 +29,7 @@ from raftoral.replay.history import (
     RunEnded,
     decode,
     encode,
+    is_kind,
 )
 from raftoral.replay.steps import recorded_steps
 from raftoral.testing.blocks import run_trial
@@ -68,6 +71,19 @@ def crash_at_every_event(
         _listen(world, lambda run, event: settled.append((run, event)))
 
     baseline = plan.run(record_events)
+    try:
+        _crash_everywhere(plan, baseline, settled)
+    except AssertionError as error:
+        if _varies_without_a_crash(plan, baseline):
+            error.add_note(
+                "Two runs without a crash differ too. If an activity returns times or ids, as in an agent's "
+                "messages, mock it"
+            )
+        raise
+    return baseline
+
+
+def _crash_everywhere(plan: Plan[R], baseline: Tested[R], settled: list[tuple[str, Event]]) -> None:
     for number, (run, event) in enumerate(settled, 1):
         if not isinstance(event, AttemptClaimed):
             where = f"following event {number} ({describe(event)} of {run})"
@@ -75,7 +91,14 @@ def crash_at_every_event(
     for number, (name, _) in enumerate(baseline.calls):
         where = f"in attempt {number + 1} of an activity ({name})"
         _require_same(baseline, _run_with_crash(plan, where, attempt=number), where)
-    return baseline
+
+
+def _varies_without_a_crash(plan: Plan[R], baseline: Tested[R]) -> bool:
+    """Return whether another run has another history. An error of that run must not hide the crash's."""
+    with suppress(Exception):
+        again = plan.run(lambda _world, _mocks: None)
+        return encode_for_comparison(again.events) != encode_for_comparison(baseline.events)
+    return False
 
 
 def crash_trial(trial: CheckedTest, compiled: Compiled, whole: Verdict) -> Iterator[str]:
@@ -250,9 +273,19 @@ def _all_events(tested: Tested[Any]) -> list[Event]:
     return [decode(data) for history in tested.histories for data in history.events]
 
 
+def _count_parts(tested: Tested[Any]) -> int:
+    return sum(is_kind(data, Remembered) for each in tested.histories for data in each.events)
+
+
 def _require_same(baseline: Tested[Any], crashed: Tested[Any] | None, where: str) -> None:
     if crashed is None:
         return
+    if _count_parts(crashed) > _count_parts(baseline):
+        warnings.warn(
+            "after a crash, an activity stored more parts than without it, so it may have repeated finished work. "
+            "The names of its parts, and the prompts and deps of its agents, must be the same in each attempt",
+            stacklevel=4,
+        )
     same = encode_for_comparison(baseline.events) == encode_for_comparison(crashed.events)
     if same or _has_checked_lost_outcome(baseline.events, crashed.events):
         return
