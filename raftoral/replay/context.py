@@ -179,7 +179,10 @@ class ActivityContext:
         appended. A service that deduplicates by this key does the work only once.
         """
         key = self.key or f"{self.run_id}/{self.generation}/{self.path}"
-        return f"{key}/{self.part}" if self.part else key
+        if not self.part:
+            return key
+        self.memory.keyed_parts.add(self.part)
+        return f"{key}/{self.part}"
 
     def heartbeat(self, details: Any = None) -> None:
         """Report that this attempt is alive, with progress details that the next attempt can read.

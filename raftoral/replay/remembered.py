@@ -89,6 +89,8 @@ class Memory:
     """The parts that the next attempt repeats if this one fails."""
     running_names = _OnFirstUse(set[str])
     """The base names of the `claim_next` parts that are currently running."""
+    keyed_parts = _OnFirstUse(set[str])
+    """The parts that have read their idempotency keys."""
     _settled = False
     """Whether this attempt has settled a new part."""
     _used = _OnFirstUse(set[str])

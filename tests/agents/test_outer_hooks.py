@@ -73,7 +73,7 @@ def test_a_hook_that_runs_again_is_named_once(caplog, capabilities, named):
     for expected in (1, 1 if named else 0):
         with attempt_with(parts):
             assert hook_calls(capabilities) == expected
-        assert len(caplog.messages) == bool(named)
+        assert sum("before Durable()" in each for each in caplog.messages) == bool(named)
     if named:
         assert f"agent 'desk' has the capability {named} before Durable()" in caplog.text
         assert "List Durable() first" in caplog.text
