@@ -10,6 +10,7 @@ from tempfile import SpooledTemporaryFile
 from typing import Any, Final
 
 from raftoral.agents.digests import digest
+from raftoral.system import read_start
 
 FILE_BYTES_MAX: Final = 8 * 2**20
 """How much of a file is read, since that blocks the event loop."""
@@ -43,4 +44,4 @@ def _content(stream: Any) -> object:
     status = os.fstat(stream.fileno())
     if not stat.S_ISREG(status.st_mode):
         return None
-    return status.st_size, os.pread(stream.fileno(), min(status.st_size, FILE_BYTES_MAX), 0)
+    return status.st_size, read_start(stream.fileno(), min(status.st_size, FILE_BYTES_MAX))

@@ -90,6 +90,16 @@ def test_names_that_a_system_lacks_stay_in_one_module():
     assert found - NODE_ONLY == guarded
 
 
+@pytest.mark.parametrize("is_unix", [True, False])
+def test_reading_the_start_of_a_file_keeps_its_position(tmp_path, monkeypatch, is_unix):
+    """Windows has no `os.pread`."""
+    monkeypatch.setattr(system, "IS_UNIX", is_unix)
+    (path := tmp_path / "file").write_bytes(b"abc")
+    with path.open("rb", buffering=0) as file:
+        file.read(1)
+        assert (system.read_start(file.fileno(), 2), file.read()) == (b"ab", b"bc")
+
+
 def test_without_file_locks_a_folder_is_still_held_by_one(tmp_path, monkeypatch):
     """The second caller is told which file is in the way, and gets the folder once it is free."""
     monkeypatch.setattr(system, "IS_UNIX", False)
