@@ -28,7 +28,7 @@ from raftoral.replay.history import (
 )
 from tests.harness.chaos.checks import Findings, judge, local_copy
 from tests.harness.chaos.clients import Caller, Ids
-from tests.harness.chaos.mixed_model import DONE, Seen, Standing, mixed_model, with_signal_order
+from tests.harness.chaos.mixed_model import DONE, Seen, Standing, mixed_model, narrowed
 from tests.harness.chaos.record import ENDED
 from tests.harness.sim.stack.flows import FLOWS, SIGNALLED
 from tests.harness.sim.stack.promises import ONCE
@@ -264,7 +264,7 @@ def _wait_for_ends(cluster: Cluster, url: str, last: MixedCaller) -> None:
 def verify(cluster: Cluster, record: Record, runs: list[str], journal: Path) -> Findings:
     """Compare what clients were told with what each node holds, ``runs`` being all there are."""
     found = Findings()
-    judge(with_signal_order(record.history.operations()), mixed_model(), found)
+    judge(narrowed(record.history.operations()), mixed_model(), found)
     attempts = Counter(journal.read_text(encoding="utf-8").splitlines())
     known = set(runs)
     found.lost += [f"run {run_id}" for run_id in sorted(record.started.keys() - known)]

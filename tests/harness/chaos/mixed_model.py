@@ -7,6 +7,7 @@ has seen one, and received messages may lag the sent ones, but no response shows
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.harness.chaos.record import ABSENT, ENDED, RUNNING, fits
@@ -67,25 +68,31 @@ def mixed_model() -> Model:
     ``("signal", id)`` and ``("pause" | "resume" | "cancel", id)`` return `DONE` or `ENDED`; ``("add", id, amount)``
     returns the sum so far or `ENDED`; ``("read",)`` returns `Seen` or `ABSENT`.
     """
-    return Model(RunState(), _step)
+    return Model(RunState(), _step, is_monotonic=True)
 
 
-def with_signal_order(operations: Sequence[Operation]) -> list[Operation]:
-    """Add to each signal the longest order of signals that a read of its run has shown.
+def narrowed(operations: Sequence[Operation]) -> list[Operation]:
+    """Return operations with the same verdict, for which the search has fewer choices.
 
-    Signals are only appended, so no other order fits that read. This changes no verdict, but the search rejects a wrong
-    order at once, instead of at a read that may come hundreds of calls later.
+    Signals and updates are only appended, so each gets the longest order that a read of its run has shown. A wrong
+    order is then rejected at once, instead of at a read that may come hundreds of calls later.
+
+    A pause or resume without a response loses its id if no other request has it. Such requests are interchangeable.
     """
-    orders: dict[Hashable, tuple[str, ...]] = {}
+    orders: dict[Hashable, tuple[str, ...]] = defaultdict(tuple)
     for each in operations:
         if isinstance(each.result, Seen):
-            orders[each.key] = max(orders.get(each.key, ()), each.result.taken, key=len)
-    return [
-        each._replace(action=(*each.action, *orders.get(each.key, ())))
-        if each.action[0] == "signal"
-        else each
-        for each in operations
-    ]
+            for kind, order in (("signal", each.result.taken), ("add", each.result.updates or ())):
+                orders[each.key, kind] = max(orders[each.key, kind], order, key=len)
+    uses = Counter((each.key, each.action) for each in operations)
+
+    def action_of(each: Operation) -> Action:
+        kind = each.action[0]
+        if kind in ("pause", "resume") and each.ended is None and uses[each.key, each.action] == 1:
+            return (kind,)
+        return (*each.action, *orders[each.key, kind])
+
+    return [each._replace(action=action_of(each)) for each in operations]
 
 
 def _step(before: Any, action: Action, result: Hashable) -> tuple[Hashable] | None:
@@ -99,8 +106,10 @@ def _step(before: Any, action: Action, result: Hashable) -> tuple[Hashable] | No
             return _looked(state, result)
         case ("signal", str(mark), *order):
             return _signalled(state, mark, order, result)
-        case ("add", str(mark), int(amount)):
-            return _added(state, mark, amount, result)
+        case ("add", str(mark), int(amount), *order):
+            return _added(state, mark, amount, order, result)
+        case ("pause" | "resume" as what,):
+            return (state._replace(paused=what == "pause") if state.phase == RUNNING else state,)
         case ("read",):
             return _read(state, result)
         case (str(what), str(mark)):
@@ -159,15 +168,18 @@ def _signalled(
     return (state,) if result is UNKNOWN_RESULT else None
 
 
-def _added(state: RunState, mark: str, amount: int, result: Any) -> tuple[RunState] | None:
-    """Add to the sum, once; a repeated request gets the same sum."""
+def _added(
+    state: RunState, mark: str, amount: int, order: Sequence[Hashable], result: Any
+) -> tuple[RunState] | None:
+    """Add to the sum, once, and only at its position in ``order``; a repeated request gets the same sum."""
     known = dict(state.updates)
     if result == ENDED:
         return None if mark in known else _in_phase(state, state.phase, (ENDED,))
     if mark in known:
         return (state,) if result in (known[mark], UNKNOWN_RESULT) else None
     total = amount + (state.updates[-1][1] if state.updates else 0)
-    if state.phase == RUNNING and result in (total, UNKNOWN_RESULT):
+    is_next = len(known) >= len(order) or order[len(known)] == mark
+    if state.phase == RUNNING and is_next and result in (total, UNKNOWN_RESULT):
         return (state._replace(updates=(*state.updates, (mark, total))),)
     return (state,) if result is UNKNOWN_RESULT else None
 

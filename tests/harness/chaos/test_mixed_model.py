@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.harness.chaos.mixed_model import DONE, Seen, Standing, mixed_model, with_signal_order
+from tests.harness.chaos.mixed_model import DONE, Seen, Standing, mixed_model, narrowed
 from tests.harness.chaos.record import ABSENT, ENDED, RUNNING, parted
 from tests.harness.sim.linearizability import UNKNOWN_RESULT, History, Operation, Verdict, check
 
@@ -81,7 +81,7 @@ def test_answers_one_after_the_other(answers: list[tuple[Action, Hashable]], rig
     for action, result in answers:
         history.begin(1, "r", action)
         history.end(1, result)
-    for operations in (history.operations(), with_signal_order(history.operations())):
+    for operations in (history.operations(), narrowed(history.operations())):
         assert (check(operations, mixed_model()).verdict is Verdict.YES) == right
 
 
@@ -111,14 +111,14 @@ def test_a_change_that_nobody_was_told_of_may_come_late_but_once() -> None:
     assert check(history.operations(), mixed_model()).verdict is Verdict.NO
 
 
-def busy_ledger(random, lost):
-    """Return a correct history of 400 calls by eight callers, of which the share ``lost`` get no response.
+def busy_ledger(random, lost, calls=400):
+    """Return a correct history of ``calls`` by eight callers, of which the share ``lost`` get no response.
 
     Half of those take effect.
     """
     signals, sums, requests, paused = [], {}, set(), False
     operations = [Operation("r", START, at(1), -200, -100)]
-    for turn in range(400):
+    for turn in range(calls):
         number = random.randrange(10)
         action = random.choice(
             [("signal", f"go-{number}"), ("add", f"add-{number}", number + 1), READ, LOOK] * 4
@@ -140,7 +140,7 @@ def busy_ledger(random, lost):
                 requests.add(mark)
                 paused = what == "pause"
             case ("read",):
-                taken = () if turn < 200 else tuple(signals)
+                taken = () if turn < calls // 2 else tuple(signals)
                 result = Seen(taken, max(sums.values(), default=0), tuple(sums))
             case ("look",):
                 result = at(turn + 1, "paused" if paused else "running")
@@ -153,5 +153,29 @@ def busy_ledger(random, lost):
 @pytest.mark.parametrize("seed", range(12))
 def test_a_run_with_many_lost_responses_is_decided(seed):
     """Forty calls without a response, and signals that are received late, stay within the limit of the search."""
-    operations = with_signal_order(busy_ledger(Random(seed), lost=0.1))
+    operations = narrowed(busy_ledger(Random(seed), lost=0.1))
     assert check(operations, mixed_model()).verdict is Verdict.YES
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("seed", range(4))
+def test_a_wrong_response_after_many_lost_ones_is_refuted(seed):
+    """For that the search must try every order of the earlier calls."""
+    stale = Operation("r", LOOK, at(1), 5_000, 5_001)
+    operations = narrowed([*busy_ledger(Random(seed), lost=0.1), stale])
+    assert check(operations, mixed_model()).verdict is Verdict.NO
+
+
+def test_the_shortcuts_of_the_search_change_no_verdict():
+    """One call of each history moves to a random time, which makes some of them wrong."""
+    verdicts = set()
+    for random in map(Random, range(100)):
+        operations = busy_ledger(random, lost=0.2, calls=16)
+        moved = operations.pop(random.randrange(1, len(operations)))
+        start = random.randrange(-50, 250)
+        end = None if moved.ended is None else start + 1
+        operations.append(moved._replace(began=start, ended=end))
+        plain = check(operations, mixed_model()._replace(is_monotonic=False)).verdict
+        assert check(narrowed(operations), mixed_model()).verdict is plain
+        verdicts.add(plain)
+    assert verdicts == {Verdict.YES, Verdict.NO}

@@ -45,10 +45,14 @@ class Model(NamedTuple):
     """A sequential object: ``step`` returns the next state, or None if the result does not fit.
 
     ``step(state, action, result)`` wraps the state in a tuple, so that None can be a state.
+
+    In a *monotonic* model, an operation with an end that leaves a state as it is changes no later state either. The
+    search places such an operation at once, and tries no other position for it.
     """
 
     initial: Hashable
     step: Callable[[Hashable, Action, Hashable], tuple[Hashable] | None]
+    is_monotonic: bool = False
 
 
 class Operation(NamedTuple):
@@ -115,6 +119,7 @@ class _Search:
 
     def __init__(self, operations: Sequence[Operation], model: Model) -> None:
         self._step = model.step
+        self._is_monotonic = model.is_monotonic
         self._operations = operations
         self._state = model.initial
         self._missing = sum(operation.ended is not None for operation in operations)
@@ -161,6 +166,10 @@ class _Search:
         while event % 2:
             (endless if self._operations[event // 2].ended is None else ended).append(event)
             event = self._next[event]
+        for event in ended if self._is_monotonic else ():
+            operation = self._operations[event // 2]
+            if self._step(self._state, operation.action, operation.result) == (self._state,):
+                return [event]
         return endless + ended[::-1]
 
     def _extended(self, done: int, number: int) -> tuple[int, Hashable] | None:
