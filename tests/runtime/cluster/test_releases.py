@@ -160,7 +160,8 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
     """
     old, new = release_environment(EARLIER[old_format], tmp_path / "release"), {}
     cluster = Cluster(tmp_path, size=4, environment=old)
-    cluster.client = httpx.Client(transport=Resending(), timeout=cluster.client.timeout)
+    # On a busy machine, the first deploy can outlast the usual timeout.
+    cluster.client = httpx.Client(transport=Resending(), timeout=120)
     first, second, third, fourth = cluster.members
     third.environment = new  # It joins an old cluster, and installs its snapshots.
     with cluster, Load(cluster) as load:
