@@ -1,8 +1,10 @@
-"""Keeps the values that a ``default_factory`` generates, such as an id or a time, across attempts.
+"""Keeps the ids that ``default_factory=uuid4`` generates across attempts.
 
 Each attempt validates the stored response again, which generates new ones. The part that holds the first values is
 named after all other fields. So the new values stay if a validator derives another field from them, or if a release
 changes another field.
+
+Other factories run again, since a folder, a token or an expiry time may be valid for only one attempt.
 """
 
 from __future__ import annotations
@@ -11,7 +13,8 @@ import dataclasses
 import json
 from contextlib import suppress
 from itertools import count
-from typing import Any, Final
+from typing import Any
+from uuid import uuid4
 
 from pydantic import BaseModel
 
@@ -19,9 +22,6 @@ from raftoral.agents.digests import digest
 from raftoral.agents.outputs import decode_output, encode_output
 from raftoral.replay.context import current
 from raftoral.runtime.remembering import remember
-
-_CONSTANT: Final = (None, dataclasses.MISSING, list, dict, set, frozenset, tuple, str)
-"""The factories that generate nothing."""
 
 
 class Defaults:
@@ -86,10 +86,10 @@ def _members(value: Any) -> dict[Any, Any] | None:
 
 
 def _generated_names(value: Any) -> set[str]:
-    """Return the fields with a factory. Only a model knows which of them the response has set."""
+    """Return the fields whose factory is `uuid4`. Only a model knows which of them the response has set."""
     fields: dict[str, Any] = {}
     if dataclasses.is_dataclass(type(value)):
         fields = {each.name: each for each in dataclasses.fields(value)}
     fields |= getattr(type(value), "__pydantic_fields__", {})
-    names = {name for name, each in fields.items() if each.default_factory not in _CONSTANT}
+    names = {name for name, each in fields.items() if each.default_factory is uuid4}
     return names - value.model_fields_set if isinstance(value, BaseModel) else names

@@ -1,8 +1,8 @@
-"""Ids and times that a class generates for a model's response are the same in each attempt."""
+"""Ids that a class generates for a model's response are the same in each attempt."""
 
 import asyncio
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from secrets import token_hex
 from uuid import UUID, uuid4
 
 import pydantic
@@ -19,11 +19,10 @@ pytestmark = pytest.mark.long
 
 
 class Row(BaseModel, frozen=True):
-    """Has an id and a time that no response gives."""
+    """Has an id that no response gives."""
 
     total: int
     id: UUID = Field(default_factory=uuid4)
-    at: datetime = Field(default_factory=lambda: datetime.now(UTC))
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +30,7 @@ class PlainRow:
     """Has an id, as a dataclass."""
 
     total: int
-    id: str = field(default_factory=lambda: uuid4().hex)
+    id: UUID = field(default_factory=uuid4)
 
 
 @pydantic.dataclasses.dataclass
@@ -102,6 +101,16 @@ def test_equal_rows_in_text_keep_their_own_ids_and_stay_unset():
     assert first == second
     assert len({each.id for each in second.rows}) == 2
     assert second.rows[0].model_dump(exclude_unset=True) == {"total": 1}
+
+
+def test_another_factory_runs_in_each_attempt():
+    """Its first value may have expired."""
+
+    class Authorized(Row, frozen=True):
+        token: str = Field(default_factory=token_hex)
+
+    first, second = outputs_of_two_attempts(durable(output_type=Authorized))
+    assert first.token != second.token
 
 
 def test_a_derived_field_stays_consistent():
