@@ -14,7 +14,6 @@ import json
 from contextlib import suppress
 from itertools import count
 from typing import Any
-from uuid import uuid4
 
 from pydantic import BaseModel
 
@@ -91,5 +90,10 @@ def _generated_names(value: Any) -> set[str]:
     if dataclasses.is_dataclass(type(value)):
         fields = {each.name: each for each in dataclasses.fields(value)}
     fields |= getattr(type(value), "__pydantic_fields__", {})
-    names = {name for name, each in fields.items() if each.default_factory is uuid4}
+    names = {name for name, each in fields.items() if _is_uuid4(each.default_factory)}
     return names - value.model_fields_set if isinstance(value, BaseModel) else names
+
+
+def _is_uuid4(factory: object) -> bool:
+    name = getattr(factory, "__module__", ""), getattr(factory, "__name__", "")
+    return name == ("uuid", "uuid4")
