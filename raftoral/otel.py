@@ -21,9 +21,9 @@ from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.registry.interceptors import Interceptor
 from raftoral.replay import child_ids
 from raftoral.replay import history as h
-from raftoral.replay.describe import describe_call
+from raftoral.replay.display.describe import describe_call
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
-from raftoral.replay.failures import as_error
+from raftoral.replay.errors.failures import as_error
 
 try:
     from opentelemetry import propagate, trace

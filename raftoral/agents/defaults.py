@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from raftoral.agents.digests import digest
 from raftoral.agents.outputs import decode_output, encode_output
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.runtime.remembering import remember
 
 

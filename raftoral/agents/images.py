@@ -15,7 +15,7 @@ from pydantic_ai.messages import (
     UserPromptPart,
 )
 
-from raftoral.replay.context import attempt_context
+from raftoral.replay.activity.context import attempt_context
 from raftoral.replay.rules import RELEASE_0_4
 
 T = TypeVar("T")

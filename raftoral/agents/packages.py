@@ -8,8 +8,8 @@ from functools import cache
 from importlib.metadata import Distribution, distributions
 from pathlib import PurePath
 
-from raftoral.replay.context import attempt_context
-from raftoral.replay.frames import is_library
+from raftoral.replay.activity.context import attempt_context
+from raftoral.replay.errors.frames import is_library
 from raftoral.replay.rules import RELEASE_0_4
 
 

@@ -240,7 +240,7 @@ def replay_by_shape(
     """
     from raftoral.cli.move_warnings import MoveWarnings
     from raftoral.registry.app import Registry
-    from raftoral.replay.compatibility import FITS
+    from raftoral.replay.checking.compatibility import FITS
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.replays.watchdog import Watchdog
     from raftoral.testing.histories import check_history, render_verdict

@@ -7,7 +7,7 @@ import os
 import sys
 from typing import Final
 
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 from raftoral.runtime.base.logs import json_handler
 
 LEVELS: Final = ("debug", "info", "warning", "error")

@@ -16,7 +16,7 @@ from raftoral.lang.verify import decode as decode_unit
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, python_definition
 from raftoral.registry.schemas import schemas_of
-from raftoral.replay.failures import outcome_of_failure
+from raftoral.replay.errors.failures import outcome_of_failure
 from raftoral.replay.history import AttemptFailed, decode
 from raftoral.runtime.execution.replays.watchdog import Watchdog
 from raftoral.testing.histories import check_history

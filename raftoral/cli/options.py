@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from raftoral.client.clients import Client
     from raftoral.registry.definition import Definition
-    from raftoral.replay.notation import Notation
+    from raftoral.replay.display.notation import Notation
     from raftoral.runtime.views import RunView
 
 DEFAULT_URL = "http://127.0.0.1:7480"
@@ -126,7 +126,7 @@ def notation_for(http: Client, name: str, version: int) -> Notation:
     """
     from raftoral.errors import RaftoralError
     from raftoral.registry.notation import notation_of
-    from raftoral.replay.notation import PYTHON
+    from raftoral.replay.display.notation import PYTHON
 
     try:
         definition = http.definition(name, version)
@@ -206,7 +206,7 @@ def after_change() -> Iterator[None]:
 
 def print_error(message: str) -> None:
     """Print a message to stderr, escaping control characters that untrusted text may contain."""
-    from raftoral.replay.text import visible
+    from raftoral.replay.display.text import visible
 
     print(f"raftoral: {visible(message, keep=_KEPT_WHITESPACE)}", file=sys.stderr)
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.cli.candidates import Candidate
     from raftoral.cli.compatibility import Shape
     from raftoral.registry.app import Registry
-    from raftoral.replay.divergence import Divergence
+    from raftoral.replay.checking.divergence import Divergence
     from raftoral.runtime.views import HistoryView
     from raftoral.testing.histories import Code
 
@@ -98,7 +98,7 @@ def _replay_with_other_seeds(files: list[Path], app: str | None) -> str:
 def _print_text(
     path: Path, view: HistoryView, divergence: Divergence | None, registry: Registry | None
 ) -> None:
-    from raftoral.replay.divergence import render
+    from raftoral.replay.checking.divergence import render
 
     label = f"{path}: {view.name} version {view.version}, {len(view.events)} events"
     if divergence is None:
@@ -112,7 +112,7 @@ def _print_text(
 
 def _remedy(view: HistoryView, divergence: Divergence, registry: Registry | None) -> str:
     """Return how to release a change. With ``since``, existing runs execute the edited function."""
-    from raftoral.replay.compatibility import Fit, Verdict
+    from raftoral.replay.checking.compatibility import Fit, Verdict
     from raftoral.runtime.definitions.checking.remedies import remedy_for
 
     workflows = registry.workflows if registry is not None and view.kind == "python" else {}

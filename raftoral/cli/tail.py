@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftoral.cli.options import DEFAULT_URL, AsJson, RunIdArgument, Url, client
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

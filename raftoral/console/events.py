@@ -11,8 +11,8 @@ from raftoral.codec import unpack
 from raftoral.convert import to_json
 from raftoral.errors import CorruptionError
 from raftoral.replay import history
-from raftoral.replay.describe import step_name
-from raftoral.replay.failures import as_error
+from raftoral.replay.display.describe import step_name
+from raftoral.replay.errors.failures import as_error
 from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - redaction reads the annotations
 from raftoral.runtime.views import ErrorView
 

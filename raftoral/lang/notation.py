@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import UsageError
 from raftoral.lang import types
-from raftoral.replay.describe import last_key
-from raftoral.replay.notation import Notation, join_fragments
+from raftoral.replay.display.describe import last_key
+from raftoral.replay.display.notation import Notation, join_fragments
 from raftoral.tagged import flatten
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.lang.definitions import Field
     from raftoral.lang.inspecting import Inspector
     from raftoral.lang.types import Type
-    from raftoral.replay.notation import Role
+    from raftoral.replay.display.notation import Role
 
 
 class RwfNotation(Notation):

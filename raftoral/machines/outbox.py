@@ -88,7 +88,7 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class Ask(Say):
-    """A message of a step on another run, whose command the leader completes (`raftoral.runtime.control.asks`).
+    """A message of a step on another run, whose command the leader completes (`runtime.control.delivery.asks`).
 
     It is an `AskRun` with the step's encoded ``event``, or a `ReplyToAsk` whose value must be decrypted.
     """

@@ -1,17 +1,17 @@
 """Decides the outcome of a step that ends with a failure. Every such end is built by `failed_event`.
 
 An interrupted attempt has an unknown outcome unless its node proves that it never started. An exception of the
-activity's own means what `raftoral.replay.outcomes` says. `raftoral.replay.attempt_outcomes` reads the result.
+activity's own means what `raftoral.replay.errors.outcomes` says. `raftoral.replay.attempt_outcomes` reads the result.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.replay.context import PART_REFUSED, PARTS_USED
-from raftoral.replay.failures import keep_outcome_unknown, outcome_of_failure
+from raftoral.replay.activity.context import PART_REFUSED, PARTS_USED
+from raftoral.replay.errors.failures import keep_outcome_unknown, outcome_of_failure
+from raftoral.replay.errors.retry_delay import RETRY_AFTER
 from raftoral.replay.history import ActivityEnded, AttemptOutcome
-from raftoral.replay.retry_delay import RETRY_AFTER
 from raftoral.replay.waits import ComputeWait
 
 if TYPE_CHECKING:

@@ -172,7 +172,7 @@ def _import_file(path: Path, prefix: str) -> ModuleType:
 
 def _import_in_package(path: Path, root: Path, name: str) -> ModuleType:
     """Import the module ``name`` from ``root``, even if another copy of its package is installed or imported."""
-    from raftoral.replay.failures import MODULE_ALIASES
+    from raftoral.replay.errors.failures import MODULE_ALIASES
 
     package = name.partition(".")[0]
     _add_to_path(root)

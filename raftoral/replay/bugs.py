@@ -10,11 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from raftoral.replay.bytecode.escapes import bug_in_flight
+from raftoral.replay.display.text import CLEANUP_HAS_RUN, CLEANUP_WAITS
 from raftoral.replay.effects.sagas import Broken
-from raftoral.replay.escapes import bug_in_flight
 from raftoral.replay.pending_events import Outbox
 from raftoral.replay.rules import CURRENT
-from raftoral.replay.text import CLEANUP_HAS_RUN, CLEANUP_WAITS
 from raftoral.replay.waits import CallbackWait
 
 if TYPE_CHECKING:

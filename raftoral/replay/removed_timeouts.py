@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from functools import lru_cache
 
-from raftoral.replay.failures import as_error
+from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import ActivityEnded, CallbackEnded
 
 log = logging.getLogger("raftoral.node")

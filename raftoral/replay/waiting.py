@@ -11,16 +11,16 @@ from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import waits as w
-from raftoral.replay.describe import describe_ask, describe_call, last_key
+from raftoral.replay.display.describe import describe_ask, describe_call, last_key
+from raftoral.replay.display.text import text_of
 from raftoral.replay.effects import Sleep, as_span
 from raftoral.replay.effects.sagas import UNDO
-from raftoral.replay.text import text_of
 from raftoral.values import instant_of, millis_of, span_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftoral.replay.notation import Notation
+    from raftoral.replay.display.notation import Notation
 
 
 class Awaited(NamedTuple):

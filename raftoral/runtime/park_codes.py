@@ -13,7 +13,7 @@ from raftoral.machines.asks import asks
 from raftoral.machines.records import runs
 from raftoral.machines.runs import restored_runs
 from raftoral.owner import stalls
-from raftoral.replay.text import CLEANUP_HAS_RUN
+from raftoral.replay.display.text import CLEANUP_HAS_RUN
 
 _BY_PREFIX: Final = {
     runs.NOBODY_YET: "unassigned",

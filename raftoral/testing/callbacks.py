@@ -11,7 +11,7 @@ from raftoral.errors import UsageError
 from raftoral.ids import Millis
 from raftoral.machines.runs.callbacks import overdue
 from raftoral.replay.effects import as_span
-from raftoral.replay.failures import failure_of
+from raftoral.replay.errors.failures import failure_of
 from raftoral.testing.mocks import Takes, as_takes
 from raftoral.values import millis_of
 

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from raftoral.errors import NonDeterminismError, RunHeld
 from raftoral.ids import Millis
 from raftoral.lang.primitives import text
-from raftoral.replay.describe import describe
-from raftoral.replay.divergence import compare, explain, render
+from raftoral.replay.checking.divergence import compare, explain, render
+from raftoral.replay.checking.steps import recorded_steps
+from raftoral.replay.display.describe import describe
 from raftoral.replay.effects.sagas import OUTCOME
 from raftoral.replay.history import (
     ActivityEnded,
@@ -31,7 +32,6 @@ from raftoral.replay.history import (
     encode,
     is_kind,
 )
-from raftoral.replay.steps import recorded_steps
 from raftoral.testing.blocks import run_trial
 from raftoral.testing.histories import begin_of
 from raftoral.testing.running import DEFAULT_RUN_ID, Options, Plan, Tested, build_plan

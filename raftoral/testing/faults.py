@@ -18,7 +18,7 @@ from raftoral.errors import WorkflowFailed
 from raftoral.lang.definitions import ERRORS, RUN_ERRORS
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.ir import decode_value
-from raftoral.replay.failures import as_error
+from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import RunEnded
 from raftoral.testing.blocks import Fault, run_trial
 from raftoral.testing.world import START_TIME

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.owner.hold_causes import hold_cause
-from raftoral.replay.failures import as_error
+from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import AttemptOutcome
 
 if TYPE_CHECKING:

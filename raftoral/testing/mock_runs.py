@@ -11,7 +11,7 @@ from raftoral.convert import EXACT_VALUES, result_as
 from raftoral.errors import Cancelled, UsageError
 from raftoral.machines import commands
 from raftoral.replay.asks import mocked_outcome
-from raftoral.replay.failures import failure_of
+from raftoral.replay.errors.failures import failure_of
 from raftoral.runtime.execution.activities import django_support
 from raftoral.testing.mocks import Outcomes, Takes, as_takes, check_mocks, to_mock_function
 

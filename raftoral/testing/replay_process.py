@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
-from raftoral.replay.divergence import render
+from raftoral.replay.checking.divergence import render
 from raftoral.replay.effects.tasks import workflow_in
 from raftoral.testing.histories import find_divergence, generation_of, load
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.convert import result_as
 from raftoral.machines.commands import Emit
 from raftoral.machines.runs import streams
-from raftoral.replay.streams import Buffer, encode_batch
+from raftoral.replay.activity.streams import Buffer, encode_batch
 from raftoral.runtime.history.streams import items_of, mark_of
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.ids import RunId
     from raftoral.kv import Reader
     from raftoral.machines.records.runs import Run
-    from raftoral.replay.context import ActivityContext
+    from raftoral.replay.activity.context import ActivityContext
     from raftoral.runtime.views import StreamItem
 
 

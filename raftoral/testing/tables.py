@@ -12,7 +12,7 @@ from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftoral.replay.context import attempt_context
+from raftoral.replay.activity.context import attempt_context
 from raftoral.replay.transactional import SETTLE, Barred, is_transactional
 from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.results import PlainResults, step_info
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.machines.records.runs import Run
-    from raftoral.replay.context import ActivityContext
+    from raftoral.replay.activity.context import ActivityContext
     from raftoral.replay.waits import ComputeWait
     from raftoral.values import Value
 

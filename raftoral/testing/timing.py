@@ -13,7 +13,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.remembering import finish_parts, may_resume
 from raftoral.testing.mocks import Takes
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from raftoral.ids import Millis
-    from raftoral.replay.context import Pulse
+    from raftoral.replay.activity.context import Pulse
     from raftoral.replay.waits import ComputeWait
 
 

@@ -27,7 +27,7 @@ from raftoral.transactions.database import log
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator
 
-    from raftoral.replay.context import ActivityContext, ResultAccess
+    from raftoral.replay.activity.context import ActivityContext, ResultAccess
     from raftoral.transactions.database import Database
 
 GRACE_S: Final = 20.0

@@ -13,7 +13,7 @@ from raftoral.transactions.rows import as_mariadb_uuid, hex_of, key_from, unpack
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftoral.replay.context import ResultAccess
+    from raftoral.replay.activity.context import ResultAccess
     from raftoral.transactions.database import Database
 
 PAGE_ROWS: Final = 500

@@ -17,7 +17,7 @@ from raftoral.transactions.rows import as_mariadb_uuid, hex_of, key_from
 if TYPE_CHECKING:
     from collections.abc import Hashable
 
-    from raftoral.replay.context import ActivityContext
+    from raftoral.replay.activity.context import ActivityContext
     from raftoral.replay.transactional import StepInfo
     from raftoral.transactions.database import Database
     from raftoral.transactions.rows import Row

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.owner.decisions import STOPPED, Begin, Settle
 from raftoral.replay.asks import mocked_outcome
-from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.errors.failures import as_error, failure_of
 from raftoral.replay.history import AskEnded, AttemptOutcome
 from raftoral.replay.waits import AskWait
 from raftoral.testing import InTurn, MockRun, Takes

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from raftoral.replay.text import TEXT_MAX
+from raftoral.replay.display.text import TEXT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from raftoral.lang.inspecting import Typed
     from raftoral.registry.definition import Definition
+    from raftoral.replay.display.notation import Notation
     from raftoral.replay.history import Event, RunStarted
-    from raftoral.replay.notation import Notation
     from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import SignalWait, UpdateWait, Wait
     from raftoral.values import Value

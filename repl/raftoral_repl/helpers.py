@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raftoral.lang.graph.python import Function
-from raftoral.replay.frames import is_installed_with, is_library
+from raftoral.replay.errors.frames import is_installed_with, is_library
 
 
 def find_helper(caller: Any, name: str) -> Function | None:

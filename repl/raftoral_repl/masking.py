@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay import history as h
-from raftoral.replay.retry_delay import RETRY_AFTER
+from raftoral.replay.errors.retry_delay import RETRY_AFTER
 from raftoral.tagged import (
     CONVERTED,
     NESTED,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.lang.inspecting import Typed
 from raftoral.lang.primitives import same
-from raftoral.replay.failures import as_error
+from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import AskEnded
 from raftoral.replay.waits import AskWait
 from raftoral.testing.block_runs import arguments_of

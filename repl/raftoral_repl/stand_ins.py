@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import WorkflowFailed
-from raftoral.replay.failures import as_error, outcome_unknown
+from raftoral.replay.errors.failures import as_error, outcome_unknown
 
 if TYPE_CHECKING:
     from raftoral.replay.history import AttemptFailed

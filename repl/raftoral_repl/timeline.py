@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert import to_json
 from raftoral.replay import history as h
-from raftoral.replay.agent_parts import without_digests
-from raftoral.replay.describe import (
+from raftoral.replay.activity.agent_parts import without_digests
+from raftoral.replay.display.describe import (
     describe,
     error_line,
     last_key,
@@ -26,8 +26,8 @@ from raftoral.replay.describe import (
     part_text,
     step_name,
 )
-from raftoral.replay.failures import as_error
-from raftoral.replay.notation import PYTHON
+from raftoral.replay.display.notation import PYTHON
+from raftoral.replay.errors.failures import as_error
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.driver.step_counts import kind_of
 from raftoral.runtime.explanations import duration_text
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral.lang.graph.python import Places
-    from raftoral.replay.notation import Notation
+    from raftoral.replay.display.notation import Notation
     from raftoral.runtime.views import WorkflowView
     from raftoral_repl.code import Code
 

@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, UsageError
-from raftoral.replay.describe import describe, error_line
-from raftoral.replay.divergence import explain, render
-from raftoral.replay.failures import as_error, to_stored_failure
+from raftoral.replay.checking.divergence import explain, render
+from raftoral.replay.display.describe import describe, error_line
+from raftoral.replay.errors.failures import as_error, to_stored_failure
 from raftoral.replay.history import ChildRequested, RunEnded, decode_untrusted
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waiting import Awaited, awaited_of

@@ -11,9 +11,9 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from raftoral import Compute, Registry, activity, current_attempt, workflow
-from raftoral.replay.context import ActivityContext, attempt_context
+from raftoral.replay.activity.context import ActivityContext, attempt_context
+from raftoral.replay.activity.remembered import Memory
 from raftoral.replay.history import Remembered, encode
-from raftoral.replay.remembered import Memory
 from raftoral.replay.rules import CURRENT
 from raftoral.testing.world import World
 

@@ -59,7 +59,7 @@ from pydantic_ai.usage import RunUsage
 
 from raftoral import Cancelled
 from raftoral.agents import Durable
-from raftoral.replay.context import attempt_context
+from raftoral.replay.activity.context import attempt_context
 from tests.agents.playing import chunks_of
 
 HOOKS = ("trim", "redact", "inject", "reject", "rewrite", "fallback", "compact", "listen")

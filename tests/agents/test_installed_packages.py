@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from raftoral.agents.digests import digest
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from tests.agents.playing import attempt_with
 

@@ -8,7 +8,7 @@ from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, Hoo
 
 from raftoral import UsageError
 from raftoral.agents import Durable, outer_hooks
-from raftoral.replay.context import attempt_context
+from raftoral.replay.activity.context import attempt_context
 from tests.agents.playing import Scripted, attempt_with
 
 

@@ -12,9 +12,9 @@ from pydantic_ai.messages import ModelMessage  # noqa: TC002
 
 from raftoral import UsageError, remember
 from raftoral.agents import Durable
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
+from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.history import Remembered
-from raftoral.replay.notation import PYTHON
 from raftoral.replay.rules import RELEASE_0_4
 from tests.agents import old_agent
 from tests.agents.playing import Scripted, attempt_with, fail_first, play

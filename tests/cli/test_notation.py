@@ -25,10 +25,10 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.registry.notation import notation_of
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
+from raftoral.replay.display.notation import PYTHON
+from raftoral.replay.display.rewording import reword
 from raftoral.replay.history import CellSet
-from raftoral.replay.notation import PYTHON
-from raftoral.replay.rewording import reword
 from raftoral.runtime.explanations import waits_for, why
 from raftoral.runtime.operations.arguments import FILTER
 from raftoral.runtime.views import RunView, StandingView

@@ -6,7 +6,7 @@ from itertools import count, product
 import pytest
 
 from raftoral import UsageError
-from raftoral.replay.context import ActivityContext, attempt_context
+from raftoral.replay.activity.context import ActivityContext, attempt_context
 from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.execution.activities.results import PlainResults
 from raftoral.transactions.rows import as_mariadb_uuid, key_from

@@ -18,8 +18,8 @@ from raftoral import (
     current_attempt,
     workflow,
 )
+from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.attempt_outcomes import step_outcomes
-from raftoral.replay.context import ActivityContext
 from raftoral.replay.history import decode
 from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.execution.activities.results import NodeResults

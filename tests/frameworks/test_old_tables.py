@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy as sa
 
 from raftoral import BlockingNode, Flow, Registry, UsageError, workflow
-from raftoral.replay.context import ActivityContext
+from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.transactional import Barred, ListQuery, StepInfo
 from raftoral.runtime.execution.activities.results import PlainResults
 from raftoral.sqlalchemy import Transactions

@@ -15,7 +15,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from raftoral import Compute, Flow, UsageError, WorkflowFailed, activity, remember, workflow
-from raftoral.replay.context import ActivityContext, attempt_context
+from raftoral.replay.activity.context import ActivityContext, attempt_context
 from raftoral.replay.rules import EARLIER
 from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.execution.activities.results import PlainResults

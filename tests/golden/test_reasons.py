@@ -18,7 +18,8 @@ from raftoral.machines.retry import effectless
 from raftoral.machines.runs import held_runs, mail, restored_runs
 from raftoral.owner import decisions, interruptions, protocol, stalls
 from raftoral.registry import calls, loader, unread
-from raftoral.replay import code_changes, failures
+from raftoral.replay.checking import code_changes
+from raftoral.replay.errors import failures
 from raftoral.runtime import park_codes
 from raftoral.runtime.base import long_requests
 from raftoral.runtime.definitions.checking import remedies
@@ -125,7 +126,7 @@ PARKS = [
 
 
 def test_no_text_that_code_reads_has_changed():
-    """To reword one for people, translate it in `raftoral.replay.rewording`."""
+    """To reword one for people, translate it in `raftoral.replay.display.rewording`."""
     assert [(now, pinned) for now, pinned in TEXTS if now != pinned] == []
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.errors import UsageError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.render import render_all
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.replay.history import CallbackOpened, RunStarted
 from raftoral.testing import Takes, World
 from raftoral.testing.crashing import strip_lost_attempts

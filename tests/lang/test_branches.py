@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.errors import InvalidInput, WorkflowFailed
 from raftoral.lang.compile import queries
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.replay.history import CallbackOpened
 from raftoral.testing import Takes
 from tests.lang.driving import unit

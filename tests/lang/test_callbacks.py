@@ -11,7 +11,7 @@ from raftoral.registry.definition import rwf_definition
 from raftoral.registry.loader import Loader
 from raftoral.registry.screening import Screening
 from raftoral.replay.history import CallbackOpened
-from raftoral.runtime.control.refusals import explain_own_failure
+from raftoral.runtime.control.retry.refusals import explain_own_failure
 from raftoral.testing import run_trial
 from tests.lang.worlds import world
 

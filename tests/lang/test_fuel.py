@@ -11,7 +11,7 @@ from raftoral.lang.evaluate.fuel import by_touched_parts, by_whole_values
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.evaluate.run import Evaluation
 from raftoral.lang.primitives import PRIMITIVES
-from raftoral.replay.rewording import reword
+from raftoral.replay.display.rewording import reword
 from raftoral.replay.rules import CURRENT, RELEASE_0_5
 from tests.lang.test_amounts import definition_of
 

@@ -13,7 +13,7 @@ from raftoral.errors import WorkflowFailed
 from raftoral.ids import Millis, RunId
 from raftoral.lang.compile import Source, compile_source, decode_input, start
 from raftoral.registry.python import python_input, start_python
-from raftoral.replay.failures import failure_of
+from raftoral.replay.errors.failures import failure_of
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptFailed,

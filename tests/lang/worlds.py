@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.render import render_all
 from raftoral.registry.definition import rwf_definition
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.testing import World
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from dataclasses import make_dataclass
 from raftoral import Compute
 from raftoral.machines import commands
 from raftoral.machines.records import counters
+from raftoral.replay.calls.packing import call_bytes
 from raftoral.replay.history import ActivityEnded, RunEnded
-from raftoral.replay.packing import call_bytes
 from tests.machines.group import Group
 
 

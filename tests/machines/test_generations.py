@@ -26,6 +26,7 @@ from raftoral.machines.retry import reuse, truncation
 from raftoral.machines.runs import mail
 from raftoral.registry.python import start_python
 from raftoral.replay import history
+from raftoral.replay.calls.packing import call_bytes
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
@@ -43,7 +44,6 @@ from raftoral.replay.history import (
     UpdateAnswered,
 )
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.packing import call_bytes
 from tests.machines.group import FAILED, Group, R, command_of
 
 OK = ActivityEnded("a", b"call", True, 1, 1)

@@ -23,9 +23,9 @@ from raftoral.codec import VALUE_BYTES_MAX, pack_record
 from raftoral.machines.commands import RetryRun
 from raftoral.machines.records import runs
 from raftoral.machines.retry import plans
+from raftoral.replay.calls.packing import encode_failure
 from raftoral.replay.history import decode, decode_untrusted
 from raftoral.replay.origins import Evidence
-from raftoral.replay.packing import encode_failure
 from raftoral.replay.rules import CURRENT
 from raftoral.testing import Takes, World
 

@@ -6,8 +6,8 @@ from raftoral.codec import Sealed, pack
 from raftoral.ids import Index, NodeId, Version
 from raftoral.machines import commands, keyspace
 from raftoral.machines.runs import streams
+from raftoral.replay.activity.streams import STREAM_BYTES_MAX
 from raftoral.replay.history import ContinuedAsNew, RunEnded
-from raftoral.replay.streams import STREAM_BYTES_MAX
 from tests.machines.group import FAILED, Group, R
 
 

@@ -25,7 +25,7 @@ from raftoral.machines.records import runs
 from raftoral.owner import interruptions, protocol
 from raftoral.owner.core import RunOwner
 from raftoral.registry.python import start_python
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.replay.history import decode
 from raftoral.replay.interpreter import Replay
 from tests import transcript

@@ -9,7 +9,7 @@ import pytest
 from raftoral import Node, Registry
 from raftoral.errors import DefinitionRefused
 from raftoral.registry.definition import Definition, describe_changes, python_definition
-from raftoral.replay.frames import own_frames
+from raftoral.replay.errors.frames import own_frames
 
 RATES = """
 from dataclasses import dataclass

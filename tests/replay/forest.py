@@ -19,6 +19,7 @@ from raftoral.owner.decisions import (
     cancelled_event,
     decide,
 )
+from raftoral.replay.calls.packing import pack_result
 from raftoral.replay.effects import (
     RESULT,
     Callback,
@@ -55,7 +56,6 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.packing import pack_result
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.ids import Millis, RunId
 from raftoral.registry.python import start_python
+from raftoral.replay.calls.packing import pack_result
 from raftoral.replay.effects import (
     Checkpoint,
     Compute,
@@ -23,7 +24,7 @@ from raftoral.replay.effects import (
     scope,
     workflow,
 )
-from raftoral.replay.failures import failure_of
+from raftoral.replay.errors.failures import failure_of
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptFailed,
@@ -35,7 +36,6 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.packing import pack_result
 from raftoral.replay.waits import ComputeWait, SignalWait, TimerWait, timer_due
 from raftoral.values import Money
 

@@ -15,7 +15,7 @@ from raftoral import (
     WorkflowFailed,
     workflow,
 )
-from raftoral.replay.packing import call_bytes
+from raftoral.replay.calls.packing import call_bytes
 from raftoral.replay.rules import CURRENT, RELEASE_0_5
 from raftoral.testing import Call, InTurn, MockRun, Takes, run
 from tests.replay.test_winners import play

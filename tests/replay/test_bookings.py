@@ -13,7 +13,7 @@ from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.registry.app import Registry
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.effects import (
     RESULT,
     Compute,

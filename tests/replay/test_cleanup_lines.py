@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftoral.replay.cleanup import Handlers
+from raftoral.replay.bytecode.cleanup import Handlers
 
 SOURCES = [
     """

@@ -21,7 +21,7 @@ from importlib import import_module
 
 import pytest
 
-from raftoral.replay.failures import KINDS, attempt_failure
+from raftoral.replay.errors.failures import KINDS, attempt_failure
 
 pytestmark = [pytest.mark.long]
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.errors import NonDeterminismError
 from raftoral.ids import Millis
-from raftoral.replay.divergence import explain
+from raftoral.replay.checking.divergence import explain
 from raftoral.replay.effects import (
     Checkpoint,
     Compute,

@@ -13,8 +13,13 @@ import pytest
 
 from raftoral import Compute, WorkflowFailed, activity, workflow
 from raftoral.codec import pack_value
-from raftoral.replay.failures import as_error, attempt_failure, run_failure, to_stored_failure
-from raftoral.replay.retry_delay import RETRY_AFTER
+from raftoral.replay.errors.failures import (
+    as_error,
+    attempt_failure,
+    run_failure,
+    to_stored_failure,
+)
+from raftoral.replay.errors.retry_delay import RETRY_AFTER
 from raftoral.replay.rules import EARLIER
 from raftoral.testing import crash_at_every_event
 

@@ -7,9 +7,9 @@ import pytest
 from raftoral import Compute, LimitExceeded
 from raftoral.codec import pack
 from raftoral.replay import history as h
-from raftoral.replay.describe import field_text
-from raftoral.replay.notation import PythonNotation
-from raftoral.replay.oversized_calls import explain
+from raftoral.replay.calls.oversized_calls import explain
+from raftoral.replay.display.describe import field_text
+from raftoral.replay.display.notation import PythonNotation
 
 LONG = "x" * 500
 FAILED = h.AttemptFailed("pay", 1, ["Down", "no", {}], 86_400_000)

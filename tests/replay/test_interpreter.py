@@ -13,6 +13,7 @@ from raftoral.codec import pack
 from raftoral.errors import Cancelled, CorruptionError, LimitExceeded, UsageError, WorkflowFailed
 from raftoral.ids import Millis
 from raftoral.replay import interpreter, pending_events, waits
+from raftoral.replay.calls.packing import call_bytes, pack_result
 from raftoral.replay.effects import (
     Callback,
     Checkpoint,
@@ -31,7 +32,7 @@ from raftoral.replay.effects import (
     scope,
     workflow,
 )
-from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.errors.failures import as_error, failure_of
 from raftoral.replay.history import (
     DUE_MAX,
     ActivityEnded,
@@ -53,7 +54,6 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.interpreter import Replay
-from raftoral.replay.packing import call_bytes, pack_result
 from raftoral.replay.rules import CURRENT, EARLIER
 from raftoral.replay.scheduler import NESTED_MAX
 from raftoral.replay.waits import timer_due

@@ -3,6 +3,7 @@ from __future__ import annotations
 from raftoral import Checkpoint, Compute, Flow, Log, Workflow, workflow
 from raftoral.ids import Millis
 from raftoral.registry.python import start_python
+from raftoral.replay.calls.packing import call_bytes
 from raftoral.replay.history import (
     ActivityEnded,
     CellSet,
@@ -13,7 +14,6 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.interpreter import Body, Replay
-from raftoral.replay.packing import call_bytes
 from raftoral.replay.waits import ComputeWait
 
 BEGAN = Millis(1_000)

@@ -30,7 +30,7 @@ from raftoral.errors import NonDeterminismError
 from raftoral.ids import Index, Version
 from raftoral.machines import commands
 from raftoral.replay import history as h
-from raftoral.replay.divergence import explain
+from raftoral.replay.checking.divergence import explain
 from raftoral.replay.interpreter import Replay, advance
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from raftoral.testing import World

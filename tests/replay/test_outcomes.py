@@ -17,7 +17,7 @@ import httpx
 import pytest
 
 from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, workflow
-from raftoral.replay.outcomes import (
+from raftoral.replay.errors.outcomes import (
     FAILED,
     INCONCLUSIVE,
     INDETERMINATE,

@@ -6,7 +6,7 @@ from threading import Barrier
 import pytest
 
 from raftoral import UsageError
-from raftoral.replay.remembered import Memory, _OnFirstUse
+from raftoral.replay.activity.remembered import Memory, _OnFirstUse
 
 
 def test_attempts_share_no_state():

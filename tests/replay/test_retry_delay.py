@@ -8,8 +8,8 @@ from decimal import Decimal
 import pytest
 
 from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, current_attempt, workflow
+from raftoral.replay.errors.outcomes import outcome_of
 from raftoral.replay.history import ActivityEnded, AttemptFailed
-from raftoral.replay.outcomes import outcome_of
 from raftoral.testing import InTurn, run
 from raftoral.testing.world import World
 

@@ -5,7 +5,7 @@ import pytest
 
 from raftoral import Compute, Saga, UsageError, WorkflowFailed, activity, workflow
 from raftoral.replay.effects import RetryPolicy
-from raftoral.replay.failures import as_error, attempt_failure
+from raftoral.replay.errors.failures import as_error, attempt_failure
 from raftoral.replay.rules import RELEASE_0_4
 from raftoral.testing import InTurn, run
 

@@ -10,8 +10,8 @@ from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.registry.app import Registry
-from raftoral.replay.context import current
-from raftoral.replay.describe import describe
+from raftoral.replay.activity.context import current
+from raftoral.replay.display.describe import describe
 from raftoral.replay.effects import (
     RESULT,
     CallWorkflow,

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from raftoral import Compute, codec
 from raftoral.convert.exact import EXACT_VALUES
 from raftoral.errors import RaftoralError
-from raftoral.replay import history, packing
+from raftoral.replay import history
+from raftoral.replay.calls import packing
 from raftoral.replay.rules import CURRENT, EARLIER, for_language
 from raftoral.tagged import TaggedMap
 

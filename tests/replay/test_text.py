@@ -7,9 +7,9 @@ from enum import Enum
 
 import pytest
 
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
+from raftoral.replay.display.text import TEXT_MAX, short, text_of, visible
 from raftoral.replay.history import Paused
-from raftoral.replay.text import TEXT_MAX, short, text_of, visible
 from raftoral.values import Money
 
 

@@ -12,12 +12,12 @@ from raftoral import CallWorkflow, ContinueAsNew, StartWorkflow, WorkflowFailed
 from raftoral.errors import NonDeterminismError
 from raftoral.ids import RunId
 from raftoral.registry.app import Registry
-from raftoral.replay.describe import describe
-from raftoral.replay.divergence import compare, explain
+from raftoral.replay.checking.divergence import compare, explain
+from raftoral.replay.checking.steps import Step, recorded_steps, yielded_steps
+from raftoral.replay.display.describe import describe
 from raftoral.replay.effects import Flow, Workflow, workflow
 from raftoral.replay.history import RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import advance
-from raftoral.replay.steps import Step, recorded_steps, yielded_steps
 from raftoral.testing import World
 from tests import transcript
 from tests.replay import diverging, forest, shapes

@@ -28,7 +28,7 @@ from raftoral import (
 from raftoral.owner import capacity
 from raftoral.replay import history as h
 from raftoral.replay import rules
-from raftoral.replay.rewording import reword
+from raftoral.replay.display.rewording import reword
 from raftoral.testing import run
 from raftoral.testing import world as worlds
 from tests import virtual

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.errors import DefinitionRefused, UsageError, WorkflowFailed
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.replay.effects import CallWorkflow, Flow, Log, ReceiveSignal, Sleep, workflow
 from raftoral.testing import InTurn, Request, Signal, Takes, run, rwf
 from raftoral.values import Money

@@ -11,7 +11,7 @@ from raftoral.errors import WorkflowFailed
 from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.registry.app import Registry
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.replay.effects import Compute, Flow, Saga, workflow
 from raftoral.testing import Takes, World
 from tests.replay import forest

@@ -27,7 +27,7 @@ from raftoral import (
     remember,
     workflow,
 )
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 
 T = TypeVar("T")
 Rights = Flag("Rights", "READ WRITE")

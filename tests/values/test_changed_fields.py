@@ -15,9 +15,9 @@ from raftoral import Compute, InvalidInput, Registry, UsageError, activity
 from raftoral.codec import pack_value, unpack
 from raftoral.convert import EXACT_VALUES, fast, result_as, schema_of
 from raftoral.convert.missing_fields import LeftOut, has_same_fields
-from raftoral.replay import call_fields
 from raftoral.replay import history as h
-from raftoral.replay.packing import call_bytes
+from raftoral.replay.calls import call_fields
+from raftoral.replay.calls.packing import call_bytes
 
 LIBRARIES = {
     "pydantic": lambda name, body: type(name, (pydantic.BaseModel,), body),

@@ -10,7 +10,7 @@ from raftoral import BlockingNode, NonDeterminismError
 from raftoral.cli import main
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import changed_models, describe_changes, python_definition
-from raftoral.replay.divergence import explain
+from raftoral.replay.checking.divergence import explain
 from raftoral.replay.interpreter import advance
 from raftoral.replay.rules import CURRENT, EARLIER
 from raftoral.testing import World

@@ -25,7 +25,7 @@ from raftoral import (
 from raftoral.cli import main
 from raftoral.codec import MEDIA_TYPE, is_tagged, unpack
 from raftoral.machines.cluster import management
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.history import decode
 from raftoral.security.keys import KeyRing
 from tests.values import models

@@ -24,7 +24,7 @@ from raftoral.cli.demo.cluster import (
     run_in_temp_folder,
 )
 from raftoral.client.clients import Client
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.replay.history import Remembered, decode
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from raftoral.lang.graph.flow import (
     flow_of,
     heading,
 )
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 
 if TYPE_CHECKING:
     from raftoral.lang import ast

@@ -14,7 +14,7 @@ from xml.sax.saxutils import escape, quoteattr
 
 from raftoral.lang.graph.figures import CHAR_WIDTH, SMALL_CHAR_WIDTH, Figure, sequence, truncate
 from raftoral.lang.graph.flow import Flow, always_exits, flow_of, heading
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

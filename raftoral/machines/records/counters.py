@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, unpack_record
 from raftoral.machines import group_time, keyspace
 from raftoral.machines.records.held_steps import CHECKED, HELD, IN_DOUBT
-from raftoral.replay.describe import step_name
+from raftoral.replay.display.describe import step_name
 from raftoral.replay.history import StepEnd, decode, decode_lightly
 
 if TYPE_CHECKING:

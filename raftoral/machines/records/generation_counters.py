@@ -5,7 +5,8 @@ children would get the ids of earlier ones, which may still be live.
 
 A top-level run gets a *counter* with its first child. The counter is empty until the run is purged. From then on it
 holds the last generation, and is due for a survey when the run's id becomes free. The group's leader looks for
-descendants in all groups (`raftoral.runtime.control.generation_counters`), and drops the counter once none is left.
+descendants in all groups (`raftoral.runtime.control.sweeps.generation_counters`), and drops the counter once none is
+left.
 """
 
 from __future__ import annotations

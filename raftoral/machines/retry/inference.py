@@ -27,7 +27,7 @@ from raftoral.machines.retry.steps import (
 )
 from raftoral.machines.retry.truncation import Blame, Cut, Options
 from raftoral.replay.effects.sagas import UNDO
-from raftoral.replay.failures import outcome_unknown
+from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import (
     EVENT_BYTES_MAX,
     ActivityEnded,

@@ -36,7 +36,7 @@ from raftoral.replay.attempt_outcomes import (
     step_outcomes,
 )
 from raftoral.replay.effects.sagas import OUTCOME, REUSED, UNDO
-from raftoral.replay.failures import outcome_of_failure
+from raftoral.replay.errors.failures import outcome_of_failure
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptFailed,

@@ -6,7 +6,8 @@ A step is *open* if it has started and not ended. A *compensation* undoes a step
 the factor by which retries have raised its size limits.
 
 `apply` uses these functions for a command without a cut, so changing their results requires a new cluster format. That
-includes the messages of refusals, which a parent's history may store; `raftoral.runtime.control.refusals` rewords them.
+includes the messages of refusals, which a parent's history may store; `raftoral.runtime.control.retry.refusals` rewords
+them.
 """
 
 from __future__ import annotations

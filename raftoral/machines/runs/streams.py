@@ -15,7 +15,7 @@ from raftoral.machines import keyspace
 from raftoral.machines.context import check_sealed, unpack_value
 from raftoral.machines.events import Emitted
 from raftoral.machines.records import runs
-from raftoral.replay.streams import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, STREAM_BYTES_MAX
+from raftoral.replay.activity.streams import BATCH_BYTES_MAX, BATCH_ITEMS_MAX, STREAM_BYTES_MAX
 from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from raftoral.machines.records import purged_runs, runs
 from raftoral.machines.runs import retention
 from raftoral.machines.starts import starting
 from raftoral.replay import child_ids, history
-from raftoral.replay.failures import failure_of
+from raftoral.replay.errors.failures import failure_of
 from raftoral.replay.rules import RELEASE_0_5
 
 if TYPE_CHECKING:

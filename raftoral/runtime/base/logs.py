@@ -11,7 +11,7 @@ from traceback import format_exception, format_tb
 from typing import Final
 
 from raftoral.registry.interceptors import log_fields
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 
 FIELDS: Final = (
     "run",

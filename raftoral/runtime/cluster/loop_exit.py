@@ -17,7 +17,7 @@ from functools import partial
 from traceback import walk_tb
 from typing import Any, Final
 
-from raftoral.replay.context import attempt_context
+from raftoral.replay.activity.context import attempt_context
 
 _STOP_SIGNALS: Final = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 

@@ -19,8 +19,8 @@ from raftoral.convert.layouts import declared_types, layout_of
 from raftoral.convert.missing_fields import lacked_fields
 from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
+from raftoral.replay.display.text import visible
 from raftoral.replay.history import RunStarted, UpdateAccepted, UpdateAnswered, decode
-from raftoral.replay.text import visible
 from raftoral.tagged import is_equivalent, normalize
 from raftoral.values import Money
 

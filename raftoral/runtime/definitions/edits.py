@@ -14,7 +14,7 @@ from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
 from raftoral.registry import catalog
 from raftoral.registry.definition import describe_changes
-from raftoral.replay.compatibility import Move
+from raftoral.replay.checking.compatibility import Move
 from raftoral.runtime.base.sealing import is_encrypted
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftoral.convert import from_json
 from raftoral.errors import InvalidInput, UsageError
-from raftoral.replay.notation import PYTHON
-from raftoral.replay.rewording import reword
+from raftoral.replay.display.notation import PYTHON
+from raftoral.replay.display.rewording import reword
 from raftoral.runtime.explanations import waits_for
 from raftoral.runtime.views import Status
 from raftoral_repl import words

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UsageError
 from raftoral.replay import history as h
-from raftoral.replay.describe import field_text
-from raftoral.replay.failures import as_error
-from raftoral.replay.text import TEXT_MAX
+from raftoral.replay.display.describe import field_text
+from raftoral.replay.display.text import TEXT_MAX
+from raftoral.replay.errors.failures import as_error
 from raftoral.replay.waiting import waits_in_source
 from raftoral.values import format_span, span_of
 from raftoral_repl import words

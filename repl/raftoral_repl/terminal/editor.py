@@ -23,7 +23,7 @@ from prompt_toolkit.lexers import DynamicLexer, Lexer, PygmentsLexer
 from prompt_toolkit.styles import Style
 
 from raftoral.lang.lexer import RwfLexer
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 from raftoral_repl.suggest import is_complete, suggest
 
 if TYPE_CHECKING:

@@ -39,7 +39,7 @@ from prompt_toolkit.widgets import SearchToolbar, TextArea
 
 from raftoral import system
 from raftoral.errors import RaftoralError
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 from raftoral_repl import words
 from raftoral_repl.breakpoints import parse_line
 from raftoral_repl.rwf import read_source

@@ -13,7 +13,7 @@ from raftoral.owner import asks
 from raftoral.owner.core import RunOwner
 from raftoral.owner.decisions import MarkCallback, Settle
 from raftoral.replay.history import RunAsked
-from raftoral.runtime.control import refused_updates
+from raftoral.runtime.control.retry import refused_updates
 from tests.harness.runs.reading import ASK_ID
 from tests.harness.sim.mutants import Mutant
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from raftoral.machines.asks import waiters
 from raftoral.machines.retry import doubts, explicit_keys
 from raftoral.owner.snapshot import Snapshot
-from raftoral.replay import arguments, recorded_calls
+from raftoral.replay import recorded_calls
+from raftoral.replay.calls import arguments
 from tests.harness.sim.mutants import Mutant
 
 

@@ -32,19 +32,22 @@ from raftoral.owner import capacity, decisions, endings, updates
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
 from raftoral.owner.snapshot import Snapshot
-from raftoral.replay import bugs, context, failures, idle_loops
+from raftoral.replay import bugs
+from raftoral.replay.activity import context
+from raftoral.replay.activity.remembered import Memory
+from raftoral.replay.activity.streams import Buffer
+from raftoral.replay.checking import idle_loops
 from raftoral.replay.effects.sagas import Undo
+from raftoral.replay.errors import failures
 from raftoral.replay.history import AttemptOutcome, TimerFired, decode
 from raftoral.replay.joins import Join
-from raftoral.replay.remembered import Memory
 from raftoral.replay.scheduler import Scheduler
-from raftoral.replay.streams import Buffer
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import compaction
-from raftoral.runtime.control.cuts import Cuts
 from raftoral.runtime.control.deletion import Deletions
 from raftoral.runtime.control.family import Family
-from raftoral.runtime.control.forking import ForkService
+from raftoral.runtime.control.retry.cuts import Cuts
+from raftoral.runtime.control.retry.retry_and_fork import ForkService
 from raftoral.runtime.definitions.canaries import Canaries
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.activities.streams import StreamWriter

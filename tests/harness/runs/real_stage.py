@@ -19,7 +19,7 @@ from typing import Any
 from unittest import mock
 
 from raftoral import Node, NodeStopped, Unavailable, activity, current_attempt, remember
-from raftoral.replay.context import attempt_context
+from raftoral.replay.activity.context import attempt_context
 from tests.harness.bench.processes import free_port
 from tests.harness.runs.player import Player
 from tests.harness.runs.services import Services

@@ -14,7 +14,7 @@ from raftoral import RunConflict, UnknownRun, UpdateRefused, UsageError, Workflo
 from raftoral.machines.commands import Resume, Terminate
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.history import AttemptFailed, RunStarted
 from raftoral.runtime.control.update_outcomes import stored_outcome
 from raftoral.runtime.execution.driver.step_counts import pending_steps_of

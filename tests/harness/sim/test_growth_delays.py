@@ -8,8 +8,8 @@ import pytest
 from raftoral import CallWorkflow, ForEach, Registry, workflow
 from raftoral.machines import commands, execution, keyspace, outbox
 from raftoral.machines.placement import owned_slots
-from raftoral.runtime.control import forwarding
-from raftoral.runtime.control.outbox import _Lane, _Outbox
+from raftoral.runtime.control.delivery import forwarding
+from raftoral.runtime.control.delivery.outbox import _Lane, _Outbox
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 

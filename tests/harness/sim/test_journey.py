@@ -23,7 +23,7 @@ from raftoral.ids import NO_NODE, GroupId, NodeId, RunId
 from raftoral.machines import commands, entry_format
 from raftoral.owner import protocol
 from raftoral.owner.core import RunOwner
-from raftoral.replay.describe import describe
+from raftoral.replay.display.describe import describe
 from raftoral.replay.history import decode
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.subscriptions import Subscriptions

@@ -10,7 +10,7 @@ import pytest
 
 from raftoral import BlockingNode, Compute, Flow, Node, Registry, activity, workflow
 from raftoral.owner.decisions import OWNERS_MAX
-from raftoral.replay.context import attempt_context
+from raftoral.replay.activity.context import attempt_context
 from raftoral.runtime.cluster.loop_exit import crash_of_loop
 
 

@@ -10,7 +10,7 @@ from raftoral.cli.lifecycle import _step_lines
 from raftoral.console.actions import recovery_action
 from raftoral.replay import rules
 from raftoral.replay.history import decode
-from raftoral.runtime.control import cuts
+from raftoral.runtime.control.retry import cuts
 from tests.machines.test_retry_safety import either, errand, errors_of, packed, ship, step
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node

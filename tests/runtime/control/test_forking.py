@@ -17,7 +17,7 @@ from raftoral import (
 )
 from raftoral.errors import UnknownDefinition, UnknownRun
 from raftoral.runtime.base.routing import Routing
-from raftoral.runtime.control.fork_versions import ForkVersions
+from raftoral.runtime.control.retry.fork_versions import ForkVersions
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftoral.machines import commands, outbox
 from raftoral.machines.context import CommandContext
-from raftoral.runtime.control.outbox import BATCH_MAX, RETRY_MAX_S
+from raftoral.runtime.control.delivery.outbox import BATCH_MAX, RETRY_MAX_S
 from tests.runtime.control.test_outbox import World
 from tests.virtual import run
 

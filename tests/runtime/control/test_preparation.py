@@ -11,8 +11,8 @@ from raftoral.codec import pack
 from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines import outbox
 from raftoral.machines.context import CommandContext
-from raftoral.runtime.control.outbox import BATCH_MAX, RETRY_MAX_S
-from raftoral.runtime.control.preparation import BATCH_WAIT_S
+from raftoral.runtime.control.delivery.outbox import BATCH_MAX, RETRY_MAX_S
+from raftoral.runtime.control.delivery.preparation import BATCH_WAIT_S
 from tests.runtime.control.test_outbox_refusals import Refusing
 from tests.virtual import run
 

@@ -8,7 +8,7 @@ import pytest
 from raftoral import Registry
 from raftoral.machines.retry import plans
 from raftoral.machines.starts import generations
-from raftoral.runtime.control import cuts
+from raftoral.runtime.control.retry import cuts
 from raftoral.runtime.execution.replays.trials import Trials
 from tests.runtime.control.test_retry_versions import note, source
 from tests.runtime.executors import run

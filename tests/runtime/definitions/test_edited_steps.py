@@ -5,7 +5,7 @@ import pytest
 from raftoral import ResultExpired, RunConflict, UsageError
 from raftoral.replay.history import ActivityEnded, decode
 from raftoral.runtime.base.sealing import mask_event
-from raftoral.runtime.control.cuts import Cuts
+from raftoral.runtime.control.retry.cuts import Cuts
 from tests.runtime.definitions.releases import MARK, Project
 
 GO = "\nyield from ReceiveSignal('go')\n"

@@ -7,7 +7,7 @@ import pytest
 from raftoral import Compute, Registry, ResultExpired, RunConflict, activity
 from raftoral.codec import unpack
 from raftoral.machines import deduplication
-from raftoral.replay.packing import call_bytes, is_same_call
+from raftoral.replay.calls.packing import call_bytes, is_same_call
 from raftoral.replay.rules import CURRENT
 from raftoral.transactions.outbox import start_message
 from tests.runtime.definitions.releases import Project

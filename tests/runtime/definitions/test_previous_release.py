@@ -8,7 +8,7 @@ from raftoral import DefinitionRefused
 from raftoral.cli.deploy import _canary_hints
 from raftoral.codec import pack
 from raftoral.registry.python import packed_input, python_input
-from raftoral.replay.notation import PythonNotation
+from raftoral.replay.display.notation import PythonNotation
 from raftoral.replay.rules import CURRENT
 from raftoral.runtime.canary_views import skipped_versions
 from raftoral.runtime.explanations import cause_line

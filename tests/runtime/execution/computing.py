@@ -11,7 +11,7 @@ from decimal import Decimal
 from pathlib import Path
 
 from raftoral import UsageError
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.effects import activity
 from raftoral.runtime.remembering import remember
 

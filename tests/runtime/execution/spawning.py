@@ -9,8 +9,8 @@ import threading
 import time
 from pathlib import Path
 
-from raftoral.replay.context import current
-from raftoral.replay.streams import emit
+from raftoral.replay.activity.context import current
+from raftoral.replay.activity.streams import emit
 
 
 def note(file, *pids):

@@ -15,9 +15,9 @@ import pytest
 
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.app import Registry
-from raftoral.replay.context import ActivityContext
+from raftoral.replay.activity.context import ActivityContext
+from raftoral.replay.activity.remembered import Memory
 from raftoral.replay.effects import Activity, Compute, activity
-from raftoral.replay.remembered import Memory
 from raftoral.runtime.execution.activities.attempt import Outcome
 from raftoral.runtime.execution.activities.attempts import Attempts
 from tests.runtime.execution import computing

@@ -22,8 +22,8 @@ from raftoral.machines.execution import Signalled
 from raftoral.machines.records import runs
 from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader
-from raftoral.replay.context import current
-from raftoral.replay.describe import describe
+from raftoral.replay.activity.context import current
+from raftoral.replay.display.describe import describe
 from raftoral.replay.effects import (
     Checkpoint,
     Compute,

@@ -25,7 +25,7 @@ from raftoral.machines.commands import (
 )
 from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.effects import (
     Callback,
     Checkpoint,

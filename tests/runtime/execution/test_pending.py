@@ -14,7 +14,7 @@ from raftoral.ids import NodeId, RunId
 from raftoral.machines.commands import HandOver, Pause, Resume, Signal, StartRun, TakeOver, Update
 from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.effects import (
     Checkpoint,
     Compute,

@@ -12,7 +12,7 @@ from raftoral.machines.commands import HandOver, Many, Migrate, Settle, decode
 from raftoral.machines.records import runs
 from raftoral.owner import stalls
 from raftoral.owner.core import RunOwner
-from raftoral.runtime.control.stalled_parents import OVERDUE_MS
+from raftoral.runtime.control.sweeps.stalled_parents import OVERDUE_MS
 from raftoral.runtime.execution.driver.alarms import Alarms
 from raftoral.runtime.explanations import why
 from raftoral.runtime.group_port import GroupPort

@@ -14,10 +14,10 @@ from raftoral.cli.runs import _attempt_line
 from raftoral.codec import pack
 from raftoral.machines.commands import Cancel, Pause, Resume, RetryRun, StartRun
 from raftoral.machines.records import runs
+from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.effects import Activity
-from raftoral.replay.failures import outcome_unknown
+from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import ActivityEnded, AttemptFailed
-from raftoral.replay.notation import PYTHON
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from raftoral.runtime.execution.driver import live_runs
 from raftoral.runtime.explanations import whereabouts

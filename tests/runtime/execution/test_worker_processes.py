@@ -15,7 +15,7 @@ from raftoral import Node, settings
 from raftoral.codec import unpack
 from raftoral.errors import UsageError
 from raftoral.registry.app import Registry
-from raftoral.replay.context import ActivityContext, Pulse
+from raftoral.replay.activity.context import ActivityContext, Pulse
 from raftoral.replay.effects import Activity, Compute
 from raftoral.runtime.execution.activities import processes, runners
 from raftoral.runtime.execution.activities.attempt import CANCELLED

@@ -20,7 +20,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.owner import capacity
-from raftoral.replay.failures import outcome_unknown
+from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import Remembered
 from raftoral.runtime.execution.remote import protocol, taken
 from raftoral.security.keys import create_ring

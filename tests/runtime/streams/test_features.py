@@ -35,7 +35,7 @@ from raftoral.formats import first_format
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.machines.runs import streams
-from raftoral.replay.streams import STREAM_BYTES_MAX
+from raftoral.replay.activity.streams import STREAM_BYTES_MAX
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.execution.activities.streams import FLUSH_S

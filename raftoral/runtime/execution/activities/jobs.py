@@ -11,8 +11,8 @@ from raftoral.convert.arguments import binds, converted_parameters, map_argument
 from raftoral.errors import RaftoralError, from_fields, to_fields
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.interceptors import Attempting
-from raftoral.replay.context import ActivityContext
-from raftoral.replay.remembered import Memory
+from raftoral.replay.activity.context import ActivityContext
+from raftoral.replay.activity.remembered import Memory
 from raftoral.replay.rules import for_language, rules_of
 from raftoral.replay.transactional import StepInfo  # noqa: TC001 - the decoder reads the annotation
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from raftoral.convert import Values
     from raftoral.convert.arguments import Arguments
-    from raftoral.replay.context import Pulse
+    from raftoral.replay.activity.context import Pulse
     from raftoral.replay.effects import Invocation
     from raftoral.replay.rules import Rules
 

@@ -12,7 +12,7 @@ from raftoral.runtime.execution.activities.jobs import unpack_error
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from raftoral.replay.remembered import Memory
+    from raftoral.replay.activity.remembered import Memory
     from raftoral.values import Value
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral import lang
 from raftoral.codec import pack_record, unpack_record
 from raftoral.registry import catalog
-from raftoral.replay.text import visible
+from raftoral.replay.display.text import visible
 from raftoral.runtime.execution.remote.protocol import REQUEST_BYTES_MAX
 from raftoral.runtime.execution.remote.validation import REASON_LENGTH_MAX
 from raftoral.runtime.worker_views import WorkerCheckView

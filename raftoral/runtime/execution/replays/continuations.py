@@ -14,8 +14,8 @@ from raftoral.machines.records import runs
 from raftoral.machines.runs import open_updates, restored_runs
 from raftoral.owner import stalls
 from raftoral.owner.settlements import SETTLE_BYTES_MAX
-from raftoral.replay import idle_loops
-from raftoral.replay.compatibility import Move
+from raftoral.replay.checking import idle_loops
+from raftoral.replay.checking.compatibility import Move
 from raftoral.replay.history import ContinuedAsNew, encode
 from raftoral.replay.waits import CallbackWait
 from raftoral.runtime.execution.replays import trial_inputs

@@ -10,7 +10,7 @@ import shlex
 from traceback import format_exception
 from typing import TYPE_CHECKING, Final
 
-from raftoral.replay.failures import failure_of
+from raftoral.replay.errors.failures import failure_of
 from raftoral.runtime.execution.replays.guard import RUN, Guard
 from raftoral.runtime.execution.replays.watchdog import StepTooLong
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftoral.errors import NonDeterminismError
     from raftoral.ids import RunId
     from raftoral.machines.records.runs import Run
-    from raftoral.replay.divergence import Divergence
+    from raftoral.replay.checking.divergence import Divergence
 
 log = logging.getLogger("raftoral.executor")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from raftoral.replay.display.text import visible
 from raftoral.replay.history import Logged, decode
-from raftoral.replay.text import visible
 
 if TYPE_CHECKING:
     from raftoral.machines.events import Warned

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader
     from raftoral.machines.records.runs import Run
     from raftoral.registry.unread import Message
-    from raftoral.replay.compatibility import ReusedHistory
+    from raftoral.replay.checking.compatibility import ReusedHistory
     from raftoral.runtime.base.sealing import Sealer
 
 EVENTS_PER_TURN: Final = 100

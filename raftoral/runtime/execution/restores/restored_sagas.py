@@ -10,12 +10,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raftoral.replay.context import Pulse
+from raftoral.replay.activity.context import Pulse
+from raftoral.replay.calls.packing import call_bytes
 from raftoral.replay.effects import Work
 from raftoral.replay.effects.compute import Compute
 from raftoral.replay.effects.sagas import KEPT, OPEN, UNDO
 from raftoral.replay.history import is_child
-from raftoral.replay.packing import call_bytes
 from raftoral.replay.transactional import FIND, FIND_BAR, HAS_BAR, HAS_RESULT
 from raftoral.replay.waits import ComputeWait, WorkWait
 

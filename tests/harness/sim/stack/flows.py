@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import WorkflowFailed
 from raftoral.registry.app import Registry
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.effects import (
     RESULT,
     Activity,

@@ -17,7 +17,7 @@ from raftoral.machines import commands, context, outbox
 from raftoral.machines.records import heirs, purged_runs, runs
 from raftoral.machines.records.generation_counters import is_kept
 from raftoral.runtime.cluster import manager
-from raftoral.runtime.control import generation_counters
+from raftoral.runtime.control.sweeps import generation_counters
 from tests.grown import watching_unlocated
 from tests.harness.sim.mutants import Mutant
 from tests.harness.sim.soak import Layer

@@ -9,7 +9,7 @@ from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, remember,
 from raftoral.ids import NodeId, RunId
 from raftoral.machines.commands import JOIN
 from raftoral.machines.records import runs
-from raftoral.replay.context import current
+from raftoral.replay.activity.context import current
 from raftoral.replay.history import Event, decode
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.faults import CALM

@@ -30,7 +30,7 @@ from raftoral.convert import result_as
 from raftoral.errors import Unavailable
 from raftoral.machines.records import runs
 from raftoral.machines.runs import streams
-from raftoral.replay import streams as buffers
+from raftoral.replay.activity import streams as buffers
 from raftoral.runtime.execution.activities.streams import StreamWriter
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.history import streams as reading

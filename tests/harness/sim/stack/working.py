@@ -31,8 +31,8 @@ from raftoral import (
 from raftoral.errors import SessionEnded, Unavailable
 from raftoral.machines.records import runs
 from raftoral.machines.runs import listing
+from raftoral.replay.activity.remembered import Memory
 from raftoral.replay.history import Remembered, decode
-from raftoral.replay.remembered import Memory
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.dispatcher import Dispatcher
 from raftoral.runtime.execution.remote.link import Link

@@ -1,0 +1,203 @@
+"""Determine from its bytecode whether an exception will leave a suspended generator once its `finally` has ended.
+
+The answer is True only if no `except` on the way matches, and no `with` or `finally` can end the exception. Anything
+that is not understood gives False. Unlike with `raftoral.replay.bytecode.cleanup`, no replay depends on the answer, so
+nodes and releases may disagree.
+"""
+
+from __future__ import annotations
+
+import dis
+import gc
+import sys
+from functools import lru_cache
+from inspect import getattr_static, isroutine, unwrap
+from types import FunctionType, GeneratorType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.replay.bytecode.cleanup import Handlers
+from raftoral.replay.effects import ContinueAsNew, Saga, scope
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator
+    from types import CodeType, FrameType
+
+NEWEST_PYTHON: Final = (3, 15)
+"""The newest Python whose frames this module is known to read correctly."""
+
+_SAGA: Final = Saga.__iter__.__code__
+
+
+def bug_in_flight(
+    generator: Any, is_bug: Callable[[BaseException], bool]
+) -> tuple[BaseException | None, bool]:
+    """Return the undeclared exception that a branch is cleaning up after, and whether nothing can handle it."""
+    if sys.version_info[:2] > NEWEST_PYTHON:
+        return None, False
+    chain: list[Any] = []
+    while type(generator) is GeneratorType:
+        chain.append(generator)
+        generator = generator.gi_yieldfrom
+    found = None
+    for at in reversed(range(len(chain))):
+        error = _handled_by(chain[at])
+        if error is None or not is_bug(error):
+            continue
+        if _escapes(error, chain[:at], chain[at], chain[at + 1 :]):
+            return error, True
+        found = found or error
+    return found, False
+
+
+def _handled_by(generator: Any) -> Exception | None:
+    """Return the exception that a generator is handling in its own clean-up code."""
+    frame = generator.gi_frame
+    if frame.f_code is _SAGA or frame.f_lasti not in _analyze(frame.f_code).unwinding:
+        return None
+    for error in gc.get_referents(generator)[-1:]:  # Python has no attribute for it.
+        traceback = error.__traceback__ if isinstance(error, Exception) else None
+        if traceback is not None and traceback.tb_frame is frame:
+            return error  # type: ignore[no-any-return]
+    return None
+
+
+def _escapes(error: Exception, callers: list[Any], handling: Any, helpers: list[Any]) -> bool:
+    """Return whether ``error`` must reach the saga or the branch around the generator that is ``handling`` it."""
+    if isinstance(error, StopIteration):
+        return False  # It becomes a `RuntimeError` on its way.
+    if any(_may_restart(each.gi_code.co_names, each.gi_frame) for each in helpers):
+        return False
+    for each in (handling, *reversed(callers)):
+        if each.gi_code is _SAGA:
+            break  # A saga parks at a bug, whatever handlers are around it.
+        if not _analyze(each.gi_code).passes(each, type(error), is_handling=each is handling):
+            return False
+    return True
+
+
+def _may_restart(used: Collection[str], frame: FrameType) -> bool:
+    """Return whether code that uses these names in a frame can reach `ContinueAsNew`, also in functions and methods."""
+    variables = [*frame.f_locals.values()]
+    todo, seen = [(used, frame.f_globals, variables)], set[FunctionType]()
+    for names, namespace, known in todo:  # The list grows during iteration.
+        values = [*known, *map(namespace.get, names)]
+        holders = [each for each in (*variables, *values) if each is not None]
+        values += [getattr_static(each, name, None) for each in holders for name in names]
+        if "ContinueAsNew" in names or any(each is ContinueAsNew for each in values):
+            return True
+        for value in values:
+            function = value.__func__ if isinstance(value, staticmethod | classmethod) else value
+            if type(function) is FunctionType and function not in seen and not _is_ours(function):
+                seen.add(function)
+                todo.append((function.__code__.co_names, function.__globals__, [unwrap(function)]))
+    return False
+
+
+def _is_ours(function: FunctionType) -> bool:
+    package = str(function.__module__).partition(".")[0]
+    return package == "raftoral" or package in sys.stdlib_module_names
+
+
+@lru_cache(maxsize=256)
+def _analyze(code: CodeType) -> _Routes:
+    return _Routes(code)
+
+
+class _Routes(Handlers):
+    """The way that an exception takes through the handlers of one function."""
+
+    def passes(self, generator: Any, kind: type, *, is_handling: bool) -> bool:
+        """Return whether an exception must leave a generator that ``is_handling`` it, or will get it from a helper."""
+        frame = generator.gi_frame
+        start = n = self._index[frame.f_lasti]
+        if is_handling:
+            n = next(self._enclosing_exits(start))
+            if n in self._except_exits or not self._reraises(start, n, frame):
+                return False
+        managers = 0
+        for block in self._handlers_around(n):
+            exit_block = self._exception_target[block]
+            if self._is_with(block):
+                managers += 1
+            elif exit_block in self._except_exits:
+                if self._may_match(block + 1, kind, frame):
+                    return False
+            elif not self._reraises(block + 1, exit_block, frame):
+                return False
+        return not managers or self._are_scopes(generator, start, managers)
+
+    def _handlers_around(self, n: int) -> Iterator[int]:
+        """Yield the handlers from the source that an exception passes. The compiler's own blocks always re-raise."""
+        for block in self._unwind_blocks(n):
+            if self._instructions[block].opname == "PUSH_EXC_INFO":
+                yield block
+
+    def _is_with(self, block: int) -> bool:
+        return self._instructions[block + 1].opname == "WITH_EXCEPT_START"
+
+    def _are_scopes(self, generator: Any, n: int, count: int) -> bool:
+        """Return whether the ``count`` outermost context managers are scopes. Any other may suppress an exception."""
+        # Each open `with` keeps its `__exit__` on the frame's stack.
+        methods = (each for each in gc.get_referents(generator) if isroutine(each))
+        exits = [getattr(each, "__func__", each) for each in methods if each.__name__ == "__exit__"]
+        is_complete = len(exits) == sum(map(self._is_with, self._handlers_around(n)))
+        return is_complete and all(each is scope.__exit__ for each in exits[:count])
+
+    def _may_match(self, n: int, kind: type, frame: FrameType) -> bool:
+        """Return whether one of the `except` clauses that start at an instruction matches ``kind``, or may do so."""
+        stack: list[Any] = []
+        while True:
+            instruction, n = self._instructions[n], n + 1
+            argument = instruction.argval
+            match instruction.opname:
+                case "LOAD_GLOBAL":
+                    stack.append(frame.f_globals.get(argument, frame.f_builtins.get(argument)))
+                case opname if opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
+                    stack += [self._constant(name, frame) for name in _variables(instruction)]
+                case "LOAD_ATTR":
+                    stack.append(_attribute(stack.pop(), argument))
+                case "BUILD_TUPLE" if argument:
+                    stack[-argument:] = [tuple(stack[-argument:])]
+                case "CHECK_EXC_MATCH":
+                    classes = top if type(top := stack.pop()) is tuple else (top,)
+                    if any(not isinstance(each, type) or each in kind.__mro__ for each in classes):
+                        return True
+                case "POP_JUMP_IF_FALSE" | "POP_JUMP_FORWARD_IF_FALSE" if not stack:
+                    n = self._index[argument]  # To the next clause.
+                case "RERAISE":
+                    return False
+                case "NOP" | "EXTENDED_ARG":
+                    pass
+                case _:  # Also a bare `except`, and `except*`.
+                    return True
+
+    def _constant(self, name: str, frame: FrameType) -> object:
+        """Return the value of a variable, or None if clean-up code may still assign it."""
+        for n, instruction in enumerate(self._instructions):
+            is_assigned = "STORE_" in instruction.opname and name in _variables(instruction)
+            if is_assigned and any(self._enclosing_exits(n)):
+                return None
+        return frame.f_locals.get(name)
+
+    def _reraises(self, start: int, exit_block: int, frame: FrameType) -> bool:
+        """Return whether the rest of a `finally` block can only end by passing its exception on."""
+        names = []
+        for instruction, depth in self._reachable(start, exit_block, 0):
+            if depth < 0 or (instruction.opname == "RAISE_VARARGS" and instruction.argval):
+                return False
+            if instruction.opcode in dis.hasname:
+                names.append(instruction.argval)
+        return not _may_restart(names, frame)
+
+
+def _variables(instruction: dis.Instruction) -> tuple[str, ...]:
+    """Return the variables of an instruction. Since Python 3.13, it may have two."""
+    return instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
+
+
+def _attribute(holder: object, name: str) -> object:
+    """Return an attribute of a module or a class; None if it has none, or if ``holder`` is neither."""
+    try:
+        return getattr(holder, name) if isinstance(holder, ModuleType | type) else None
+    except Exception:  # A module's `__getattr__` may raise anything.
+        return None

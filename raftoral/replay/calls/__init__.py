@@ -1,0 +1,1 @@
+"""Copies, encodes and compares the values of a step's call."""

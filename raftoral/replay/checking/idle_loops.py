@@ -1,0 +1,131 @@
+"""Decide whether a run can continue as new now, as it would have if its last `HistoryIsLong` had been true.
+
+It can if it has only waited since then, so that no work is dropped. The start of a generation counts as such a call.
+This runs workflow code, and changes nothing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.ids import Millis
+from raftoral.replay import history as h
+from raftoral.replay.checking.compatibility import replayed
+from raftoral.replay.effects import HistoryIsLong, Sleep, as_span
+from raftoral.replay.waits import CallbackWait, SignalWait, TimerWait, UpdateWait, ValueWait
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import timedelta
+
+    from raftoral.ids import RunId
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.scheduler import Begin
+    from raftoral.replay.waits import Wait
+
+
+class Plan(NamedTuple):
+    """What the run's own code would do. The reasons quote no values."""
+
+    started: h.RunStarted | None
+    """The first event of the next generation. With ``why_later``, it comes from an earlier state, or is None."""
+    why_later: str
+    waits: Sequence[Wait]
+    refusal: str = ""
+
+
+def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
+    """Replay a run as it is, and then with its last `HistoryIsLong` true."""
+    decoded = [*map(h.decode, events)]
+    at = max((at for at, each in enumerate(decoded) if _is_length_check(each)), default=0)
+    started, check = decoded[0], decoded[at]
+    assert isinstance(started, h.RunStarted), "every history starts with RunStarted"
+    with replayed(run_id, own, events) as replay:
+        waits = [*replay.waits.values()]
+        if refusal := lost_field(replay):
+            return Plan(None, "", waits, refusal)
+        why_later = _why_busy(replay, decoded[at + 1 :])
+    if not isinstance(check, h.ValueRecorded):
+        return Plan(started, why_later, waits)
+    with replayed(run_id, own, [*events[:at], h.encode(check._replace(value=True))]) as replay:
+        takes_step = "its code takes a step between `HistoryIsLong` and `ContinueAsNew`"
+        match [*map(h.decode, replay.outbox)]:
+            case [*before, h.ContinuedAsNew(new_input)]:
+                why_later = why_later or ("" if all(map(_is_no_work, before)) else takes_step)
+                return Plan(started._replace(input=new_input), why_later, waits)
+            case _ if replay.ended or replay.bugs:
+                verb = "end" if replay.ended else "park"
+                return Plan(
+                    None, "", waits, f"its code would {verb} it if `HistoryIsLong` were true"
+                )
+            case _:
+                return Plan(None, why_later or takes_step, waits)
+
+
+def lost_field(replay: Replay) -> str:
+    """Return why a new generation would lose a stored field for good, or ""."""
+    if replay.left_out is None or not replay.left_out.undeclared:
+        return ""
+    return (
+        f"it would lose the stored field `{replay.left_out.undeclared[0]}`; restore the field, or name it in "
+        "`__removed_fields__`"
+    )
+
+
+def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
+    """Return what a run has done or is doing that a true result of its last check would have skipped, or ""."""
+    for wait in replay.waits.values():  # An activity may have been attempted without an event.
+        is_unawaited = isinstance(wait, CallbackWait) and not replay.is_awaited(wait)
+        if not (is_unawaited or isinstance(wait, SignalWait | UpdateWait | TimerWait)):
+            return f"it is in the middle of an iteration, at step `{wait.path}`"
+        if isinstance(wait, TimerWait) and wait.has_other_date:
+            return f"its code now computes another date for `{wait.path}` than the timer that has started"
+    for event in (*since_check, *map(h.decode, replay.outbox)):
+        if not _is_no_work(event):
+            step = f", after step `{path}`" if (path := getattr(event, "path", "")) else ""
+            return f"it is in the middle of an iteration{step}"
+    return "its code has stopped at a bug" if replay.bugs else ""
+
+
+def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event] | None:
+    """Return the events with which a ``new`` generation takes over the started timers of ``waits``, if it can.
+
+    Each needs exactly one first wait of the same length. The old generation's clock is ``ahead`` of the new one's.
+    """
+    timers = [(_span(each), due) for each in waits if (due := getattr(each, "due", None))]
+    timers = [(span, due) for span, due in timers if span is not None]
+    if not timers:
+        return []
+    events = new.outbox
+    if isinstance(check := new.waiting, ValueWait) and isinstance(check.effect, HistoryIsLong):
+        events = [*events, h.encode(h.ValueRecorded(check.path, check.kind, False))]
+        new.feed_all(events)
+        events += new.outbox
+    first, unused = [*map(h.decode, events)], {**new.waits}
+    for span, due in timers:
+        paths = [path for path, each in unused.items() if _span(each) == span]
+        if len(paths) != 1:
+            return None
+        first.append(h.TimerStarted(unused.pop(paths[0]).path, Millis(due - ahead)))
+    # The id of a child, for example, would depend on the generation.
+    return first if all(_is_no_work(each) or _is_length_check(each) for each in first) else None
+
+
+def _span(wait: Wait) -> timedelta | None:
+    """Return the length of a wait's timer. `SleepUntil` has none, since the code supplies its date again."""
+    if isinstance(wait, TimerWait) and isinstance(wait.effect, Sleep):
+        return as_span(wait.effect.span)
+    return wait.effect.within if isinstance(wait, SignalWait) else None
+
+
+def _is_length_check(event: h.Event) -> bool:
+    return isinstance(event, h.ValueRecorded) and event.kind == "history_is_long"
+
+
+def _is_no_work(event: h.Event) -> bool:
+    """Return whether an event has brought nothing into the code, and has done nothing outside the run."""
+    if isinstance(event, h.UpdateAnswered):
+        return not (event.ok or event.replayed)
+    return isinstance(
+        event, h.CellSet | h.Logged | h.BranchesOpened | h.TimerStarted | h.Paused | h.Resumed
+    )

@@ -1,0 +1,445 @@
+"""Reduce a history, or a workflow's code, to a list of steps, so that the two can be compared.
+
+A step is one effect in the workflow's source. It can have several events: a timer starts and fires, or an attempt
+fails and the next succeeds. `recorded_steps` reads steps from events. `yielded_steps` runs the code with the
+recorded answers, and continues past a divergence so that a step that only moved is not reported as removed.
+
+An *answer* is an event that resolves a wait, such as an activity's result. A *path* is a step's name in its run,
+such as ``pages[7]/fetch``, and a *group* is a set of concurrent branches.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict, deque
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, assert_never
+
+from raftoral.errors import NonDeterminismError
+from raftoral.replay.display.describe import describe_call
+from raftoral.replay.display.text import short
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.errors.failures import as_error
+from raftoral.replay.history import (
+    ActivityEnded,
+    AskEnded,
+    AttemptClaimed,
+    AttemptFailed,
+    BranchesClosed,
+    BranchesOpened,
+    CallbackOpened,
+    CellSet,
+    ChildAbandoned,
+    ChildRequested,
+    ContinuedAsNew,
+    Event,
+    Interruption,
+    Remembered,
+    RunAsked,
+    RunEnded,
+    RunStarted,
+    SignalReceived,
+    StartsStep,
+    StepResolved,
+    TimerFired,
+    TimerStarted,
+    UpdateAccepted,
+    UpdateAnswered,
+    UpdateResponded,
+    ValueRecorded,
+    WaitInput,
+    decode,
+    encode,
+)
+from raftoral.replay.interpreter import Replay
+from raftoral.replay.recorded_calls import as_called, matches_end, without_compensation
+from raftoral.replay.waits import (
+    AskWait,
+    CallbackWait,
+    ChildWait,
+    ComputeWait,
+    SignalWait,
+    TimerWait,
+    TokenWait,
+    UpdateWait,
+    ValueWait,
+    Wait,
+    WorkWait,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftoral.ids import RunId
+    from raftoral.replay.scheduler import Begin
+
+END: Final = ""
+"""The path of the step that ends a run."""
+
+CLOSED: Final = "closed"
+"""The kind of the step that ends a group of branches; its path is that of the group."""
+
+WAIT: Final = "wait"
+"""The kind of a recorded timer whose effect cannot be determined from the history."""
+
+
+_ONE_STEP_PER_EVENT: Final = frozenset({"set", "end", CLOSED})
+"""The kinds for which every event is a separate step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One effect that a workflow yielded.
+
+    ``path`` and ``count`` identify it. ``count`` is the number of earlier steps with that path, since a
+    checkpoint can be set many times. ``arguments`` holds its arguments, for comparison, and ``text`` describes it for
+    display. A recorded step has ``position``, that of its first event; a yielded step has ``line``, its location
+    in the code.
+    """
+
+    kind: str
+    path: str
+    arguments: Any
+    text: str
+    count: int = 0
+    position: int = -1
+    line: str = ""
+
+    @property
+    def name(self) -> tuple[str, int]:
+        """The key that identifies the step."""
+        return self.path, self.count
+
+
+class ChildCall(NamedTuple):
+    """The arguments of a step that requests a child: the fields of `ChildRequested` that code may not change."""
+
+    name: str
+    version: int
+    input: Any
+    close: str
+    detached: bool
+    cleanup: bool
+
+
+# ------------------------------------------------------------------ from a history
+def recorded_steps(events: Sequence[Event]) -> list[Step]:
+    """Return the steps of a history, in the order in which they were first recorded."""
+    steps: list[Step] = []
+    counts: defaultdict[str, int] = defaultdict(int)
+    open_at: dict[str, int] = {}
+    for position, event in enumerate(events):
+        step = _step_of(event)
+        if step is None:
+            continue
+        index = open_at.get(step.path)
+        if index is not None and step.kind not in _ONE_STEP_PER_EVENT:
+            before = steps[index]
+            if step.kind != WAIT and before.arguments is None:
+                # The event that ends a wait reveals the kind of step.
+                steps[index] = _with_location(step, before.position, before.count)
+            continue
+        open_at[step.path] = len(steps)
+        steps.append(_with_location(step, position, _next_count(step, counts)))
+    return steps
+
+
+def _next_count(step: Step, counts: defaultdict[str, int]) -> int:
+    """Return the number of earlier steps with this path. The end of a group is always 1, after its opening."""
+    if step.kind == CLOSED:
+        return 1
+    counts[step.path] += 1
+    return counts[step.path] - 1
+
+
+def _with_location(step: Step, position: int, count: int, line: str = "") -> Step:
+    """Return a copy of a step with its history position, count and source line."""
+    return Step(step.kind, step.path, step.arguments, step.text, count, position, line)
+
+
+def _step_of(event: Event) -> Step | None:
+    """Return the step that an event belongs to; None if the event cannot be the first of a step."""
+    if not isinstance(event, StartsStep):
+        return None
+    match event:
+        case CellSet(path, value):
+            return Step("set", path, value, f"checkpoint {path} = {short(value)}")
+        case RunAsked(path, call) | AskEnded(path, call):
+            return Step("ask", path, call, f"{path} = {describe_call(call)}")
+        case ActivityEnded(path, call):
+            return Step("compute", path, call, f"compute {path} = {describe_call(call)}")
+        case AttemptFailed(path) | Remembered(path) | AttemptClaimed(path) | StepResolved(path):
+            return Step("compute", path, None, f"compute {path}")
+        case TimerStarted(path) | TimerFired(path):
+            return Step(WAIT, path, None, f"wait {path}")
+        case SignalReceived(path):
+            return Step("receive", path, None, f"receive {path}")
+        case UpdateAnswered(path):
+            return Step("update", path, None, f"update {path}")
+        case UpdateAccepted(path):
+            return _accepting_step(path)
+        case UpdateResponded(path, _, accepted, True, value):
+            return Step(
+                "response",
+                path,
+                {"update": accepted, "response": value},
+                f"respond to {accepted} with {short(value)}",
+            )
+        case UpdateResponded(path, _, accepted, _, value):
+            name = as_error(value).name
+            return Step(
+                "response",
+                path,
+                {"update": accepted, "refusal": name},
+                f"refuse {accepted} with {name}",
+            )
+        case ValueRecorded(path, kind):
+            return Step(kind, path, None, f"{kind} {path}")
+        case CallbackOpened(path):
+            return Step("callback", path, None, f"callback {path}")
+        case BranchesOpened(path, n):
+            return Step("branches", path, n, f"open {path} with {n} branches")
+        case BranchesClosed(path):
+            return Step(CLOSED, path, None, f"close {path}")
+        case ChildRequested(path, _, name, version, run_input, close, detached, cleanup):
+            arguments = ChildCall(name, version, run_input, close, detached, cleanup)
+            return Step("child", path, arguments, f"call {path} = {name} {short(run_input, 40)}")
+        case ContinuedAsNew(run_input, newest, False):
+            text = f"restart with {short(run_input)}{' on newest' * newest}"
+            return Step("end", END, ("restart", run_input, newest), text)
+        case RunEnded("terminated") | ContinuedAsNew():
+            return None
+        case RunEnded(status, value):
+            return Step("end", END, (status, _comparable(status, value)), _end_text(status, value))
+        case _:
+            assert_never(event)
+
+
+def _accepting_step(path: str) -> Step:
+    return Step("accept", path, None, f"accept {path}")
+
+
+def _comparable(status: str, value: Any) -> Any:
+    """Return the part of a run's end that is compared: the result, or the failure's name."""
+    # A failure's message may differ between processes, but its name may not.
+    return value if status == "completed" else value[0]
+
+
+def _end_text(status: str, value: Any) -> str:
+    return f"return {short(value)}" if status == "completed" else f"{status} {as_error(value)}"
+
+
+# ------------------------------------------------------------------ from the code
+class Yielded(NamedTuple):
+    """The ``steps`` that code yields, and whether it ran to its end.
+
+    ``bugs`` holds the description and the exception of each bug that stopped a branch, by the branch's path.
+    """
+
+    steps: list[Step]
+    ended: bool
+    bugs: dict[str, tuple[str, BaseException]]
+
+
+def yielded_steps(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Yielded:
+    """Return the steps that the code yields now.
+
+    Each step gets the answer recorded under its path, even if its arguments have changed. The code stops at the
+    first step that has no recorded answer.
+    """
+    return _Lookahead(run_id, begin, history).walk()
+
+
+class _Lookahead:
+    """Runs the code past the point where it diverges from the history."""
+
+    def __init__(self, run_id: RunId, begin: Begin, history: Sequence[bytes]) -> None:
+        events = [decode(data) for data in history]
+        self._replay = Replay(run_id, begin, known=history)
+        self._answers: defaultdict[str, deque[tuple[int, Event]]] = defaultdict(deque)
+        """The recorded answers that have not been fed yet, with their history positions, by path."""
+        self._arrivals: deque[tuple[int, Event]] = deque()
+        """The recorded interruptions, such as cancellations, with their history positions."""
+        self._steps: list[Step] = []
+        self._counts: defaultdict[str, int] = defaultdict(int)
+        self._waited: set[str] = set()
+        """The paths that the code has waited on. ``_answered`` has those that received an answer."""
+        self._answered: set[str] = set()
+        self._events = events
+        self._yielded: defaultdict[tuple[type, str], deque[Event]] = defaultdict(deque)
+        """The recorded events that the original code yielded, by class and path."""
+        for position, event in enumerate(events):
+            if isinstance(event, Interruption):
+                self._arrivals.append((position, event))
+            elif isinstance(event, WaitInput):
+                self._answers[event.path].append((position, event))
+            else:
+                # Yielded by the code, or irrelevant to it.
+                self._yielded[type(event), getattr(event, "path", "")].append(event)
+
+    def walk(self) -> Yielded:
+        """Feed events until the code ends or none fits."""
+        first = self._events[0] if self._events else None
+        if not isinstance(first, RunStarted):
+            return Yielded([], False, {})
+        try:
+            self._replay.feed(encode(first, floats=True))
+            while not self._replay.ended or self._replay.outbox:
+                if not (self._feed_yielded() or self._feed_answer() or self._feed_arrival()):
+                    break
+        except NonDeterminismError:
+            pass  # No recorded event matches what the code waits for, so stop here.
+        finally:
+            ended = self._replay.ended
+            bugs = {branch.path: bug for branch, bug in self._replay.bugs.items()}
+            still_open = set(self._replay.waits)
+            self._replay.close()
+        # A wait that lost can have an event after the winner's, such as the start of its timer.
+        recorded = self._answered | {step.path for step in recorded_steps(self._events)}
+        dropped = self._waited - recorded - still_open
+        return Yielded([step for step in self._steps if step.path not in dropped], ended, bugs)
+
+    def _add_waits(self) -> None:
+        """Add a step for each new wait. Events that the code yielded earlier have been added already."""
+        for path, wait in self._replay.waits.items():
+            step = None if path in self._waited else _step_of_wait(self._as_recorded(wait))
+            if step is not None:
+                self._waited.add(path)
+                self._add_step(step, self._replay.line_of(path))
+
+    def _as_recorded(self, wait: Wait) -> Wait:
+        """Return a wait with its recorded call, if a replay accepts that in place of its own."""
+        for _, event in self._answers.get(wait.path, ()):
+            if isinstance(event, ActivityEnded) and isinstance(wait, WorkWait):
+                return replace(wait, call=event.call) if matches_end(wait, event) else wait
+        return wait
+
+    def _feed_yielded(self) -> bool:
+        """Treat the oldest yielded event as committed; return False if there is none."""
+        yielded = self._replay.oldest_yielded
+        if yielded is None:
+            return False
+        data, line = yielded
+        event = decode(data)
+        if recorded := self._yielded.get((type(event), getattr(event, "path", ""))):
+            candidate = recorded.popleft()
+            event = candidate if self._replay.repeats(encode(candidate, floats=True)) else event
+        step = None if isinstance(event, ChildAbandoned) else _step_of(event)
+        if step is not None:
+            self._add_step(step, line)
+        self._replay.feed(data)
+        return True
+
+    def _add_step(self, step: Step, line: str) -> None:
+        self._steps.append(_with_location(step, -1, _next_count(step, self._counts), line))
+
+    def _feed_answer(self) -> bool:
+        """Feed the oldest recorded answer to any current wait; return whether there was one."""
+        self._add_waits()
+        candidates = [
+            (answers[0][0], path)
+            for path in self._replay.waits
+            if (answers := self._answers.get(path))
+        ]
+        if not candidates:
+            return self._feed_renamed()
+        position, path = min(candidates)
+        if self._arrivals and self._arrivals[0][0] < position:
+            return False
+        self._answered.add(path)
+        _, event = self._answers[path].popleft()
+        wait = self._replay.waits[path]
+        if isinstance(wait, WorkWait):
+            recorded, event = event, as_called(event, wait.call)
+            if isinstance(recorded, ActivityEnded) and isinstance(event, ActivityEnded):
+                event = event._replace(fields=recorded.fields)  # They shape its compensation.
+        self._replay.feed(encode(event, floats=True))
+        return True
+
+    def _feed_renamed(self) -> bool:
+        """Answer an unrecorded activity call with the result of an identical call under another path."""
+        for path, wait in self._replay.waits.items():
+            for recorded_path, answers in self._answers.items():
+                last = answers[-1][1] if answers else None
+                if (
+                    recorded_path not in self._waited
+                    and isinstance(wait, WorkWait)
+                    and isinstance(last, ActivityEnded)
+                    and last.call == wait.call
+                ):
+                    answers.clear()
+                    self._answered.add(path)
+                    self._replay.feed(
+                        encode(without_compensation(last)._replace(path=path), floats=True)
+                    )
+                    return True
+        return False
+
+    def _feed_arrival(self) -> bool:
+        """Feed the next recorded interruption; return False if there is none."""
+        if not self._arrivals:
+            return False
+        self._replay.feed(encode(self._arrivals.popleft()[1], floats=True))
+        return True
+
+
+def _step_of_wait(wait: Wait) -> Step | None:
+    match wait:
+        case ComputeWait(path, _, call):
+            return Step("compute", path, call, f"compute {path} = {describe_call(call)}")
+        case AskWait(path, _, call):
+            return Step("ask", path, call, f"{path} = {describe_call(call)}")
+        case TimerWait(path):
+            return Step("sleep", path, None, f"sleep {path}")
+        case SignalWait(path):
+            return Step("receive", path, None, f"receive {path}")
+        case UpdateWait(path, effect) if effect.is_later:
+            return _accepting_step(path)
+        case UpdateWait(path):
+            return Step("update", path, None, f"update {path}")
+        case ValueWait(path, _, kind):
+            return Step(kind, path, None, f"{kind} {path}")
+        case TokenWait(path):
+            return Step("callback", path, None, f"callback {path}")
+        case CallbackWait() | ChildWait():
+            return None  # Its step was added when it was opened or requested.
+
+
+_SEGMENT: Final = re.compile(r"/[^/]+|\[[^\]]*\]")
+
+
+def branches_of(*sides: Sequence[Step]) -> dict[str, str]:
+    """Map the path of each branch that contains a step to its group. "" is the workflow itself."""
+    groups = {step.path for steps in sides for step in steps if step.kind == "branches"}
+    group_of = {"": ""}
+    for steps in sides:
+        group_of.update(_innermost_branch(step.path, groups) for step in steps)
+    return group_of
+
+
+def steps_by_branch(steps: Iterable[Step], branches: dict[str, str]) -> dict[str, list[Step]]:
+    """Return the steps of each branch. Each branch of a closed group ends with the group's `CLOSED` step."""
+    groups = set(branches.values()) - {""}
+    grouped: dict[str, list[Step]] = {branch: [] for branch in branches}
+    closed: dict[str, Step] = {}
+    for step in steps:
+        grouped[_innermost_branch(step.path, groups)[0]].append(step)
+        if step.kind == CLOSED:
+            closed[step.path] = step
+    for branch, group in branches.items():
+        if group in closed:
+            grouped[branch].append(closed[group])
+    return grouped
+
+
+def _innermost_branch(path: str, groups: set[str]) -> tuple[str, str]:
+    """Return the innermost branch that a path is in, and the group of that branch."""
+    if path.startswith(UNDO):  # Compensations can run concurrently, in any order.
+        return path.removesuffix(OUTCOME), ""
+    innermost = "", ""
+    for group in groups:
+        rest = path[len(group) :] if path.startswith(group) else ""
+        segment = _SEGMENT.match(rest)
+        if segment is not None and segment.end() < len(rest):
+            innermost = max(innermost, (group + segment[0], group), key=lambda each: len(each[0]))
+    return innermost

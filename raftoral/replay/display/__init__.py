@@ -1,0 +1,1 @@
+"""Formats events, values and failures for people."""

@@ -1,0 +1,418 @@
+"""What is known about the errors of client libraries, in one table: `CLIENTS`.
+
+Libraries are recognized by package and class name, without importing them. `raftoral.replay.errors.outcomes` reads the
+table for edition 1, and `raftoral.replay.errors.error_kinds` for edition 2. To add a library, give it a `Client` with
+``edition_2`` rows, and a test against the real library in tests/replay/test_clients.py.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from types import FrameType
+
+UNKNOWN: Final = "unknown"
+"""The request may have been carried out: its response was lost or late."""
+
+UNREACHED: Final = "unreached"
+"""The request was never processed, so the error says nothing about earlier attempts."""
+
+INCONCLUSIVE: Final = "inconclusive"
+"""The response says nothing about earlier attempts, and the service may repeat it forever."""
+
+INDETERMINATE: Final = "indeterminate"
+"""Like `INCONCLUSIVE`, but this attempt may have taken effect too."""
+
+FAILED: Final = "failed"
+"""The attempt did not take effect."""
+
+Finding: TypeAlias = str | int
+"""One of those verdicts, or an HTTP status, which each edition judges itself. Empty if a row does not apply."""
+
+Rows: TypeAlias = "Mapping[str, Finding | Callable[[Any], Finding]]"
+"""The finding for each exception class, by its name, or a function that derives the finding from the exception."""
+
+_NO_ROWS: Final[Rows] = {}
+
+
+def _always(_error: Any, _frames: Sequence[FrameType]) -> bool:
+    return True
+
+
+def _never(_error: Any, _frames: Sequence[FrameType]) -> bool:
+    return False
+
+
+class Client(NamedTuple):
+    """The rows of one library."""
+
+    rows: Rows = _NO_ROWS
+    """For both editions. The results of edition 1 are frozen, so do not change these."""
+    edition_2: Rows = _NO_ROWS
+    """Edition 2 tries these rows first."""
+    may_have_resent: Callable[[Any, Sequence[FrameType]], bool] = _always
+    """Whether an earlier request may precede an error that has passed through these frames."""
+    readers: tuple[str, ...] = ()
+    """The functions that run only after a request was sent. In edition 2, any error inside them is *lost*."""
+
+
+def name_of(frame: FrameType) -> str:
+    """Return a frame's function with its module, as in `Client.readers`."""
+    return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+
+
+def status_finding(status: object) -> Finding:
+    """Return an HTTP status, or `FAILED` if it is none."""
+    return status if isinstance(status, int) and status else FAILED
+
+
+def _rows(unknown: str = "", unreached: str = "", **others: Callable[[Any], Finding]) -> Rows:
+    """Return rows. ``unknown`` and ``unreached`` are class names, separated by spaces."""
+    listed = dict.fromkeys(unknown.split(), UNKNOWN) | dict.fromkeys(unreached.split(), UNREACHED)
+    return {**listed, **others}
+
+
+def _message_rule(connecting: str) -> Callable[[Any], str]:
+    """Return a classifier that gives `UNREACHED` if the message matches the regex ``connecting``, else `UNKNOWN`."""
+    return lambda error: UNREACHED if re.search(connecting, str(error), re.IGNORECASE) else UNKNOWN
+
+
+# ------------------------------------------------------------------ HTTP clients
+def _classify_response(error: Any) -> Finding:
+    return status_finding(getattr(error.response, "status_code", None))
+
+
+def _classify_os_error(error: OSError) -> str:
+    no_route = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
+    return UNREACHED if error.errno in no_route or "Connect call failed" in str(error) else ""
+
+
+def _last_retried_status(error: Any) -> Finding:
+    """Return the status after which urllib3's ``Retry`` gave up. Only the message has it."""
+    found = re.search(r"too many (\d+) error responses", str(error))
+    return int(found[1]) if found else ""
+
+
+def _httpx_has_resent(error: Any, frames: Sequence[FrameType]) -> bool:
+    """Return whether httpx has followed a redirect, or repeated the request to authenticate."""
+    senders = (each for each in frames if each.f_code.co_name == "_send_handling_redirects")
+    has_history = getattr(getattr(error, "response", None), "history", None)
+    return bool(has_history) or any(each.f_locals.get("history") for each in senders)
+
+
+def _aiohttp_has_resent(error: Any, frames: Sequence[FrameType]) -> bool:
+    """Return whether aiohttp has followed a redirect, or repeated a PUT or a DELETE after a broken connection."""
+    calls = (each.f_locals for each in frames if name_of(each) == "aiohttp.client._request")
+    return bool(getattr(error, "history", None)) or any(
+        each.get("history")
+        or (each.get("method") in ("PUT", "DELETE") and not each.get("retry_persistent_connection"))
+        for each in calls
+    )
+
+
+def _requests_has_resent(error: Any, frames: Sequence[FrameType]) -> bool:
+    """Return whether requests has followed a redirect, or got its response from a ``Retry`` adapter's resend."""
+    with suppress(AttributeError):  # It has no response, or one that was not received.
+        if error.response.history or error.response.raw.retries.history:
+            return True
+    return "requests.sessions.resolve_redirects" in map(name_of, frames)
+
+
+def _urllib3_has_resent(_error: Any, frames: Sequence[FrameType]) -> bool:
+    """Return whether urllib3 has retried or followed a redirect. For either, ``urlopen`` calls itself."""
+    names = [*map(name_of, frames)]
+    return any(
+        names.count(f"urllib3.{each}.urlopen") > 1 for each in ("connectionpool", "poolmanager")
+    )
+
+
+def _urllib_has_resent(_error: Any, frames: Sequence[FrameType]) -> bool:
+    return "urllib.request.http_error_302" in map(name_of, frames)
+
+
+# ------------------------------------------------------------------ SDKs
+_AWS_THROTTLING: Final = re.compile(
+    "Throttl|ThroughputExceeded|TooManyRequests|(Request|Bandwidth)LimitExceeded"
+)
+
+
+def _classify_aws(error: Any) -> Finding:
+    """Classify a response of AWS, whose services report throttling with various statuses."""
+    is_throttled = _AWS_THROTTLING.search(str(error.response.get("Error", {}).get("Code")))
+    return status_finding(
+        429 if is_throttled else error.response["ResponseMetadata"]["HTTPStatusCode"]
+    )
+
+
+def _aws_has_resent(error: Any, _frames: Sequence[FrameType]) -> bool:
+    """Return whether botocore may have resent a request. It counts its resends only in a response."""
+    with suppress(AttributeError, KeyError, TypeError):
+        return bool(error.response["ResponseMetadata"]["RetryAttempts"])
+    return True
+
+
+def _classify_stripe(error: Any) -> Finding:
+    """Classify an error of Stripe's SDK, which resends a request after a lost response and reports only the last."""
+    return INDETERMINATE if error.http_status in (409, 500) else status_finding(error.http_status)
+
+
+def _stripe_unreadable(error: Any) -> str:
+    """Stripe's SDK reports a success that it cannot read as an error with the success's status."""
+    return UNKNOWN if error.http_status in range(200, 300) else ""
+
+
+def _model_stream_error(error: Any) -> str:
+    """Classify an error event in a model's stream, whose HTTP status is that of a success."""
+    if getattr(error, "status_code", 200) != 200 or not isinstance(error.body, dict):
+        return ""
+    kind = error.body.get("error", error.body).get("type")
+    return UNKNOWN if kind in ("api_error", "overloaded_error", "server_error") else ""
+
+
+def _model_api_has_resent(error: Any, _frames: Sequence[FrameType]) -> bool:
+    """Return whether the SDK of OpenAI or Anthropic may have resent a request. It counts that in a header."""
+    with suppress(AttributeError, KeyError, RuntimeError):
+        return bool(error.request.headers["x-stainless-retry-count"] != "0")
+    return True
+
+
+# ------------------------------------------------------------------ gRPC
+_GRPC_STATUSES: Final = {
+    "UNAUTHENTICATED": 401,
+    "PERMISSION_DENIED": 403,
+    "NOT_FOUND": 404,
+    "UNIMPLEMENTED": 405,
+    "RESOURCE_EXHAUSTED": 429,
+    **dict.fromkeys(("DATA_LOSS", "INTERNAL", "UNKNOWN"), 500),
+}
+"""The HTTP status that means the same as each code for edition 2."""
+
+
+def _classify_grpc(error: Any) -> str:
+    code, details = error.code().name, error.details() or ""
+    if code == "UNAVAILABLE":
+        return _message_rule("failed to connect|resol(ution|ving)|lookup failed")(details)
+    if code in ("DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details:
+        return UNKNOWN
+    if code in ("ABORTED", "ALREADY_EXISTS", "INTERNAL", "UNKNOWN"):
+        return INCONCLUSIVE
+    return UNREACHED if code == "RESOURCE_EXHAUSTED" else FAILED
+
+
+def _grpc_status(error: Any) -> Finding:
+    """Classify a code of gRPC. The library itself reports a message that is too large as ``RESOURCE_EXHAUSTED``."""
+    details = error.details() or ""
+    if re.search("(CLIENT: Sent|SERVER: Received) message larger", details):
+        return 413  # It is the request, so no attempt can succeed.
+    if re.search("RST_STREAM|message larger than max|metadata size exceeds", details):
+        return UNKNOWN
+    return _GRPC_STATUSES.get(error.code().name, "")
+
+
+# ------------------------------------------------------------------ databases and mail
+def _sqlstate(error: Any) -> str | None:
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+
+
+def _classify_postgres(error: Any) -> str:
+    """Classify a PostgreSQL error by its SQLSTATE code, or by its message if it has none."""
+    state = _sqlstate(error)
+    if state is None:
+        return _message_rule(
+            "connection failed|connection is (bad|closed)|connection to server (at|on)|could not connect"
+            "|could not translate|failed to resolve"
+        )(error)
+    if state in ("08001", "08004", "53300", "57P03"):
+        return UNREACHED
+    return UNKNOWN if state.startswith("08") or state in ("40003", "57P01", "57P02") else FAILED
+
+
+def _postgres_conflict(error: Any) -> str:
+    """The server rolls back after a serialization failure, a deadlock, or a lock that is not available."""
+    return UNREACHED if _sqlstate(error) in ("40001", "40P01", "55P03") else ""
+
+
+def _classify_mysql(error: Any) -> str:
+    """Classify a MySQL client error by number: 2006 and 2013 are lost connections, the others failed connects."""
+    number = error.args[0]
+    return UNKNOWN if number in (2006, 2013) else UNREACHED if number in (2002, 2003, 2005) else ""
+
+
+def _mysql_conflict(error: Any) -> str:
+    """The server refuses with too many connections, a lock's timeout, or a deadlock."""
+    return UNREACHED if error.args[0] in (1040, 1205, 1213) else ""
+
+
+def _sqlite_conflict(error: Any) -> str:
+    return UNREACHED if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY") else ""
+
+
+def _redis_refusal(error: Any) -> str:
+    """Classify a reply with which Redis refuses a command for now. A pipeline has executed its other commands."""
+    is_refusal = str(error).startswith(("BUSY ", "CLUSTERDOWN ", "TRYAGAIN ")) or any(
+        kind.__name__ in ("ClusterDownError", "ReadOnlyError", "TryAgainError")
+        for kind in type(error).__mro__
+    )
+    return UNREACHED if is_refusal and "of pipeline caused error" not in str(error) else ""
+
+
+def _classify_smtp(error: Any) -> str:
+    """Classify a reply to a mail. After 4xx the server has not accepted the mail, and may do so later."""
+    codes = [code for code, _ in getattr(error, "recipients", {}).values()] or [error.smtp_code]
+    return UNREACHED if all(400 <= code < 500 for code in codes) else ""
+
+
+def _classify_smtp_data(error: Any) -> str:
+    """Like `_classify_smtp`, but the code -1 means that the reply to the mail's text was unreadable."""
+    return UNKNOWN if error.smtp_code == -1 else _classify_smtp(error)
+
+
+# ------------------------------------------------------------------ the table
+_HTTPX: Final = Client(
+    _rows(
+        "TimeoutException NetworkError RemoteProtocolError DecodingError",
+        "ConnectError ConnectTimeout PoolTimeout ProxyError",
+        HTTPStatusError=_classify_response,
+    ),
+    may_have_resent=_httpx_has_resent,
+    readers=("httpx._models.json", "httpx2._models.json"),
+)
+_MODEL_API: Final = Client(
+    # A timeout is classified by its cause, which shows whether a connection was made.
+    _rows(APIStatusError=_classify_response, APITimeoutError=lambda _: FAILED),
+    _rows(APIError=_model_stream_error),
+    _model_api_has_resent,
+)
+_MYSQL: Final = Client(
+    _rows(OperationalError=_classify_mysql), _rows(OperationalError=_mysql_conflict), _never
+)
+_REDIS: Final = _rows(
+    unreached="AuthenticationError BusyLoadingError MaxConnectionsError",
+    ConnectionError=_message_rule("connecting to|No connection available"),
+    TimeoutError=_message_rule("connecting to"),
+)
+_PASSES_THROUGH: Final = Client(may_have_resent=_never)
+
+CLIENTS: Final[Mapping[str, Client]] = {
+    # The standard library. Its modules without a row resend nothing.
+    "builtins": Client(
+        _rows(
+            "TimeoutError BrokenPipeError ConnectionAbortedError ConnectionResetError",
+            "ConnectionRefusedError",
+            ConnectionError=lambda error: UNREACHED if type(error) is ConnectionError else "",
+            OSError=_classify_os_error,
+        ),
+        may_have_resent=_never,
+    ),
+    "asyncio": Client(_rows("IncompleteReadError"), may_have_resent=_never),
+    "concurrent": Client(_rows("BrokenProcessPool"), may_have_resent=_never),
+    "http": Client(
+        _rows("BadStatusLine IncompleteRead"),
+        may_have_resent=_never,
+        readers=("http.client.getresponse",),
+    ),
+    "imaplib": Client(_rows("abort"), may_have_resent=_never),
+    "smtplib": Client(
+        _rows("SMTPServerDisconnected", "SMTPConnectError"),
+        # Not their base class, which is also raised for a reply to QUIT, after the mail is sent.
+        _rows(
+            SMTPAuthenticationError=_classify_smtp,
+            SMTPDataError=_classify_smtp_data,
+            SMTPHeloError=_classify_smtp,
+            SMTPRecipientsRefused=_classify_smtp,
+            SMTPSenderRefused=_classify_smtp,
+        ),
+        _never,
+    ),
+    "socket": Client(_rows(unreached="gaierror herror"), may_have_resent=_never),
+    "sqlite3": Client(edition_2=_rows(OperationalError=_sqlite_conflict), may_have_resent=_never),
+    "ssl": Client(
+        _rows("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
+        may_have_resent=_never,
+    ),
+    "subprocess": Client(_rows("TimeoutExpired"), may_have_resent=_never),
+    # `urlopen` wraps only errors that occur before the request is fully sent.
+    "urllib": Client(
+        _rows(
+            "ContentTooShortError", "URLError", HTTPError=lambda error: status_finding(error.code)
+        ),
+        may_have_resent=_urllib_has_resent,
+    ),
+    "raftoral": Client(_rows("ProposalUnknown NodeStopped", "Unavailable"), may_have_resent=_never),
+    # HTTP and gRPC
+    "aiohttp": Client(
+        _rows(
+            "ClientConnectionError ClientPayloadError",
+            "ClientConnectorError ClientSSLError ConnectionTimeoutError",
+            ClientResponseError=lambda error: status_finding(error.status),
+        ),
+        may_have_resent=_aiohttp_has_resent,
+        readers=("aiohttp.client_reqrep.json", "aiohttp.client_reqrep.start"),
+    ),
+    "anyio": Client(
+        _rows("BrokenResourceError EndOfStream IncompleteRead"), may_have_resent=_never
+    ),
+    "grpc": Client(_rows(RpcError=_classify_grpc), _rows(RpcError=_grpc_status), _never),
+    **dict.fromkeys(("httpcore", "httpcore2", "httpx", "httpx2"), _HTTPX),
+    # Its ConnectionError wraps an error of urllib3, which decides the verdict.
+    "requests": Client(
+        _rows(
+            "Timeout ChunkedEncodingError ContentDecodingError",
+            "ConnectTimeout ProxyError",
+            HTTPError=_classify_response,
+        ),
+        may_have_resent=_requests_has_resent,
+        readers=("requests.models.json",),
+    ),
+    # It reports a connection that breaks behind a proxy as a ProxyError, so its readers decide.
+    "urllib3": Client(
+        _rows("TimeoutError ProtocolError", "ConnectTimeoutError EmptyPoolError ProxyError"),
+        _rows(ResponseError=_last_retried_status),
+        _urllib3_has_resent,
+        ("urllib3.connection.getresponse", "urllib3.response._raw_read", "urllib3.response.json"),
+    ),
+    # SDKs
+    **dict.fromkeys(("anthropic", "openai"), _MODEL_API),
+    "botocore": Client(
+        _rows("HTTPClientError IncompleteReadError", "ConnectionError", ClientError=_classify_aws),
+        may_have_resent=_aws_has_resent,
+    ),
+    "stripe": Client(_rows(StripeError=_classify_stripe), _rows(APIError=_stripe_unreadable)),
+    # Databases
+    "asyncpg": Client(
+        _rows(PostgresError=_classify_postgres), _rows(PostgresError=_postgres_conflict), _never
+    ),
+    **dict.fromkeys(("MySQLdb", "pymysql"), _MYSQL),
+    "psycopg": Client(
+        _rows(
+            unreached="ConnectionTimeout",
+            OperationalError=_classify_postgres,
+            Error=lambda error: _classify_postgres(error) if error.sqlstate else FAILED,
+        ),
+        _rows(Error=_postgres_conflict),
+        _never,
+    ),
+    "psycopg2": Client(
+        _rows(OperationalError=_classify_postgres), _rows(Error=_postgres_conflict), _never
+    ),
+    "psycopg_pool": Client(
+        _rows(unreached="PoolClosed PoolTimeout TooManyRequests"), may_have_resent=_never
+    ),
+    "pymongo": Client(
+        _rows("AutoReconnect WTimeoutError", "ServerSelectionTimeoutError WaitQueueTimeoutError")
+    ),
+    "redis": Client(_REDIS, _rows(ResponseError=_redis_refusal)),
+    "valkey": Client(edition_2={**_REDIS, "ResponseError": _redis_refusal}),
+    # Libraries between an activity and its client
+    **dict.fromkeys(("backoff", "stamina", "tenacity"), Client()),
+    **dict.fromkeys(("aiohappyeyeballs", "aiosqlite", "asgiref", "boto3"), _PASSES_THROUGH),
+    **dict.fromkeys(("ddtrace", "opentelemetry", "sentry_sdk", "wrapt"), _PASSES_THROUGH),
+    **dict.fromkeys(("django", "sqlalchemy", "sqlmodel", "uvloop"), _PASSES_THROUGH),
+    **dict.fromkeys(("psycopg_binary", "psycopg_c", "raftoral_repl"), _PASSES_THROUGH),
+}
+"""The known libraries, by top-level package. Any other library may resend a request, and report only the last."""

@@ -1,0 +1,139 @@
+"""Format the traceback that a failure stores: its causes and the application's frames, in Python's layout.
+
+It contains no locals, source lines or library frames, and its size is bounded.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftoral.errors import WorkflowFailed
+from raftoral.replay.errors.frames import Frame, entry_package, own_frames
+
+FRAMES_MAX: Final = 20
+ERRORS_MAX: Final = 10
+"""How many exceptions of a chain or group are shown: the outermost ones and the first cause."""
+
+MESSAGE_MAX: Final = 500
+TRACEBACK_MAX: Final = 8_000
+
+_SEARCHED_MAX: Final = 200
+_CAUSE: Final = "The above exception was the direct cause of the following exception:"
+_CONTEXT: Final = "During handling of the above exception, another exception occurred:"
+_MEMBER: Final = "The above exception is a member of the exception group below."
+
+
+class _Link(NamedTuple):
+    """One exception in a chain of causes, contexts and group members."""
+
+    error: BaseException
+    relation: str
+    """The line printed after this exception: whether it is a cause, a context or a group member."""
+
+
+def traceback_of(error: BaseException) -> str:
+    """Return an exception's traceback; empty if it would add nothing to the name and message."""
+    chain, package = _walk_chain(error), entry_package(error)
+    omitted = len(chain) - ERRORS_MAX
+    if omitted > 0:
+        chain = [*chain[: ERRORS_MAX - 1], chain[-1]]
+    frames = [own_frames(link.error, package) for link in chain]
+    if len(chain) == 1 and not frames[0] and not _stored_traceback(error):
+        return ""
+    blocks = [
+        "\n\n".join(filter(None, [_format_exception(link.error, own, share), link.relation]))
+        for link, own, share in zip(
+            chain, frames, _allocate_frames([*map(len, frames)]), strict=True
+        )
+    ]
+    if omitted > 0:
+        blocks.insert(-1, f"[{omitted} more exceptions]")
+    text = "\n\n".join(reversed(blocks))
+    if len(text) > TRACEBACK_MAX:
+        half = TRACEBACK_MAX // 2 - 4
+        text = f"{text[:half]}\n[...]\n{text[-half:]}"
+    return text.encode("utf-8", "replace").decode()
+
+
+def causes_of(error: BaseException, *, contexts: bool = True) -> list[BaseException]:
+    """Return an exception together with its causes, ``contexts`` and group members, recursively."""
+    return [link.error for link in _walk_chain(error, contexts=contexts)]
+
+
+def members_of(group: BaseExceptionGroup[BaseException]) -> str:
+    """Return the names and messages of the exceptions in a group and its nested groups, without repetitions."""
+    lines: dict[str, None] = {}
+    stack: list[BaseException] = [group]
+    while stack:
+        if isinstance(error := stack.pop(), BaseExceptionGroup):
+            stack += reversed(error.exceptions)
+        else:
+            lines[_last_line(error)] = None
+    more = [f"and {len(lines) - ERRORS_MAX} more"] if len(lines) > ERRORS_MAX else []
+    return "; ".join([*lines][:ERRORS_MAX] + more)
+
+
+def _walk_chain(error: BaseException, *, contexts: bool = True) -> list[_Link]:
+    """Return an exception with its causes and group members, each before its own causes and members."""
+    links: dict[int, _Link] = {}
+    stack = [_Link(error, "")]
+    while stack and len(links) < _SEARCHED_MAX:
+        current = (link := stack.pop()).error
+        if id(current) in links:
+            continue
+        links[id(current)] = link
+        if current.__cause__ is not None:
+            stack.append(_Link(current.__cause__, _CAUSE))
+        elif contexts and current.__context__ is not None and not current.__suppress_context__:
+            stack.append(_Link(current.__context__, _CONTEXT))
+        if isinstance(current, BaseExceptionGroup):
+            stack += [_Link(member, _MEMBER) for member in current.exceptions]
+    return [*links.values()]
+
+
+def _allocate_frames(lengths: list[int]) -> list[int]:
+    """Divide `FRAMES_MAX` evenly among tracebacks of these lengths."""
+    # Shortest first, so that the frames that a short traceback does not need go to the longer ones.
+    shares, left = [0] * len(lengths), FRAMES_MAX
+    for done, index in enumerate(sorted(range(len(lengths)), key=lengths.__getitem__)):
+        shares[index] = min(lengths[index], left // (len(lengths) - done))
+        left -= shares[index]
+    return shares
+
+
+def _format_exception(error: BaseException, frames: list[Frame], frames_max: int) -> str:
+    """Format one exception with at most ``frames_max`` frames, after any traceback that it already stores."""
+    lines = [f'  File "{frame.file}", line {frame.line}, in {frame.function}' for frame in frames]
+    if len(lines) > frames_max:
+        lines[1 : len(lines) - frames_max + 1] = [f"  [{len(lines) - frames_max} more frames]"]
+    if lines:
+        lines.insert(0, "Traceback (most recent call last):")
+    if earlier := _stored_traceback(error):
+        if not lines:
+            return earlier
+        lines.insert(0, f"{earlier}\n\nThe above failure was raised again here:\n")
+    return "\n".join([*lines, _last_line(error)])
+
+
+def _stored_traceback(error: BaseException) -> str:
+    return error.traceback if isinstance(error, WorkflowFailed) else ""
+
+
+def _last_line(error: BaseException) -> str:
+    """Return the ``Name: message`` line that ends a traceback."""
+    message = message_of(error)[:MESSAGE_MAX]
+    if isinstance(error, WorkflowFailed):
+        return message
+    kind = type(error)
+    name = kind.__name__
+    if kind.__module__ != "builtins" and not kind.__module__.startswith("__"):
+        name = f"{kind.__module__}.{name}"
+    return f"{name}: {message}" if message else name
+
+
+def message_of(error: BaseException) -> str:
+    """Return ``str(error)``, or a placeholder if that raises."""
+    try:
+        return str(error)
+    except Exception:
+        return "(its message cannot be shown)"

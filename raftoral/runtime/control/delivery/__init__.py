@@ -1,0 +1,1 @@
+"""Delivers the messages that one group sends to another."""

@@ -1,0 +1,114 @@
+"""Parks the runs that wait for a child whose end can no longer arrive.
+
+The check is independent of `raftoral.runtime.control.delivery.outbox`, so that it also finds that module's bugs. It
+reads one child at a time, and only for waits that are older than `OVERDUE_MS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError, ResultExpired, UnknownRun
+from raftoral.ids import Position
+from raftoral.machines import group_time, outbox
+from raftoral.machines.records import runs
+from raftoral.replay.waits import ChildWait
+from raftoral.runtime.execution.driver.stall_check import CHECK_EVERY_S, SIGHTINGS_MIN
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from raftoral.ids import GroupId, RunId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.driver.executor import Executor
+    from raftoral.runtime.visibility.lookup import Lookup
+
+log = logging.getLogger("raftoral.outbox")
+
+OVERDUE_MS: Final = 600_000
+"""How long the start or the end of a child may take to reach the other group, including a backlog."""
+
+
+class StalledParents:
+    """Checks the cached runs that this node owns. All methods must be called on the node's loop."""
+
+    def __init__(
+        self, routing: Routing, lookup: Lookup, executors: Mapping[GroupId, Executor]
+    ) -> None:
+        self._routing = routing
+        self._lookup = lookup
+        self._executors = executors
+        self._due_at = 0.0
+        self._task: asyncio.Task[None] | None = None
+
+    def tick(self) -> None:
+        """Start a pass over all parents, if one is due."""
+        loop = asyncio.get_running_loop()
+        if loop.time() >= self._due_at and (self._task is None or self._task.done()):
+            self._due_at = loop.time() + OVERDUE_MS / 1000
+            self._task = loop.create_task(self._check_all())
+
+    def close(self) -> None:
+        """Cancel the current pass."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _check_all(self) -> None:
+        for group, run_id in [*self._parents()]:
+            try:
+                await self._check(group, run_id)
+            except RaftoralError as error:
+                log.debug("%s", error)  # The next pass tries again.
+
+    def _parents(self) -> Iterator[tuple[GroupId, RunId]]:
+        for group, executor in self._executors.items():
+            yield from (
+                (group, run_id) for run_id in executor.cached if self._overdue_wait(group, run_id)
+            )
+
+    def _overdue_wait(self, group: GroupId, run_id: RunId) -> ChildWait | None:
+        """Return the first wait of a run, if this node owns it and it has waited that long for a child."""
+        executor = self._executors.get(group)
+        cached = None if executor is None else executor.cached.get(run_id)
+        if executor is None or cached is None or (replay := cached.core.replay) is None:
+            return None
+        run, wait = cached.core.run, replay.waiting
+        if (
+            run.owner != self._routing.node
+            or run.status != runs.RUNNING
+            or cached.core.is_catching_up
+            or not isinstance(wait, ChildWait)
+        ):
+            return None
+        position = Position(min(replay.wait_location(wait.path)[1], run.length - 1))
+        since = runs.settled_at(self._routing.state(group), run, position)
+        return wait if since + OVERDUE_MS <= cached.core.now() else None
+
+    async def _check(self, group: GroupId, run_id: RunId) -> None:
+        """Report a parent as stalled if `SIGHTINGS_MIN` consecutive reads find that its child cannot end its wait."""
+        wait, why = self._overdue_wait(group, run_id), ""
+        for _ in range(SIGHTINGS_MIN):
+            await asyncio.sleep(CHECK_EVERY_S)
+            if wait is None or self._overdue_wait(group, run_id) is not wait:
+                return
+            if not (why := await self._why_hopeless(group, wait)):
+                return
+        if self._overdue_wait(group, run_id) is wait:
+            executor = self._executors[group]
+            executor.stall_check.report(executor.cached[run_id], why)
+
+    async def _why_hopeless(self, group: GroupId, wait: ChildWait) -> str:
+        """Return why no end of the child will arrive, or an empty string if it may."""
+        now = self._executors[group].now() - group_time.offset(self._routing.state(group))
+        try:
+            child = await self._lookup.show(wait.id)
+        except (UnknownRun, ResultExpired):
+            is_starting = not self._routing.is_here(group) or outbox.count(
+                self._routing.state(group)
+            )
+            return "" if is_starting else f"it waits for child {wait.id}, which does not exist"
+        if child.ended_at is not None and child.ended_at + OVERDUE_MS <= now:
+            return f"it waits for child {wait.id}, whose end has not reached it"
+        return ""
