@@ -23,6 +23,7 @@ EARLIER = {
     4: "89f13d98fc2a131046ebfbe6e8399541dcc39498",
     5: "e5d50e91b293e5112523d8fbff66dcd893a2f427",
     6: "7089956b3fc17e955ce220692e721a6715fb37fc",
+    7: "1ed2372b018f3dbb16f62e31f2dd7ab70d9e803f",
 }
 """The released commit of each earlier format."""
 ROOT = Path(__file__).parents[3]

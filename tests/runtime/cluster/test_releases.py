@@ -148,7 +148,7 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
                 cluster.get(reader, f"/v1/{path}")
 
 
-@pytest.mark.in_ci("0.7")
+@pytest.mark.in_ci("0.8")
 @pytest.mark.long
 @pytest.mark.parametrize("old_format", EARLIER, ids=lambda number: RELEASES[number])
 def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_finished(
