@@ -6,19 +6,13 @@ header it covers the whole function. On an import it covers every use of the imp
 
 from __future__ import annotations
 
-import io
-import re
-import tokenize
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
+
+from raftoral.allow_comments import comments_in
 
 if TYPE_CHECKING:
     from raftoral.lang.source import Source, Span
-
-_COMMENT: Final = re.compile(r"#\s*raftoral:\s*(?P<rest>.*)")
-_ALLOW: Final = re.compile(
-    r"allow\s+(?P<codes>RPY\d{2}(?:\s*,\s*RPY\d{2})*)(?:\s+because\b\s*(?P<reason>.*))?"
-)
 
 
 @dataclass(slots=True)
@@ -53,33 +47,12 @@ def allows_of(source: Source) -> Allows:
     from raftoral.lang.source import Span
 
     allows = Allows()
-    if "raftoral:" not in source.text:
-        return allows
-    code_lines: list[int] = []
-    pending: list[Allow] = []
-    for token in tokenize.generate_tokens(io.StringIO(source.text).readline):
+    for token, target, codes, problem in comments_in(source.text):
         line, column = token.start
-        if token.type == tokenize.COMMENT:
-            comment = _COMMENT.match(token.string)
-            if comment is None:
-                continue
-            start = source.starts[line - 1] + column
-            span = Span(start, start + len(token.string.rstrip()))
-            allow = _ALLOW.fullmatch(comment["rest"].strip())
-            if allow is None:
-                allows.malformed.append((span, "is malformed"))
-            elif not (allow["reason"] or "").strip():
-                allows.malformed.append((span, "gives no reason"))
-            else:
-                parsed = Allow(frozenset(re.findall(r"RPY\d{2}", allow["codes"])), span, line)
-                alone = not source.line(line)[:column].strip()
-                if alone:
-                    pending.append(parsed)
-                else:
-                    allows.by_line[line] = parsed
-        elif token.type not in (tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT):
-            code_lines.append(line)
-            for parsed in pending:
-                allows.by_line[line] = parsed
-            pending.clear()
+        start = source.starts[line - 1] + column
+        span = Span(start, start + len(token.string.rstrip()))
+        if problem:
+            allows.malformed.append((span, problem))
+        else:
+            allows.by_line[target] = Allow(codes, span, line)
     return allows

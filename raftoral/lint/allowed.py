@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 from typing import TYPE_CHECKING
 
+from raftoral.allow_comments import header_lines
 from raftoral.lint.modules import Imported, Project
 
 if TYPE_CHECKING:
@@ -47,12 +48,9 @@ def _statement_lines(function: Function) -> dict[int, tuple[int, int]]:
     for node in ast.walk(function.node):
         if not isinstance(node, ast.stmt | ast.ExceptHandler):
             continue
-        last = node.end_lineno or node.lineno
-        body = getattr(node, "body", None)
-        if isinstance(body, list) and body:
-            last = max(node.lineno, body[0].lineno - 1)
-        for line in range(node.lineno, last + 1):
-            lines[line] = (node.lineno, last)
+        first, last = header_lines(node)
+        for line in range(first, last + 1):
+            lines[line] = (first, last)
     return lines
 
 

@@ -1,0 +1,82 @@
+"""Read `# raftoral: allow RPY10 because REASON` comments, for the lint and for warnings at run time."""
+
+from __future__ import annotations
+
+import ast
+import io
+import re
+import tokenize
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_COMMENT: Final = re.compile(r"#\s*raftoral:\s*(?P<rest>.*)")
+_ALLOW: Final = re.compile(
+    r"allow\s+(?P<codes>RPY\d{2}(?:\s*,\s*RPY\d{2})*)(?:\s+because\b\s*(?P<reason>.*))?"
+)
+
+
+class Comment(NamedTuple):
+    """A comment that allows ``codes`` on the line ``target``. If it has a ``problem``, it allows none."""
+
+    token: tokenize.TokenInfo
+    target: int
+    codes: frozenset[str] = frozenset()
+    problem: str = ""
+
+
+def comments_in(text: str) -> Iterator[Comment]:
+    """Yield the allow comments of valid Python source. One on a line by itself applies to the next line of code."""
+    if "raftoral:" not in text:
+        return
+    pending: list[Comment] = []
+    for token in tokenize.generate_tokens(io.StringIO(text).readline):
+        line, column = token.start
+        if token.type == tokenize.COMMENT:
+            if (comment := _COMMENT.match(token.string)) is None:
+                continue
+            allow = _ALLOW.fullmatch(comment["rest"].strip())
+            if allow is None:
+                yield Comment(token, line, problem="is malformed")
+            elif not (allow["reason"] or "").strip():
+                yield Comment(token, line, problem="gives no reason")
+            else:
+                parsed = Comment(token, line, frozenset(re.findall(r"RPY\d{2}", allow["codes"])))
+                if token.line[:column].strip():
+                    yield parsed
+                else:
+                    pending.append(parsed)
+        elif token.type not in (tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT):
+            yield from (each._replace(target=line) for each in pending)
+            pending.clear()
+
+
+def header_lines(node: ast.stmt | ast.ExceptHandler) -> tuple[int, int]:
+    """Return the first and the last line of a statement; of a compound statement, those of its header."""
+    body = getattr(node, "body", None)
+    if isinstance(body, list) and body:
+        return node.lineno, max(node.lineno, body[0].lineno - 1)
+    return node.lineno, node.end_lineno or node.lineno
+
+
+def allowed_lines(text: str, code: str) -> set[int]:
+    """Return the lines of all statements and functions for which a comment allows ``code``."""
+    try:
+        targets = {each.target for each in comments_in(text) if code in each.codes}
+        nodes = ast.walk(ast.parse(text)) if targets else ()
+    except (SyntaxError, ValueError, tokenize.TokenError):
+        return set()  # The file has changed since it was imported.
+    lines = set(targets)
+    for node in nodes:
+        if isinstance(node, ast.stmt | ast.ExceptHandler):
+            first, last = header_lines(node)
+            end = last
+            if isinstance(node, ast.Match):
+                last = end = node.subject.end_lineno or first
+            elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                first = min([first, *(each.lineno for each in node.decorator_list)])
+                end = node.end_lineno or last
+            if not targets.isdisjoint(range(first, last + 1)):
+                lines.update(range(first, end + 1))
+    return lines
