@@ -27,8 +27,8 @@ class Settled:
     run: Run
     base: Position
     events: list[bytes]
-    former_fault: str = ""
-    """Why the run was parked before the group appended them, which its end clears."""
+    before: Run | None = field(default=None, repr=False, compare=False)
+    """The earlier record, if the group has appended them. It has the fault that the run's end clears."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.machines.records import runs
+from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner.attempts import Attempts
+from raftoral.owner.obstacles import Handling, Obstacle
 from raftoral.owner.protocol import (
     NOTHING,
     Ready,
 )
+from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.waits import (
     ComputeWait,
 )
@@ -25,15 +28,16 @@ class Handovers(Attempts):
 
     __slots__ = ()
 
-    def _hand_over(self, why: str) -> Ready:
+    def _hand_over(self, why: Obstacle) -> Ready:
         """Stop acting for the run, and return the action that passes it to another node."""
-        self.stuck = self.stuck or ("" if self.missing else why)
+        if not self.obstacles.refuses_run:
+            self.obstacles[Handling.HAND_OVER] = why
         if self._in_flight.is_paced:
             return NOTHING
         self.leaving = True
-        return Ready(hand_over=why)
+        return Ready(hand_over=why.text, kind=why.kind)
 
-    def _leave_for_field(self, replay: Replay) -> Ready:
+    def _hand_over_settled(self, replay: Replay, why: Obstacle) -> Ready:
         """Settle the attempts in flight, start nothing, and then hand the run over."""
         # What the code has yielded since may lack the field.
         if replay.yielded == self._in_flight.yielded:
@@ -45,7 +49,7 @@ class Handovers(Attempts):
         if self._in_flight.is_paced:
             return NOTHING
         self.leaving = True
-        return Ready(hand_over=self.lacks_field)
+        return Ready(hand_over=why.text, kind=why.kind)
 
     def _drop_ended_unrunnable(self, replay: Replay) -> None:
         """Forget the unrunnable steps that have ended. If none remains, continue the steps that waited for them."""
@@ -66,7 +70,9 @@ class Handovers(Attempts):
             if is_held or not (isinstance(wait, ComputeWait) and self._needs_turn(wait)):
                 return ready
         self.leaving = True
-        return ready._replace(hand_over=next(iter(self._unrunnable.values())))
+        path, why = next(iter(self._unrunnable.items()))
+        kind = Kind.MISSING_COMPENSATION if path.startswith(UNDO) else Kind.MISSING_ACTIVITY
+        return ready._replace(hand_over=why, kind=kind)
 
     def _is_left_to_next_owner(self, wait: Wait) -> bool:
         """Return whether this process cannot run a step, or must first let another node run one that it cannot.

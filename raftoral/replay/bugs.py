@@ -77,6 +77,13 @@ class BugTracker:
             reason = unwinding.cancel
         return reason
 
+    def has_cleaned_up(self, branch: Branch) -> bool:
+        """Return whether one of the `bugs` has passed through clean-up code, which has run."""
+        unwinding = self._unwindings.get(branch)
+        if unwinding is None or unwinding.withheld_from:
+            return False
+        return unwinding.error is self.bugs[branch][1]
+
     def _suspend_on_bug(self, branch: Branch, error: BaseException) -> None:
         """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
         branch.blocked = Broken(error)

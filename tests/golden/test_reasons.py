@@ -16,7 +16,7 @@ from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
 from raftoral.machines.retry import effectless
 from raftoral.machines.runs import held_runs, mail, restored_runs
-from raftoral.owner import decisions, interruptions, protocol, stalls
+from raftoral.owner import decisions, interruptions, obstacles, stalls
 from raftoral.registry import calls, loader, unread
 from raftoral.replay.checking import code_changes
 from raftoral.replay.errors import failures
@@ -76,7 +76,7 @@ TEXTS = [
     (stalls.CRASH_REASON, "its workflow code may be what ends the nodes' processes: "),
     (stalls.LOST_FIELD_REASON, "its next generation would lose the stored field "),
     (decisions.crash_loop_reason(WAIT, 0), LOST_OWNERS),
-    (protocol.WITHHELD, "the reason is not stored, since the run is encrypted"),
+    (obstacles.WITHHELD, "the reason is not stored, since the run is encrypted"),
     (calls.refusal("pay", "a", calls._NOT_REGISTERED), UNREGISTERED),
     (
         calls.offer_refusal("pay", "a", calls.NOT_OFFERED),

@@ -40,7 +40,7 @@ def _work_of(executor, cached, shown):
     """Describe what an owner would do for a loaded run, apart from alarms that the mark's time covers."""
     core = cached.core
     if core.replay is None:
-        return f"it has no replay: {core.stuck or core.slow}"
+        return f"it has no replay: {core.obstacles}"
     while core.replay.unfed:
         core.replay.catch_up()
     if cached.vault and not executor._decryptor.catch_up(cached, cached.vault):

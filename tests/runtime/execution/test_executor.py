@@ -763,7 +763,7 @@ async def test_a_diverging_replica_stops_and_hands_over() -> None:
         made.commit(HandOver(RunId("r"), made.find("r").epoch, "", NodeId(3)).encode())
         await made.until(lambda: made.find("r").owner not in (0, 3))
         assert made.find("r").refused == (3,)
-        problem = made.members[2].executor.problem("r")  # type: ignore[arg-type]
+        _, problem = made.members[2].executor.problem("r")  # type: ignore[arg-type]
         assert "history has ActivityEnded one = double(1)" in problem
         assert "the code yields compute one = double(2)" in problem
         assert not made.find("r").reason, "the run is healthy"
@@ -869,7 +869,7 @@ async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
         )
         made.members[0].executor.load()
         live = made.members[0].executor.cached[RunId("r")]
-        assert live.core.stuck == ""
+        assert not live.core.obstacles
         made.signal("r", "end", "1", "x")
         await made.ended("r")
 

@@ -10,6 +10,7 @@ from raftoral.errors import ProposalDropped
 from raftoral.machines.children import children
 from raftoral.machines.commands import HandOver, Many, Migrate, Settle, decode
 from raftoral.machines.records import runs
+from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner import stalls
 from raftoral.owner.core import RunOwner
 from raftoral.runtime.control.sweeps.stalled_parents import OVERDUE_MS
@@ -299,7 +300,9 @@ def test_a_run_parks_if_its_move_is_refused_again_and_again(refused, flow, reaso
             monkeypatch.setattr(GroupPort, "submit", refuse)
             if refused is HandOver:
                 monkeypatch.setattr(
-                    RunOwner, "begin", lambda core, *_: setattr(core, "stuck", "broken")
+                    RunOwner,
+                    "begin",
+                    lambda core, *_: core.obstacles.add(Kind.FAILED_REPLAY, "broken"),
                 )
             await node.start(flow, id="r")
             view = await node.reaches("r", "parked", PARKS_WITHIN_S)
@@ -343,7 +346,9 @@ async def test_a_run_without_an_owner_is_counted_and_says_how_it_can_be_ended():
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
-                RunOwner, "begin", lambda core, *_: setattr(core, "stuck", "its code diverges")
+                RunOwner,
+                "begin",
+                lambda core, *_: core.obstacles.add(Kind.FAILED_REPLAY, "its code diverges"),
             )
             await node.start(patient, id="stuck")
             await node.cancel("stuck")

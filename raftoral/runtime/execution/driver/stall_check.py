@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner import stalls
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class StallCheck:
             if sightings < SIGHTINGS_MIN:
                 self._suspects[run_id] = state, sightings
             else:
-                cached.core.stall = stalls.REASON + neglected
+                cached.core.obstacles.add(Kind.STALLED, stalls.REASON + neglected)
                 self.have_stalled.add(run_id)
                 stalled.append(run_id)
         if now - self._loaded_at < replay_s / LOAD_SHARE:
@@ -84,7 +85,7 @@ class StallCheck:
 
     def report(self, cached: CachedRun, why: str) -> None:
         """Mark a run as stalled for the reason ``why``. The next check returns it."""
-        cached.core.stall = stalls.REASON + why
+        cached.core.obstacles.add(Kind.STALLED, stalls.REASON + why)
         self.have_stalled.add(cached.id)
         self._reported.append(cached.id)
 

@@ -19,10 +19,9 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import CorruptionError, ResultExpired, StorageFailed, UnknownDefinition
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import keyspace
-from raftoral.machines.records import runs
+from raftoral.machines.records import park_kinds, runs
 from raftoral.machines.retry import reuse
 from raftoral.owner.core import RunOwner
-from raftoral.owner.stalls import CRASH_REASON, SLOW_REASON
 from raftoral.replay import transactional
 from raftoral.replay.history import extend_chain
 from raftoral.replay.interpreter import Replay
@@ -86,8 +85,8 @@ class Terminations:
         self._jobs: dict[RunId, list[_Job]] = {}
         self._copied_bytes = 0
 
-    def bar(self, run: Run, cached: CachedRun | None, fault: str) -> None:
-        """Bar the steps of a run that has just been terminated. ``fault`` is why it was parked until then."""
+    def bar(self, run: Run, cached: CachedRun | None, before: Run | None) -> None:
+        """Bar the steps of a run that has just been terminated. ``before`` is its record until then."""
         if not (transactional.DECLARED or self._fences.attempts.offers.has_transactional):
             return
         if cached is not None and (replay := cached.core.replay) is not None:
@@ -98,7 +97,7 @@ class Terminations:
             self._fences.on_terminated(cached, run, waits, replay.started, self._port.reader)
             if is_current:
                 return
-        if fault.startswith((CRASH_REASON, SLOW_REASON)):
+        if before and park_kinds.of_fault(before) in park_kinds.HARMFUL_TO_REPLAY:
             return  # Its owner has no attempts, and its code would harm this node too.
         version = run.name, run.version
         if version not in self._queues:

@@ -10,8 +10,8 @@ from raftoral.errors import RaftoralError, RunConflict, Unavailable
 from raftoral.machines.children import children
 from raftoral.machines.commands import MarkRun
 from raftoral.machines.queues import queued_runs
-from raftoral.machines.records import runs
-from raftoral.machines.runs import open_updates, restored_runs
+from raftoral.machines.records import park_kinds, runs
+from raftoral.machines.runs import open_updates
 from raftoral.owner import stalls
 from raftoral.owner.settlements import SETTLE_BYTES_MAX
 from raftoral.replay.checking import idle_loops
@@ -59,7 +59,10 @@ class Continuation:
         if self._port.newest(run)[0] != new:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
-        is_stuck = run.status == runs.PARKED and not restored_runs.awaits_resume(run.reason)
+        is_stuck = (
+            run.status == runs.PARKED
+            and park_kinds.of_reason(run) not in park_kinds.AWAITING_RESUME
+        )
         if own is None or is_stuck or run.cancel_asked:
             parked = (
                 "it is parked; migrate it without --as-new, or first fix the code of its version"

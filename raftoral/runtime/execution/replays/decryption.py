@@ -19,6 +19,7 @@ from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines.asks import asks
 from raftoral.machines.children import earlier_children
 from raftoral.machines.records import runs
+from raftoral.machines.records.park_kinds import Kind
 from raftoral.machines.retry import outcomes, reuse
 from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
@@ -53,13 +54,13 @@ class Decryptor:
     def load(self, cached: CachedRun) -> None:
         """Give a newly cached run its vault and start building its replay.
 
-        If this node lacks the codec, record that in ``core.stuck`` instead, which stops the run on this node.
+        If this node lacks the codec, record that as an obstacle instead, which stops the run on this node.
         """
         core = cached.core
         try:
             sealer = self._port.sealer()
         except CodecFailed as error:
-            core.stuck = str(error)
+            core.obstacles.add(Kind.FAILED_REPLAY, str(error))
             return
         on_decrypted = partial(self._on_decrypted, cached.id)
         core.decrypted = cached.vault = Vault(sealer, core.run, on_decrypted)
@@ -68,7 +69,11 @@ class Decryptor:
     def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
         """Feed a run its decrypted events. Return whether everything that its owner may read is decrypted."""
         core, reader = cached.core, self._port.reader
-        if core.replay is None and not (core.stuck or core.slow) and vault.ensure_decrypted(()):
+        if (
+            core.replay is None
+            and not core.obstacles.prevents_replay
+            and vault.ensure_decrypted(())
+        ):
             self._replayer.build(cached)
         if core.replay is None and cached.definition is not None:
             # Other versions may have to be checked against the history.

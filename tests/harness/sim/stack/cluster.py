@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.ids import MANAGEMENT, GroupId, NodeId, Term
 from raftoral.machines.commands import JOIN
+from raftoral.owner.obstacles import Handling
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.runtime.settings import STOP_GRACE_S, TAKEOVER_AFTER_S
 from raftoral.storage.base import Identity, NodeStore
@@ -179,8 +180,8 @@ class StackCluster(Cluster):
             engine = self.engine_of(node)
             for executor in () if engine is None else engine.executors.values():
                 for live in executor.cached.values():
-                    if live.core.stuck:
-                        self.checkers.fail(NO_DIVERGENCE, f"{live.id}: {live.core.stuck}")
+                    if stuck := live.core.obstacles.text(Handling.HAND_OVER):
+                        self.checkers.fail(NO_DIVERGENCE, f"{live.id}: {stuck}")
         return self.promises.trouble(
             {gid: self._any_member(gid).store.machine for gid in self.execution}
         )

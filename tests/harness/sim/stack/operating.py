@@ -309,7 +309,7 @@ def _grant_lifts_a_pause(right: Any) -> object:
 
 
 def _never_park(_right: object) -> object:
-    return lambda _core: ""
+    return lambda _core: None
 
 
 def _unmarked_child(right: Any) -> object:
@@ -325,7 +325,7 @@ def _any_node_suffices(_right: object) -> object:
 OPERATION_MUTANTS: Final = (
     Mutant("resume skips the queue", queued_runs, "is_withdrawn", _ignore_the_queue),
     Mutant("a grant lifts a pause", execution, "_apply_atomically", _grant_lifts_a_pause),
-    Mutant("a restored run does not park", RunOwner, "_restore_park_reason", _never_park),
+    Mutant("a restored run does not park", RunOwner, "_unconfirmed_step", _never_park),
     Mutant("a child does not inherit the mark", outbox, "encode", _unmarked_child),
     Mutant("activate a key that one node has", encryption_keys, "common_ids", _any_node_suffices),
 )

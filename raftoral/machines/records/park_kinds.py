@@ -1,0 +1,94 @@
+"""The kinds of reason why a run cannot continue. `raftoral.owner.obstacles` says how an owner handles each.
+
+A reason's text is for people, and an encrypted run may not store it. So code decides by the kind, which is stored
+beside the text from format 8 on. Older records have only the sentence, which ``tests/golden/test_reasons.py`` pins.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum, auto
+from typing import Final
+
+from raftoral.machines.records.runs import NOBODY_YET, Run
+
+
+class Kind(StrEnum):
+    """Why a run cannot continue. The values are stored, and a new one needs a new format."""
+
+    BUG = auto()
+    BUG_AFTER_CLEANUP = auto()
+    SLOW_CODE = auto()
+    CRASHING_CODE = auto()
+    INTERRUPTED_STEP = auto()
+    STALLED = auto()
+    TARGET_VERSION = auto()
+    LOST_FIELD = auto()
+    RESTORED = auto()
+    RESTORED_STEP = auto()
+    RESTORED_TIMER = auto()
+    RESTORED_SIGNAL = auto()
+    # A run has the following kinds only while it has no owner.
+    UNASSIGNED = auto()
+    UNREGISTERED_WORKFLOW = auto()
+    DIFFERENT_CODE = auto()
+    INCOMPLETE_CODE = auto()
+    FAILED_REPLAY = auto()
+    CORRUPTED_REPLAY = auto()
+    UNREADABLE_MESSAGE = auto()
+    MISSING_FIELD = auto()
+    MISSING_ACTIVITY = auto()
+    MISSING_COMPENSATION = auto()
+
+
+HARMFUL_TO_REPLAY: Final = frozenset({Kind.SLOW_CODE, Kind.CRASHING_CODE})
+AWAITING_RESUME: Final = frozenset({Kind.RESTORED_TIMER, Kind.RESTORED_SIGNAL})
+"""The run is parked only before a timer or a signal, and is otherwise healthy."""
+AFTER_RESTORE: Final = AWAITING_RESUME | {Kind.RESTORED, Kind.RESTORED_STEP}
+
+_RESTORED: Final = "the cluster was restored, and "
+_BY_PREFIX: Final = {
+    NOBODY_YET: Kind.UNASSIGNED,
+    f"{_RESTORED}this at_most_once step may have been done already: ": Kind.RESTORED_STEP,
+    f"{_RESTORED}a timer is due that a lost message or change of version": Kind.RESTORED_TIMER,
+    f"{_RESTORED}an outbox has delivered a signal again that was sent at ": Kind.RESTORED_SIGNAL,
+    _RESTORED: Kind.RESTORED,
+    "the target of a message is on a version that refuses it: ": Kind.TARGET_VERSION,
+    "its next generation would lose the stored field ": Kind.LOST_FIELD,
+    "a step computes for ": Kind.SLOW_CODE,
+    "its workflow code may be what ends the nodes' processes: ": Kind.CRASHING_CODE,
+    "it has stalled: ": Kind.STALLED,
+}
+"""The first prefix that matches applies."""
+_REFUSED_STEP: Final = re.compile(r"activity .+? \(step `(?!undo/)")
+_INTERRUPTED_STEP: Final = re.compile(
+    r"[^:]+ \(.+\) (was interrupted \d+ times|lost \d+ owners) in a row"
+)
+
+
+def of_sentence(reason: str, *, is_refused: bool) -> Kind:
+    """Return the kind of a reason that was stored without one. ``is_refused`` means that the run has no owner."""
+    for prefix, kind in _BY_PREFIX.items():
+        if reason.startswith(prefix):
+            return kind
+    if is_refused:
+        if "is a Python workflow that this application does not register" in reason:
+            return Kind.UNREGISTERED_WORKFLOW
+        return Kind.MISSING_ACTIVITY if _REFUSED_STEP.match(reason) else Kind.FAILED_REPLAY
+    if reason.endswith("; its clean-up has already run"):
+        return Kind.BUG_AFTER_CLEANUP
+    return Kind.INTERRUPTED_STEP if _INTERRUPTED_STEP.match(reason) else Kind.BUG
+
+
+def of_fault(run: Run) -> Kind | None:
+    """Return the kind of `Run.fault`, or None if the run has none."""
+    if not run.fault:
+        return None
+    return of_sentence(run.fault, is_refused=False)
+
+
+def of_reason(run: Run) -> Kind | None:
+    """Return the kind of a live run's `Run.reason`, or None if the run is not parked."""
+    if run.owner or run.reason == run.fault:
+        return of_fault(run)
+    return of_sentence(run.reason, is_refused=True)

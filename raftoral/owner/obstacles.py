@@ -1,0 +1,149 @@
+"""What keeps a run from continuing on this node, and the table that says what its owner does about each kind.
+
+An owner either *hands the run over*, since another node may be able to continue it, or *parks* it, since none could.
+A run can have several obstacles at once, at most one for each `Handling`. The first in that order decides.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum, auto
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.machines.records import park_kinds
+from raftoral.machines.records.park_kinds import Kind
+
+if TYPE_CHECKING:
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.interpreter import Replay
+
+WITHHELD: Final = "the reason is not stored, since the run is encrypted"
+"""Stored in the log of an encrypted run instead of a reason that may quote values."""
+
+
+class Handling(IntEnum):
+    """What the owner does about an obstacle, in order of precedence."""
+
+    RELOAD = auto()
+    """Once the refusal of the update is settled, the driver loads the run again. Otherwise it is handed over."""
+    HAND_OVER = auto()
+    """Hand the run over at once."""
+    HAND_OVER_VERSION = auto()
+    """The same, and take no new run of its version."""
+    HAND_OVER_SETTLED = auto()
+    """Start nothing, and hand the run over once its attempts are settled."""
+    WITHHOLD = auto()
+    """Start nothing, and settle none of the code's events. The run parks if the obstacle has a text."""
+    PARK_UNREPLAYED = auto()
+    """Park the run without a replay. The driver loads it again for the next try."""
+    PARK_CODE = auto()
+    """Park the run for as long as its replay shows a bug."""
+    PARK_CACHED = auto()
+    """Park the run and keep it in memory, since a new replay would not show the obstacle."""
+    PARK_STEP = auto()
+    """Park the run before a step that needs an operator."""
+    HAND_OVER_IDLE = auto()
+    """Continue the other steps, and hand the run over once it is idle."""
+
+
+class Rule(NamedTuple):
+    """A row of `TABLE`. A secret text may quote values."""
+
+    handlings: tuple[Handling, ...]
+    is_secret: bool = False
+    ends_with_epoch: bool = False
+
+
+TABLE: Final = {
+    Kind.CORRUPTED_REPLAY: Rule((Handling.RELOAD,), is_secret=True),
+    Kind.FAILED_REPLAY: Rule((Handling.HAND_OVER,), is_secret=True),
+    Kind.UNREADABLE_MESSAGE: Rule((Handling.HAND_OVER,), is_secret=True, ends_with_epoch=True),
+    Kind.UNREGISTERED_WORKFLOW: Rule((Handling.HAND_OVER,)),
+    Kind.DIFFERENT_CODE: Rule((Handling.HAND_OVER,)),
+    Kind.INCOMPLETE_CODE: Rule((Handling.HAND_OVER_VERSION,)),
+    Kind.MISSING_FIELD: Rule((Handling.HAND_OVER_SETTLED,)),
+    Kind.LOST_FIELD: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
+    Kind.RESTORED: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
+    Kind.RESTORED_TIMER: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
+    Kind.RESTORED_SIGNAL: Rule((Handling.WITHHOLD,), ends_with_epoch=True),
+    Kind.SLOW_CODE: Rule((Handling.PARK_UNREPLAYED,), is_secret=True),
+    Kind.CRASHING_CODE: Rule((Handling.PARK_UNREPLAYED, Handling.PARK_CACHED)),
+    Kind.BUG: Rule((Handling.PARK_CODE,), is_secret=True),
+    Kind.BUG_AFTER_CLEANUP: Rule((Handling.PARK_CODE,), is_secret=True),
+    Kind.STALLED: Rule((Handling.PARK_CACHED,), ends_with_epoch=True),
+    Kind.TARGET_VERSION: Rule((Handling.PARK_CACHED,), ends_with_epoch=True),
+    Kind.INTERRUPTED_STEP: Rule((Handling.PARK_STEP,), is_secret=True),
+    Kind.RESTORED_STEP: Rule((Handling.PARK_STEP,)),
+    Kind.MISSING_ACTIVITY: Rule((Handling.HAND_OVER_IDLE,)),
+    Kind.MISSING_COMPENSATION: Rule((Handling.HAND_OVER_IDLE,)),
+}
+
+
+class Obstacle(NamedTuple):
+    """Why a run cannot continue: a kind for code, and a text for people."""
+
+    kind: Kind
+    text: str
+
+    @property
+    def precedence(self) -> Handling:
+        """The handling that ranks it among other obstacles."""
+        return TABLE[self.kind].handlings[0]
+
+    def without_values(self) -> Obstacle:
+        """Return the form that an encrypted run may store."""
+        return Obstacle(self.kind, WITHHELD) if TABLE[self.kind].is_secret else self
+
+
+def first_of(*candidates: Obstacle | None) -> Obstacle | None:
+    """Return the obstacle that takes precedence, among those that have a text."""
+    found = [each for each in candidates if each and each.text]
+    return min(found, key=lambda each: each.precedence) if found else None
+
+
+def bug_of(replay: Replay) -> Obstacle | None:
+    """Return the first bug that has stopped a branch."""
+    for branch, (text, _) in replay.bugs.items():
+        return Obstacle(Kind.BUG_AFTER_CLEANUP if replay.has_cleaned_up(branch) else Kind.BUG, text)
+    return None
+
+
+def stored_fault(run: Run) -> Obstacle | None:
+    """Return the obstacle for which an owner has parked a run."""
+    kind = park_kinds.of_fault(run)
+    return None if kind is None else Obstacle(kind, run.fault)
+
+
+class Obstacles(dict[Handling, Obstacle]):
+    """The obstacles that have been reported for one run. The owner adds those that its replay shows."""
+
+    __slots__ = ()
+
+    def add(self, kind: Kind, text: str) -> None:
+        """Report an obstacle, in place of any that is handled alike."""
+        self.update(dict.fromkeys(TABLE[kind].handlings, Obstacle(kind, text)))
+
+    def replace(self, handling: Handling, obstacle: Obstacle | None) -> None:
+        """Report the current result of a check that is repeated."""
+        self.pop(handling, None)
+        if obstacle is not None:
+            self.add(*obstacle)
+
+    def text(self, handling: Handling) -> str:
+        """Return the text of the obstacle with this handling, or an empty string."""
+        return self[handling].text if handling in self else ""
+
+    def end_epoch(self) -> None:
+        """Drop the obstacles that hold only for one epoch."""
+        for handling, obstacle in [*self.items()]:
+            if TABLE[obstacle.kind].ends_with_epoch:
+                del self[handling]
+
+    @property
+    def prevents_replay(self) -> bool:
+        """Whether this node has tried to replay the run, and has given up."""
+        return Handling.HAND_OVER in self or Handling.PARK_UNREPLAYED in self
+
+    @property
+    def refuses_run(self) -> bool:
+        """Whether this node cannot take any step of the run."""
+        return Handling.HAND_OVER in self or Handling.HAND_OVER_VERSION in self
