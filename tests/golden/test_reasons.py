@@ -155,4 +155,4 @@ def test_the_manual_lists_every_code():
     table = page.partition("## Why a run is parked")[2].partition("\n## ")[0]
     listed = {*re.findall(r"`(\w+)`", " ".join(re.findall(r"(?m)^\| (.*?) \|", table)))}
     listed.remove("restored_start")  # That run is paused; see tests/api/test_start_times.py.
-    assert listed == {code for code, _, _ in PARKS} >= {*park_codes._BY_PREFIX.values()}
+    assert listed == {code for code, _, _ in PARKS} >= park_codes._PUBLIC_WITH_OWNER

@@ -10,6 +10,7 @@ import re
 from enum import StrEnum, auto
 from typing import Final
 
+from raftoral.errors import UsageError
 from raftoral.machines.records.runs import NOBODY_YET, Run
 
 
@@ -66,6 +67,13 @@ _INTERRUPTED_STEP: Final = re.compile(
 )
 
 
+def checked(kind: str) -> str:
+    """Return the kind in a command, which may be empty. Raises `UsageError` for an unknown one."""
+    if kind and kind not in [*Kind]:
+        raise UsageError(f"{kind!r:.60} is no kind of reason")
+    return kind
+
+
 def of_sentence(reason: str, *, is_refused: bool) -> Kind:
     """Return the kind of a reason that was stored without one. ``is_refused`` means that the run has no owner."""
     for prefix, kind in _BY_PREFIX.items():
@@ -84,11 +92,13 @@ def of_fault(run: Run) -> Kind | None:
     """Return the kind of `Run.fault`, or None if the run has none."""
     if not run.fault:
         return None
-    return of_sentence(run.fault, is_refused=False)
+    return Kind(run.fault_kind) if run.fault_kind else of_sentence(run.fault, is_refused=False)
 
 
 def of_reason(run: Run) -> Kind | None:
     """Return the kind of a live run's `Run.reason`, or None if the run is not parked."""
     if run.owner or run.reason == run.fault:
         return of_fault(run)
+    if run.refusal_kind and run.reason != NOBODY_YET:
+        return Kind(run.refusal_kind)
     return of_sentence(run.reason, is_refused=True)

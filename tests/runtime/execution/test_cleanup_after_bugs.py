@@ -228,6 +228,25 @@ def test_a_matching_handler_sees_the_bug_and_blocks_no_release(tmp_path, caplog)
         assert len(project.calls) == 3
 
 
+@pytest.mark.parametrize("parked_in", [7, 8])
+def test_an_encrypted_run_that_has_cleaned_up_blocks_no_release(parked_in, tmp_path, monkeypatch):
+    """Its history has no step that shows the clean-up. If it was parked without a kind, its next owner adds that."""
+    project = Project(tmp_path, encrypted=True)
+    cleanup = 'yield from state.set("closed")'
+    handler = f"except Exception:\n    {cleanup}\n    raise"
+
+    @project.play
+    async def _():
+        with monkeypatch.context() as patched:
+            if parked_in == 7:
+                patched.setitem(formats.NEEDS, "park.kind", formats.NEWEST + 1)
+            await park(project, rental(BUG, cleanup, handler))
+        await project.release(project.running)
+        assert (await project.view()).park_code == "bug_after_cleanup"
+        await project.release(rental(FIX, cleanup, handler))
+        assert (await project.view()).status == "parked"
+
+
 @pytest.mark.parametrize("cleanup", [RELEASE, 'yield from state.set("closed")'])
 def test_a_history_that_has_the_clean_up_replays(cleanup, tmp_path, monkeypatch):
     """Release 0.7 wrote such histories. They block no fix, and a cancellation repeats nothing."""
