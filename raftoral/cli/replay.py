@@ -172,7 +172,7 @@ def replay_check(
     """
     from raftoral.cli import release_check, render
     from raftoral.cli.candidates import editable_in, load_candidates
-    from raftoral.cli.deploy import shape_json
+    from raftoral.cli.deploy_report import shape_json
     from raftoral.cli.sources import required_application
     from raftoral.registry.pyproject import find_application
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral import DefinitionRefused
-from raftoral.cli.deploy import _canary_hints
+from raftoral.cli.deploy_report import canary_hints
 from raftoral.codec import pack
 from raftoral.registry.python import packed_input, python_input
 from raftoral.replay.display.notation import PythonNotation
@@ -123,5 +123,5 @@ def test_deploy_prints_the_shares_that_will_result(state, percent, rest):
         for version, standing in enumerate([("active", 100), (state, percent), ("draft", 20)], 1)
     ]
     http, function = SimpleNamespace(definitions=lambda: views), SimpleNamespace(since=1, version=3)
-    [line] = _canary_hints(http, views[2:], {"flow": [function]})
+    [line] = canary_hints(http, views[2:], {"flow": [function]})
     assert f"flow@3 takes 20 % of the new runs, {rest} the rest." in line
