@@ -260,6 +260,7 @@ def _check_version(
     ``all_runs`` and ``sample`` correspond to --breaking, --require all and --sample.
     """
     from raftoral.cli.compatibility import ended_histories, live_histories, replay_by_shape
+    from raftoral.registry.definition import edition_of
 
     definition, code = new
     report = Report(
@@ -271,8 +272,14 @@ def _check_version(
     report.wrong.extend(node_problems(definition, missing))
     if current is None:
         return report
+    old = http.definition(current.name, current.version)
+    if edition_of(definition) < edition_of(old):
+        words = "edition 2" if definition.kind == "rwf" else "edition=2"
+        report.warnings.append(
+            f"{definition} returns to edition 1, so errors that hold a step in version {old.version} will fail "
+            f"its runs; write `{words}` after its version"
+        )
     if current.kind == definition.kind:
-        old = http.definition(current.name, current.version)
         diffs = interface_changes(old, definition)
         report.warnings.extend(caller_warnings(old, definition))
         report.callers.extend(one.text for one in diffs)

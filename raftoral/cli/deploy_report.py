@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftoral.cli.compatibility import Shape
-    from raftoral.cli.deploy_plan import ChangedModel, Plan, Report
+    from raftoral.cli.deploy_plan import ChangedModel, Deployed, Plan, Report
     from raftoral.client.clients import Client
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.views import DefinitionView
@@ -53,6 +53,14 @@ def result_json(plan: Plan, views: Sequence[DefinitionView]) -> dict[str, object
         "checks": {check.name: report_json(check) for check in plan.release_checks},
         "models": [{"workflow": each.workflow, **each.change._asdict()} for each in plan.models],
     }
+
+
+def unchanged_canaries(deployed: Deployed, sent: Sequence[DefinitionView]) -> list[DefinitionView]:
+    """Return the ``sent`` versions of the workflows whose newest one was already a canary, and stays one."""
+    newest = {view.name: view.version for view in sorted(sent, key=lambda each: each.version)}
+    earlier = filter(None, map(deployed.get, newest.items()))
+    names = {view.name for view in earlier if view.percent < 100}
+    return [view for view in sent if view.name in names]
 
 
 def canary_hints(
