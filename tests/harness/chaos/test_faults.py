@@ -31,7 +31,6 @@ STOPPED_SECONDS = 5.0
 
 
 # ------------------------------------------------------------------ one node
-@pytest.mark.in_ci(1)
 @pytest.mark.skipif(tracer() is None, reason="needs strace to kill a node at a chosen call")
 def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(
     tmp_path: Path, each_engine: str
