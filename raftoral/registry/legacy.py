@@ -1,6 +1,6 @@
 """Compare Python definitions in the oldest stored form, which has the source but no digests of the code.
 
-Such a workflow is identified by its tokens. Commit a8fbda7 wrote this form; the module is only imported for it.
+Such a workflow is identified by its tokens. Release 0.1.0 wrote this form; the module is only imported for it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Convert events from and to the legacy encoding, which tagged them by class name and stored no times.
 
-That encoding was written by the code at commit a8fbda7. Only the migration and the reader of old exports import
+That encoding was written by release 0.1.0. Only the migration and the reader of old exports import
 this module.
 """
 

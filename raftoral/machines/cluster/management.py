@@ -570,7 +570,7 @@ class Management:
                     tokens.revoke(txn, revoked)
                     return ["ok"], ()
                 case commands.Legacy(inner) if stored := txn.get(FORMAT):
-                    # A migrated entry must apply as in the legacy commit a8fbda7, which matches the first format.
+                    # A migrated entry must apply as in release 0.1.0, which matches the first format.
                     txn.delete(FORMAT)
                     outcome = self.apply(index, at, inner, txn)
                     txn.put(FORMAT, stored)

@@ -1,4 +1,4 @@
-"""Apply a log entry of the old commit a8fbda7 to a converted state, with the effect that it had in that commit.
+"""Apply a log entry of release 0.1.0 to a converted state, with the effect that it had in that release.
 
 Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run
 that a command touched is then stored as `state.convert_execution` would store it.
@@ -35,7 +35,7 @@ Handlers: TypeAlias = "Mapping[type[Command], Callable[[CommandContext, Any], ob
 
 EVENTS_MAX: Final = 20_000
 BYTES_MAX: Final = 8 * 1024 * 1024
-"""a8fbda7 terminated a run whose history would exceed either limit."""
+"""Release 0.1.0 terminated a run whose history would exceed either limit."""
 
 _ARRIVALS: Final = (
     commands.Cancel,
@@ -132,7 +132,7 @@ def _termination_event() -> history.RunEnded:
 
 
 def _start(context: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
-    """Start a run. In a8fbda7, a new parent with a reused id joined an ended child instead of replacing it."""
+    """Start a run. In 0.1.0, a new parent with a reused id joined an ended child instead of replacing it."""
     existing, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
     if (
         existing is None
@@ -149,7 +149,7 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
 
 
 def _outbox_done(context: CommandContext, number: int) -> None:
-    """Remove a handled message. a8fbda7 closed the child even if its parent had requested it again."""
+    """Remove a handled message. Release 0.1.0 closed the child even if its parent had requested it again."""
     message = outbox.find(context.txn, number)
     if isinstance(message, outbox.Begin) and message.then:
         outbox.drop(context.txn, number)
@@ -159,7 +159,7 @@ def _outbox_done(context: CommandContext, number: int) -> None:
 
 
 def _fire(context: CommandContext, command: commands.Fired) -> None:
-    """Fire a schedule. a8fbda7 treated a late firing as punctual, unless it was later than ``catch_up``."""
+    """Fire a schedule. Release 0.1.0 treated a late firing as punctual, unless it was later than ``catch_up``."""
     existing = schedules.find(context.txn, command.schedule)
     if existing is not None and command.at <= context.now:
         catch_up = existing.plan.catch_up
@@ -179,7 +179,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
     for due, _, run_id in runs.expiring_histories(txn):
         ended_at = due - commands.RETENTION_MS
         if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
-            break  # Collect all ties first: a8fbda7 broke them by id, this index by generation.
+            break  # Collect all ties first: 0.1.0 broke them by id, this index by generation.
         oldest.append((ended_at, run_id))
     for removed, (ended_at, run_id) in enumerate(sorted(oldest)[: max(limit, 0)]):
         if ended_at >= before and removed >= surplus:
@@ -195,7 +195,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
 def _normalize(
     context: CommandContext, overlay: Overlay, before: Reader, *, is_arrival: bool
 ) -> None:
-    """Remove from ``overlay`` what a8fbda7 did not store, and rewrite its runs in their converted form.
+    """Remove from ``overlay`` what 0.1.0 did not store, and rewrite its runs in their converted form.
 
     ``before`` is the state before the command. ``is_arrival`` is set for `_ARRIVALS`, the commands that append an
     event on behalf of someone other than the run's owner.
@@ -212,7 +212,7 @@ def _normalize(
 def _rewrite_run(
     context: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
 ) -> None:
-    """Store a changed run as a8fbda7 would have left it; ``old`` is its record before the command.
+    """Store a changed run as 0.1.0 would have left it; ``old`` is its record before the command.
 
     That commit kept no earlier generations, and terminated a run if an arrival made its history too long.
     """
@@ -240,6 +240,6 @@ def _rewrite_run(
 
 
 def _events(reader: Reader, run_id: RunId) -> list[bytes]:
-    """Return a history without `HistoryFull`, which a8fbda7 did not have. It can only be the last event."""
+    """Return a history without `HistoryFull`, which 0.1.0 did not have. It can only be the last event."""
     stored = runs.history(reader, run_id)
     return [legacy.mark_as_legacy(e) for e in stored if not history.is_kind(e, history.HistoryFull)]

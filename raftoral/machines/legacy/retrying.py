@@ -1,4 +1,4 @@
-"""Retry a run as the old commit a8fbda7 did: it cut the history at another position, and gave children new ids."""
+"""Retry a run as release 0.1.0 did: it cut the history at another position, and gave children new ids."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Convert a group's state from the format of the old commit a8fbda7.
+"""Convert a group's state from the format of release 0.1.0.
 
 The output may depend only on the old state and must never change, so that all members compute identical bytes.
 """
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 _RUN_FIELDS: Final = runs.Run._fields.index("request") + 1
-"""The number of fields in a run's record in a8fbda7."""
+"""The number of fields in a run's record in 0.1.0."""
 
 _NOBODY_UP: Final = "no member of the group is up"
 
@@ -80,7 +80,7 @@ def is_zero_count(key: bytes, value: bytes | None) -> bool:
 
 
 def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the keys and values of a run that differ from a8fbda7: its history, record and retention."""
+    """Yield the keys and values of a run that differ from 0.1.0: its history, record and retention."""
     times = legacy.estimated_times(events, run.ended_at)
     prefix = keyspace.history_prefix(run.id, run.generation)
     for position, (at, data) in enumerate(zip(times, events, strict=True)):

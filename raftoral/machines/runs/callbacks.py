@@ -98,7 +98,7 @@ def token_of(text: str) -> Token:
 
 
 def _legacy_token(text: str) -> Token:
-    """Parse a token in the legacy format (commit a8fbda7): a single record that includes the secret."""
+    """Parse a token in the legacy format (release 0.1.0): a single record that includes the secret."""
     match unpack_record(data := _from_base32(text)):
         case [str(run_id), int(generation), str(path), bytes(secret)] if (
             type(generation) is int and len(secret) == SECRET_BYTES and _to_base32(data) == text
