@@ -9,7 +9,7 @@ import requests
 
 from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, workflow
 from raftoral.runtime.execution.driver import repeated_activities
-from tests.ports import free_port
+from tests.harness.bench.processes import free_port
 from tests.runtime.control.test_asks import virtual
 from tests.runtime.virtual_node import virtual_node
 
