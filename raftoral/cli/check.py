@@ -65,12 +65,13 @@ def check(
             help="Check the declared activities against this application.",
         ),
     ] = None,
+    strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 on warnings too.")] = False,
 ) -> None:
     """Check `.rwf` files, and show how long histories can be.
 
     Reports all errors, each with its location and a suggested fix. --with imports the application and compares
     the signatures of its activities with the declarations in the files. Exit code 0: no errors (there may be
-    warnings); 1: errors.
+    warnings); 1: errors, or with --strict warnings.
     """
     if not paths:
         application = required_application()
@@ -94,8 +95,13 @@ def check(
             _print_json(results)
         case Format.SARIF:
             _print_sarif(results)
-    errors = any(one.severity == "error" for checked in results for one in checked.diagnostics)
-    raise typer.Exit(1 if errors else 0)
+    severities = {one.severity for checked in results for one in checked.diagnostics}
+    if strict and registry is not None:
+        from raftoral.registry.app import lint_warnings
+
+        if any(map(lint_warnings.get, registry.declared_workflows())):  # Loading has printed them.
+            severities.add("warning")
+    raise typer.Exit(1 if "error" in severities or (strict and "warning" in severities) else 0)
 
 
 def _load_registry(app: str) -> Registry:

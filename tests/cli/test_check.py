@@ -128,8 +128,8 @@ def test_the_example_fits_its_application(capsys: Capture) -> None:
     app = str(asset("workflows") / "order.py")
     for command in (
         ["check", ORDER, "--with", f"{app}:registry"],
-        ["check", str(asset("workflows"))],
-        ["lint", str(asset("workflows"))],
+        ["check", "--strict", str(asset("workflows"))],
+        ["lint", "--strict", str(asset("workflows"))],
     ):
         assert main(command) == 0
         shown = capsys.readouterr()

@@ -33,6 +33,7 @@ PAGES = [
 _BLOCK = re.compile(r'^((?:<!--[^\n]*\n)*)```(\w*)(?: title="(.*?)")?\n(.*?)^```', re.M | re.S)
 _PROMPT = re.compile(r"^[\w/:]+> (.*)", re.M)
 _SERVER = re.compile(r"(\w+=\S+ )*(raftoral start|raftoral dev|uvicorn) ")
+_SLIP = re.compile(r"(?m)^.*(?:\.py:\d+: |warning\[RPY).*")
 _READS = re.compile(r"raftoral (show|attention|list|versions$)|curl -s localhost")
 
 
@@ -148,6 +149,9 @@ def run_page(blocks: list[Block], folder: Path) -> None:
         if program:
             (folder / "page.py").write_text("\n\n".join(program))
             shell.run("python page.py")
+        for output in folder.glob(".*.out"):
+            for line in _SLIP.findall(output.read_text(errors="replace")):
+                print(f"warning: raftoral: {line}")
     finally:
         os.killpg(shell.bash.pid, signal.SIGKILL)
         shell.bash.communicate()

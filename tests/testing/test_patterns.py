@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from raftoral.lang.check.test_blocks import CheckedTest, Expectation
     from raftoral.lang.compile import Compiled
 
+pytestmark = pytest.mark.usefixtures("strict")
+
 FOLDER = asset("workflows") / "patterns"
 
 

@@ -18,7 +18,10 @@ from raftoral.testing import Takes, World
 from tests.examples import FIXED_EXAMPLES
 from tests.testing.test_patterns import FOLDER, compiled, in_python
 
-pytestmark = pytest.mark.parametrize("language", ["python", "rwf"])
+pytestmark = [
+    pytest.mark.parametrize("language", ["python", "rwf"]),
+    pytest.mark.usefixtures("strict"),
+]
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.move import resolve_target
 from raftoral_repl.commands.table import command, parse_number
+from raftoral_repl.handles import handle_notes
 from raftoral_repl.history import NEXT
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
@@ -52,7 +53,9 @@ def _vars(session: Session, _: str) -> Output:
 def _print(session: Session, text: str) -> Output:
     """Show the value of an expression, written in the workflow's language."""
     code = session.code
-    yield session.with_scope(lambda scope: code.text(code.evaluate(text, scope)))
+    yield from session.with_scope(
+        lambda scope: [code.text(code.evaluate(text, scope)), *handle_notes(text, scope)]
+    )
 
 
 @command("pp", "EXPR")
@@ -60,7 +63,10 @@ def _pp(session: Session, text: str) -> Output:
     """Pretty-print a large value, with one line per field or item."""
     code = session.code
     yield from session.with_scope(
-        lambda scope: [*_pretty_lines(code, text, code.evaluate(text, scope), "")]
+        lambda scope: [
+            *_pretty_lines(code, text, code.evaluate(text, scope), ""),
+            *handle_notes(text, scope),
+        ]
     )
 
 

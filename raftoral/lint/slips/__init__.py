@@ -1,0 +1,22 @@
+"""Report the slips that no object can notice at run time, and the plainest of the others (RPY38)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.lint.slips import conditions, dropped, environment, writes
+from raftoral.lint.slips.code import Code
+from raftoral.slips import CODE
+
+if TYPE_CHECKING:
+    from raftoral.lint.findings import Findings
+    from raftoral.lint.kinds import Names
+
+
+def check_slips(names: Names, findings: Findings) -> None:
+    """Report the slips of one function, except where another rule has applied."""
+    code = Code.of(names.project, names.function)
+    for check in (dropped.check, conditions.check, writes.check, environment.check):
+        for node, message, fix in check(code):
+            if node not in findings.reported:
+                findings.report(CODE, message, node, help=(fix,))

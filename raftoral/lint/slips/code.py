@@ -1,0 +1,216 @@
+"""Where the values of a function come from, and where they are used."""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from raftoral.lint.kinds import Names, innermost_call
+from raftoral.lint.modules import Function, Project, arguments_of, own_nodes, per_project
+from raftoral.lint.names import External
+from raftoral.lint.uses import decorated_as
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.lint.names import Kind
+
+Found: TypeAlias = "Iterator[tuple[ast.AST, str, str]]"
+"""The node, the message and the fix of each slip."""
+
+
+class DeepNames(Names):
+    """Also infers kinds from the bodies of helpers. It is for warnings; new errors would refuse deployed code."""
+
+    def _result_kind(self, function: Function) -> Kind | None:
+        kind = super()._result_kind(function)
+        if function.node.decorator_list and kind == "generator":
+            is_workflow = decorated_as(function, self) == "workflow"
+            return "flow" if is_workflow else kind
+        return kind if kind not in (None, "generator") else self._inferred(function)[0] or kind
+
+    def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
+        kind = super()._declared_result_kind(node)
+        helper = self.target(node.func) if isinstance(node, ast.Call) else None
+        return kind or (self._inferred(helper)[1] if isinstance(helper, Function) else None)
+
+    def _inferred(self, function: Function) -> tuple[str | None, str | None]:
+        """Return the kind of a call of a function, and of what its `return` statements return."""
+        known = _inferred_kinds(self.project)
+        if function not in known:
+            known[function] = None, None  # Ends recursion.
+            names, nodes = DeepNames(self.project, function), own_nodes(function.node)
+            returns = {names.kind(each.value) for each in nodes if isinstance(each, ast.Return)}
+            yields = {names.kind(each.value) for each in nodes if isinstance(each, ast.YieldFrom)}
+            result = "set" if "set" in returns else None
+            if function.is_generator:
+                # A plain generator rarely delegates to `.set(...)` or uses the result of `yield from`.
+                takes_steps = bool(yields & {"flow", "effect"}) or any(
+                    map(_looks_like_a_step, nodes)
+                )
+                known[function] = "flow" if takes_steps else None, result
+            else:
+                known[function] = (
+                    "flow" if returns and returns <= {"flow", "effect"} else result,
+                    None,
+                )
+        return known[function]
+
+
+@per_project
+def _inferred_kinds(_project: Project) -> dict[Function, tuple[str | None, str | None]]:
+    return {}
+
+
+def _looks_like_a_step(node: ast.AST) -> bool:
+    match node:
+        case ast.YieldFrom(ast.Call(ast.Attribute(_, name))):
+            return name in ("set", "update", "wait", "respond", "refuse", "signal", "cancel")
+        case ast.Assign(value=ast.YieldFrom()) | ast.Return(ast.YieldFrom()):
+            return True
+        case _:
+            return False
+
+
+class Step(NamedTuple):
+    """A yielded ``effect``, the ``call`` of its class, and the calls of its ``options`` by name."""
+
+    effect: str
+    call: ast.Call
+    options: dict[str, ast.Call]
+
+    @property
+    def is_tolerant(self) -> bool:
+        """Whether it returns `Outcomes`."""
+        return bool(self.options.keys() & {"tolerate", "enough"})
+
+
+class Code:
+    """An index of one function."""
+
+    def __init__(self, project: Project, function: Function) -> None:
+        self.function = function
+        self.names = DeepNames(project, function)
+        self.nodes = own_nodes(function.node)
+        self.parents: dict[ast.AST, ast.AST] = {}
+        self.reads: defaultdict[str, list[ast.Name]] = defaultdict(list)
+        """The uses of each name, including those in inner functions."""
+        for node in ast.walk(function.node):
+            self.parents.update(dict.fromkeys(ast.iter_child_nodes(node), node))
+            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
+                self.reads[node.id].append(node)
+        self.bindings: dict[str, list[ast.AST]] = {
+            each.arg: [each] for each in arguments_of(function.node)
+        }
+        """The parameters, assignments, loops and so on that bind each variable, in source order."""
+        for node in self.nodes:
+            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                self.bindings.setdefault(node.id, []).append(self.parents[node])
+            elif isinstance(node, ast.ExceptHandler | ast.MatchAs) and node.name:
+                self.bindings.setdefault(node.name, []).append(node)
+
+    @staticmethod
+    @per_project
+    def of(project: Project, function: Function) -> Code:
+        """Return the index of a function."""
+        return Code(project, function)
+
+    def owner_of(self, name: str) -> Code | None:
+        """Return this function or the enclosing one that has a variable."""
+        if name in self.bindings:
+            return self
+        outer = self.function.outer
+        return None if outer is None else Code.of(self.names.project, outer).owner_of(name)
+
+    def steps_of(self, node: ast.AST | None, depth: int = 0) -> list[Step]:
+        """Return the steps whose result an expression or a binding is. Empty if it may be anything else."""
+        code: Code | None = self
+        sources: list[ast.AST] = []
+        match node:
+            case ast.YieldFrom(ast.Call() as call) | ast.Yield(ast.Call() as call):
+                if effect := self.names.effect(call):
+                    return [step_of(effect, call)]
+                if isinstance(helper := self.names.target(call.func), Function):
+                    code = Code.of(self.names.project, helper)
+                    if isinstance(helper.node.body[-1], ast.Return):
+                        sources = [each for each in code.nodes if isinstance(each, ast.Return)]
+            case ast.Assign() | ast.AnnAssign() | ast.NamedExpr() | ast.Return():
+                return self.steps_of(node.value, depth)
+            case ast.Name(name) if code := self.owner_of(name):
+                sources = code.bindings[name]
+            case _:
+                pass
+        steps: list[Step] = []
+        for source in sources:
+            if code is None or depth > 3 or not (found := code.steps_of(source, depth + 1)):
+                return []
+            steps += found
+        return steps
+
+    def is_tested(self, node: ast.AST) -> bool:
+        """Return whether an expression's truth is tested."""
+        match parent := self.parents.get(node):
+            case ast.If(test) | ast.While(test) | ast.IfExp(test) | ast.Assert(test):
+                return test is node
+            case ast.UnaryOp(ast.Not()) | ast.Call(ast.Name("bool")) | ast.match_case():
+                return True
+            case ast.BoolOp(_, values):
+                return node is not values[-1] or self.is_tested(parent)
+            case _:
+                return isinstance(parent, ast.comprehension) and node in parent.ifs
+
+    def compared_with(self, node: ast.AST) -> list[ast.expr]:
+        """Return what an expression is compared with, by an operator or by `match`."""
+        match self.parents.get(node):
+            case ast.Compare(left, [ast.In() | ast.NotIn()], [right]):
+                return getattr(right, "elts", []) if left is node else []
+            case ast.Compare(left, _, others):
+                return [each for each in (left, *others) if each is not node]
+            case ast.Match(_, cases):
+                patterns = [
+                    each
+                    for case in cases
+                    for each in getattr(case.pattern, "patterns", [case.pattern])
+                    if not isinstance(
+                        case.pattern, ast.MatchClass | ast.MatchSequence | ast.MatchMapping
+                    )
+                ]
+                return [
+                    each.value if isinstance(each, ast.MatchValue) else ast.Constant(each.value)
+                    for each in patterns
+                    if isinstance(each, ast.MatchValue | ast.MatchSingleton)
+                ]
+            case _:
+                return []
+
+    def library_name(self, node: ast.AST | None) -> str:
+        """Return the name in `raftoral` that an expression refers to, whatever its alias; otherwise empty."""
+        target = self.names.target(node) if isinstance(node, ast.Name | ast.Attribute) else None
+        if isinstance(target, External) and target.dotted.startswith("raftoral."):
+            return target.dotted.rpartition(".")[2]
+        return ""
+
+
+def step_of(effect: str, call: ast.Call) -> Step:
+    """Take a chain such as ``Compute(...).retry(3)`` apart."""
+    first, options = innermost_call(call), {}
+    while (
+        call is not first
+        and isinstance(call.func, ast.Attribute)
+        and isinstance(call.func.value, ast.Call)
+    ):
+        options[call.func.attr], call = call, call.func.value
+    return Step(effect, call, options)
+
+
+def bound_arguments(
+    function: Function, args: list[ast.expr], keywords: list[ast.keyword]
+) -> dict[str, ast.expr]:
+    """Return the arguments of a call by the names of the function's parameters."""
+    names = [each.arg for each in (*function.node.args.posonlyargs, *function.node.args.args)]
+    if names[:1] in (["self"], ["cls"]):
+        del names[0]
+    return dict(zip(names, args, strict=False)) | {
+        each.arg: each.value for each in keywords if each.arg
+    }

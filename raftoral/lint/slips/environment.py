@@ -1,0 +1,76 @@
+"""Find values that may differ between processes: the order of a set that passes through a helper, and local time."""
+
+from __future__ import annotations
+
+import ast
+from typing import TYPE_CHECKING, Any
+
+from raftoral.lint.allowed import is_allowed_at
+from raftoral.lint.body import Body
+from raftoral.lint.kinds import Names
+from raftoral.lint.modules import Function
+from raftoral.lint.slips.code import DeepNames, bound_arguments
+
+if TYPE_CHECKING:
+    from raftoral.lint.slips.code import Code, Found
+
+
+def check(code: Code) -> Found:
+    """Yield the slips of one function."""
+    project, fix = code.names.project, "sort it first, with `sorted(...)`"
+    if any(
+        isinstance(each, ast.Call | ast.YieldFrom) and code.names.kind(each) == "set"
+        for each in code.nodes
+    ):
+        for node in _ordered_sets(code.names):
+            yield node, "this is a set, whose order differs between processes", fix
+    for node in code.nodes:
+        match node:
+            case ast.Call(
+                ast.Attribute(_, "astimezone"),
+                [] | [ast.Constant(None)],
+                [] | [ast.keyword(_, ast.Constant(None))],
+            ):
+                yield (
+                    node,
+                    "this uses the machine's time zone",
+                    "pass a time zone: `.astimezone(UTC)`",
+                )
+            case ast.Call(callee, args, keywords) if isinstance(
+                helper := code.names.target(callee), Function
+            ):
+                for name, value in bound_arguments(helper, args, keywords).items():
+                    if (
+                        code.names.kind(value) == "set"
+                        and len(code.of(project, helper).bindings.get(name, ())) == 1
+                    ):
+                        names = DeepNames(project, helper)
+                        names.kinds[name] = "set"
+                        if len(_ordered_sets(names)) > len(
+                            _ordered_sets(Names.of(project, helper))
+                        ):
+                            yield (
+                                value,
+                                f"`{helper.node.name}` uses the order of this set, which differs between processes",
+                                fix,
+                            )
+            case _:
+                pass
+
+
+def _ordered_sets(names: Names) -> list[ast.AST]:
+    """Return the places to which RPY18 applies, given these kinds."""
+    found: list[ast.AST] = []
+
+    class Collector:
+        def report(self, code: str, message: str, node: ast.AST, *_: Any, **__: Any) -> None:
+            if code == "RPY18" and not is_allowed_at(
+                names.function, code, getattr(node, "lineno", 0)
+            ):
+                found.append(node)
+
+        def follow(self, *_: Any, **__: Any) -> None:
+            pass
+
+    Body(names, Collector()).read()
+    return found

@@ -1,0 +1,232 @@
+"""Find changes that are not recorded, and variables that a step shares with the workflow."""
+
+from __future__ import annotations
+
+import ast
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lint.modules import Class, Function
+from raftoral.lint.slips.code import bound_arguments
+
+if TYPE_CHECKING:
+    from raftoral.lint.slips.code import Code, Found
+
+_MUTATORS: Final = frozenset(
+    {"append", "appendleft", "extend", "insert", "add", "update", "setdefault", "sort", "reverse"}
+    | {"pop", "popleft", "popitem", "remove", "discard", "clear"}
+)
+_LOOPS: Final = (ast.For, ast.While, ast.ListComp, ast.DictComp, ast.GeneratorExp)
+_FIX: Final = "pass values to a step as arguments, and use what it returns"
+
+
+def check(code: Code) -> Found:
+    """Yield the slips of one function."""
+    yield from _check_rebinding(code)
+    for node in code.nodes:
+        match node:
+            case ast.Attribute(owner, "value", ast.Store()) if _is_checkpoint(code, owner):
+                yield (
+                    node,
+                    "this does not record the value",
+                    f"write `yield from {ast.unparse(owner)}.set(...)`",
+                )
+            case ast.Call(callee, [_, function, *_]) if code.library_name(callee) == "Compute":
+                for name in sorted(_changed_by_step(code, node, function)):
+                    yield (
+                        function,
+                        f"this step's change of `{name}` is not recorded, so the workflow loses it",
+                        _FIX,
+                    )
+                yield from _check_capture(code, node, function)
+            case ast.Call(ast.Attribute(_, "compensate"), [function, *_]) if code.names.effect(
+                node
+            ):
+                yield from _check_capture(code, node, function, is_deferred=True)
+            case ast.Call(callee) if code.names.kind(node) == "flow":
+                if getattr(code.names.target(callee), "is_generator", False):
+                    yield from _check_capture(code, node, callee)
+            case _:
+                pass
+        if isinstance(changed := _changed_object(node), ast.Attribute) and _is_shared(
+            code, changed
+        ):
+            yield changed, f"all runs share the class's `{changed.attr}`", "create it in `__init__`"
+
+
+def _is_checkpoint(code: Code, node: ast.AST) -> bool:
+    return {step.effect for step in code.steps_of(node)} == {"Checkpoint"}
+
+
+def _check_rebinding(code: Code) -> Found:
+    for name, (first, *later) in code.bindings.items():
+        for node in later if later and _is_checkpoint(code, first) else ():
+            if not isinstance(node, ast.Assign) or _is_checkpoint(code, node):
+                continue
+            is_unwrapped = ast.unparse(node.value) in ("None", f"{name}.value", f"{name}.get()")
+            # If it is used as a handle afterwards, it is another checkpoint, or Python raises an error.
+            stays_handle = any(
+                each.lineno > (node.end_lineno or 0)
+                and getattr(code.parents[each], "attr", "") in ("set", "value")
+                for each in code.reads[name]
+            )
+            if not is_unwrapped and (isinstance(node.value, ast.Constant) or not stays_handle):
+                yield (
+                    node,
+                    "this replaces the variable, and does not set the checkpoint",
+                    f"write `yield from {name}.set(...)`",
+                )
+
+
+def _changed_object(node: ast.AST) -> ast.expr | None:
+    """Return the expression whose object a node visibly changes."""
+    match node:
+        case ast.Call(ast.Attribute(owner, method)) if method in _MUTATORS:
+            return owner
+        case ast.Subscript(owner, _, ast.Store() | ast.Del()) | ast.Attribute(
+            owner, _, ast.Store() | ast.Del()
+        ):
+            return owner
+        case ast.AugAssign(ast.Attribute() as target):
+            return target
+        case _:
+            return None
+
+
+def _is_shared(code: Code, field: ast.Attribute) -> bool:
+    """Return whether a field is a container in the body of a plain class, and no object gets its own."""
+    kind = code.names.kind(field.value)
+    if not isinstance(kind, Class) or kind.node.bases:
+        return False
+    is_container = False
+    for node in (*ast.walk(kind.module.tree), *code.nodes):
+        match node:
+            case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
+                if any(
+                    getattr(each, "attr", "") == field.attr
+                    for each in getattr(target, "elts", [target])
+                ):
+                    return False
+                if node in kind.node.body and getattr(target, "id", "") == field.attr:
+                    is_container = code.names.kind(value) in ("list", "dict", "set")
+            case _:
+                pass
+    return is_container
+
+
+# ------------------------------------------------------------------ the functions of steps
+def _closure(code: Code, function: ast.expr) -> ast.AST | None:
+    """Return the lambda or the inner function that an expression refers to."""
+    match code.bindings.get(getattr(function, "id", "")), code.names.target(function):
+        case [ast.Assign(_, ast.Lambda() as assigned)], _:
+            return assigned
+        case _, Function(outer=Function()) as inner:
+            return inner.node
+        case _:
+            return function if isinstance(function, ast.Lambda) else None
+
+
+def _assigned(node: ast.AST) -> set[str]:
+    return {
+        each.id
+        for each in ast.walk(node)
+        if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)
+    }
+
+
+def _nonlocals(function: ast.AST) -> set[str]:
+    return {
+        name for each in ast.walk(function) if isinstance(each, ast.Nonlocal) for name in each.names
+    }
+
+
+def _free_variables(function: ast.AST) -> set[str]:
+    own = _assigned(function) | {
+        each.arg for each in ast.walk(function) if isinstance(each, ast.arg)
+    }
+    body = getattr(function, "body", [])  # Defaults are evaluated at once.
+    nodes = (
+        each for part in (body if isinstance(body, list) else [body]) for each in ast.walk(part)
+    )
+    return {each.id for each in nodes if isinstance(each, ast.Name)} - own | _nonlocals(function)
+
+
+def _variable_of(node: ast.expr | None) -> str:
+    """Return ``order`` for ``order.items[0]``."""
+    while isinstance(node, ast.Attribute | ast.Subscript):
+        node = node.value
+    return node.id if isinstance(node, ast.Name) else ""
+
+
+def _changed_in(function: ast.AST) -> set[str]:
+    """Return the variables whose objects a function visibly changes, except those that it assigns."""
+    return {_variable_of(_changed_object(each)) for each in ast.walk(function)} - _assigned(
+        function
+    )
+
+
+def _changed_by_call(
+    code: Code, callee: ast.expr, args: list[ast.expr], keywords: list[ast.keyword]
+) -> set[str]:
+    """Return the caller's variables whose objects a call visibly changes."""
+    target = code.names.target(callee)
+    if not isinstance(target, Function):
+        return {_variable_of(callee)} if getattr(callee, "attr", "") in _MUTATORS else set()
+    passed, changed = (
+        {"self": callee} | bound_arguments(target, args, keywords),
+        _changed_in(target.node),
+    )
+    return {_variable_of(value) for name, value in passed.items() if name in changed}
+
+
+def _changed_by_step(code: Code, step: ast.Call, function: ast.expr) -> set[str]:
+    """Return the workflow's variables that a step visibly changes."""
+    changed = _changed_by_call(code, function, [], [])
+    statement = code.parents.get(code.parents[step])
+    if isinstance(statement, ast.Expr):
+        # An activity may change its copy of an argument, unless the workflow then looks for the change.
+        changed |= {
+            name
+            for name in _changed_by_call(code, function, step.args[2:], step.keywords)
+            if any(each.lineno > (step.end_lineno or 0) for each in code.reads[name])
+        }
+    if (closure := _closure(code, function)) is not None:
+        inside = _changed_in(closure) | (_nonlocals(closure) & _assigned(closure))
+        for call in ast.walk(closure):
+            if isinstance(call, ast.Call):
+                inside |= _changed_by_call(code, call.func, call.args, call.keywords)
+                if (inner := _closure(code, call.func)) is not None:
+                    changed |= (_changed_in(inner) | _nonlocals(inner)) & _free_variables(inner)
+        changed |= inside & _free_variables(closure)
+    return {
+        name for name in changed if (owner := code.owner_of(name)) and owner.function.is_generator
+    }
+
+
+def _check_capture(
+    code: Code, step: ast.Call, function: ast.expr, *, is_deferred: bool = False
+) -> Found:
+    """Report a closure that reads a loop's variable after the loop has moved on."""
+    if (closure := _closure(code, function)) is None:
+        return
+    node: ast.AST = step
+    holders: set[str] = set()
+    while (parent := code.parents.get(node)) is not None:
+        node = parent
+        if isinstance(node, ast.Yield | ast.YieldFrom | ast.Return) and not is_deferred:
+            return
+        if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr):
+            holders = _assigned(node) | _changed_in(node) - {""}
+        elif isinstance(node, _LOOPS) and closure in ast.walk(node):
+            yields = (
+                each for each in ast.walk(node) if isinstance(each, ast.Yield | ast.YieldFrom)
+            )
+            if not is_deferred and any(
+                getattr(part, "id", "") in holders for each in yields for part in ast.walk(each)
+            ):
+                return
+            for name in sorted(_assigned(node) & _free_variables(closure)):
+                yield (
+                    function,
+                    f"this runs after the loop, so it sees only the last `{name}`",
+                    f"pass `{name}` as an argument",
+                )

@@ -1,0 +1,133 @@
+"""Find what code has left undone: effects that it never yielded, and changes that no checkpoint recorded."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from inspect import CO_GENERATOR
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral import slips
+from raftoral.replay.current import current_workflow
+from raftoral.replay.slips.reporting import location_of, module_of, running_workflow
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from types import FrameType
+
+    from raftoral.replay.effects import Cell
+
+_BUILDERS: Final = ("raftoral.replay.effects", "raftoral.agents", "typing", "copy", "dataclasses")
+"""The prefixes of the modules that create effects on behalf of their callers."""
+
+_PUBLIC_NAMES: Final = {
+    "SetCell": "change of a checkpoint",
+    "AwaitCallback": "wait for a callback",
+    "Respond": "response",
+    "Ask": "step on another run",
+    "Group": "group",
+}
+
+
+class Leftovers:
+    """Tracks the effects and checkpoints of one replay. Only tests pay for that."""
+
+    def __init__(self) -> None:
+        self._unused: dict[int, tuple[weakref.ref[Any], str, slips.Location]] = {}
+        """The effects that still exist, by id, with their class's name and where they were created."""
+        self._dropped: list[tuple[str, slips.Location]] = []
+        self._cells: dict[str, tuple[Cell[Any], int | None, slips.Location]] = {}
+
+    def on_created(self, effect: object, frame: FrameType | None) -> None:
+        """Track an effect that ``frame`` creates. The copy that an option returns replaces its originals."""
+        inputs: list[object] = []
+        at = None
+        while frame is not None and (at := location_of(frame)) is None:
+            if frame.f_code.co_name == "__init__":
+                return  # It is part of another effect.
+            if frame.f_code.co_flags & CO_GENERATOR or not module_of(frame).startswith(_BUILDERS):
+                break
+            inputs += frame.f_locals.values()
+            frame = frame.f_back
+        self.on_used(inputs)
+        if at is not None:
+            key = id(effect)
+            self._unused[key] = (
+                weakref.ref(effect, lambda _: self._drop(key)),
+                type(effect).__name__,
+                at,
+            )
+
+    def _drop(self, key: int) -> None:
+        if (entry := self._unused.pop(key, None)) is not None:
+            self._dropped.append(entry[1:])
+
+    def on_used(self, effects: Iterable[object]) -> None:
+        """Note that effects were yielded, or given to another effect."""
+        for effect in effects:
+            self._unused.pop(id(effect), None)
+
+    def on_error(self) -> None:
+        """Excuse the effects that the code still holds, since a failure or a cancellation may skip them."""
+        self._unused.clear()
+
+    def on_recorded(self, cell: Cell[Any], where: tuple[str, int]) -> None:
+        """Note a checkpoint's recorded value. It keeps the location of its first one."""
+        known = self._cells.get(cell.path)
+        at = slips.Location(*where) if known is None else known[2]
+        self._cells[cell.path] = cell, _fingerprint(cell.value), at
+
+    def take(self, *, has_ended: bool) -> Iterator[tuple[str, slips.Location]]:
+        """Yield the message and the location of each new leftover."""
+        for key in [*self._unused] if has_ended else ():
+            self._drop(key)
+        dropped, self._dropped = self._dropped, []
+        for name, at in dropped:
+            noun = _PUBLIC_NAMES.get(name, f"`{name}`")
+            yield (
+                f"this {noun} was never yielded, so it did nothing; write `yield from` before it, or before the "
+                "helper that returns it. An option such as `.retry` returns a new effect",
+                at,
+            )
+        for cell, recorded, at in [*self._cells.values()]:
+            if _fingerprint(cell.value) != recorded:
+                self.on_recorded(cell, at)
+                yield (
+                    "this checkpoint's `.value` was changed in place, so queries and filters see the old one; "
+                    "record the change with `yield from checkpoint.set(...)`",
+                    at,
+                )
+
+
+def _fingerprint(value: object) -> int | None:
+    """Return a number that changes with a value. Encoding it instead would call the application's validators."""
+    try:
+        return hash(repr(value))
+    except Exception:
+        return None
+
+
+def note_used(effect: object) -> None:
+    """Note the use of an effect that the scheduler never sees."""
+    if (current := current_workflow.get()) is not None and current[1] is not None:
+        current[1].on_used([effect])
+
+
+def warn_unless_started(generator: Any, workflow: str) -> None:
+    """Warn if a generator that was created outside a run is dropped unstarted, as Python does for a coroutine."""
+    caller = sys._getframe(1).f_back  # noqa: SLF001
+    if caller is None or current_workflow.get() is not None or (at := location_of(caller)) is None:
+        return
+    frame = generator.gi_frame
+    start = frame.f_lasti
+    fix = (
+        "`CallWorkflow` in workflow code"
+        if running_workflow()
+        else "`node.start(workflow, ...)` or `node.run`"
+    )
+
+    def check() -> None:
+        if frame.f_lasti == start:
+            slips.warn(f"calling a workflow starts no run; use {fix}", at, workflow=workflow)
+
+    weakref.finalize(generator, check)

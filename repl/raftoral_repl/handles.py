@@ -1,0 +1,29 @@
+"""Notes for expressions that mean something else in a workflow's code than at the prompt."""
+
+from __future__ import annotations
+
+import ast
+from types import FrameType
+
+from raftoral.replay.effects import Cell
+from raftoral_repl.words import Line
+
+
+def handle_notes(text: str, scope: object) -> list[Line | str]:
+    """Return a note for each checkpoint that a valid expression uses as its value. A bare name needs none."""
+    if not isinstance(scope, FrameType):
+        return []  # In `.rwf`, the name is the value.
+    names = {
+        child.id
+        for node in ast.walk(ast.parse(text, mode="eval").body)
+        if not (isinstance(node, ast.Attribute) and hasattr(Cell, node.attr))
+        for child in ast.iter_child_nodes(node)
+        if isinstance(child, ast.Name) and isinstance(scope.f_locals.get(child.id), Cell)
+    }
+    return [
+        Line(
+            f"note: in the workflow's code, `{name}` is a checkpoint's handle; write `{name}.value` there",
+            "note",
+        )
+        for name in sorted(names)
+    ]

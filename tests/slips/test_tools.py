@@ -1,0 +1,84 @@
+"""How pytest, the command line and the REPL show slips."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.long
+
+TESTS = """
+from raftoral import testing
+
+@workflow("untested_path", version=1)
+def untested_path(again=False):
+    yield from loan()
+    if again: renew()
+
+@workflow("hidden_state", version=1)
+def hidden_state():
+    books = []
+    yield from Compute("a", lambda: books.__iadd__([1]))
+    return books
+
+def test_first(): assert testing.run(library).result
+def test_second(): assert testing.run(library).result
+def test_correct(): testing.run(branch)
+def test_lint(): testing.run(untested_path, real=True)
+def test_replay(): testing.run(hidden_state, real=True)
+"""
+
+
+def python(path, *arguments):
+    """Run a module on a file, in the file's folder."""
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", *arguments, path.name]
+    return subprocess.run(
+        command, cwd=path.parent, env=environment, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.mark.parametrize("failed", [[], ["first", "second", "lint", "replay"]])
+def test_only_the_setting_fails_tests(failed, write):
+    """`-W error` fails none, and each test counts a line that the log has once."""
+    path, [line] = write('return all([(yield from Checkpoint("due", False))])  #!')
+    path.write_text(path.read_text() + TESTS)
+    done = python(
+        path, "pytest", "-praftoral.pytest_plugin", "-Werror", f"-oraftoral_strict={bool(failed)}"
+    )
+    assert re.findall(r"FAILED \S+::test_(\w+)", done.stdout) == failed
+    assert done.returncode == bool(failed)
+    assert re.search(rf"{path.name}:{line}: .*workflow library: a checkpoint", done.stdout)
+
+
+@pytest.mark.parametrize("command", ["lint", "check"])
+def test_strict_commands_fail_on_warnings(command, write):
+    """Without the flag, a warning leaves the exit code alone."""
+    wrong, right = write("renew()")[0], write("yield from renew()")[0]
+    assert python(wrong, "raftoral", command).returncode == 0
+    assert python(wrong, "raftoral", command, "--strict").returncode == 1
+    assert python(right, "raftoral", command, "--strict").returncode == 0
+
+
+def test_strict_check_fails_on_a_warning_in_rwf(tmp_path):
+    """One workflow lacks an edition."""
+    path = tmp_path / "mixed.rwf"
+    path.write_text(
+        "workflow a version 1 edition 2 () { sleep 1s }\nworkflow b version 1 () { sleep 1s }\n"
+    )
+    assert python(path, "raftoral", "check").returncode == 0
+    assert python(path, "raftoral", "check", "--strict").returncode == 1
+
+
+def test_the_repl_warns_once_and_keeps_the_values_of_expressions(write):
+    """Each expression replays the run."""
+    path, [line] = write(
+        'due = yield from Checkpoint("due", False)\nall([due])  #!\nyield from loan()'
+    )
+    path.with_name("script").write_text("new library()\np bool(due)\np not due.value\n")
+    done = python(path, "raftoral", "debug", "--script", "script")
+    assert done.stdout.count(f":{line}: workflow library: a checkpoint") == 1
+    assert "False\nnote: in the workflow's code, `due` is a checkpoint's handle" in done.stdout
+    assert (done.stdout.count("note: in"), done.stderr) == (1, "")
