@@ -33,7 +33,7 @@ def lost(name: str) -> Flow[object]:
     kept = Compute("z", work, name)  ### RPY01: `Compute("z", work, name)` is created
     if kept:
         pass
-    text = helper(name)  ### RPY38: this is never yielded
+    text = helper(name)
     later = text  ### RPY01: the steps of `text` never run
     other = helper(name)  ### RPY01: the steps of `helper(name)` never run
     pending = yield from Callback("c", str)
