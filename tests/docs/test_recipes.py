@@ -74,9 +74,12 @@ def test_a_recipe_meets_trouble(registry, step, trouble, expected):
 def test_the_first_week_has_at_most_10_000_words():
     """Code counts too. To make room, move rules to the reference."""
     section = (
-        (ROOT / "README.md").read_text().partition("## The first week\n")[2].partition("## ")[0]
+        (ROOT / "docs/README.md")
+        .read_text()
+        .partition("## The first week\n")[2]
+        .partition("## ")[0]
     )
     pages = re.findall(r"(?m)^\d+\. .*\]\((.*?)\)", section)
     assert len(pages) > 5
     assert not [each for each in pages if "reference/" in each]
-    assert sum(len((ROOT / each).read_text().split()) for each in pages) <= 10_000
+    assert sum(len((ROOT / "docs" / each).read_text().split()) for each in pages) <= 10_000

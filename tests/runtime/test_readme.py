@@ -24,28 +24,22 @@ DOCS = README.with_name("docs")
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
-def test_the_application_in_the_readme_runs_as_it_stands(tmp_path: Path) -> None:
-    """The text greets once, and run again it gives the recorded result without a second mail."""
-    blocks = re.findall(r"```python[^\n]*\n(.*?)```", README.read_text(), re.DOTALL)
-    (text,) = [block for block in blocks if "asyncio.run(main())" in block]
-    data = 'data="./data"'
+def test_the_first_program_is_killed_and_run_again(tmp_path: Path) -> None:
+    """Each mail is sent once."""
+    (text,) = re.findall(r'```python title="app.py"\n(.*?)```', README.read_text(), re.DOTALL)
+    data = 'data="data"'
     assert text.count(data) == 1
     (tmp_path / "app.py").write_text(text.replace(data, f'{data}, listen="127.0.0.1:0"'))
-
-    def run() -> str:
-        done = subprocess.run(
-            [sys.executable, "app.py"],
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    assert run() == "to Ann: Welcome!\nsent to Ann\n"
-    assert run() == "sent to Ann\n"
+    command = [sys.executable, "-u", "app.py"]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as first:
+        try:
+            assert first.stdout.readline() == "Hello, Ann\n"
+            time.sleep(5)  # The middle of the workflow's sleep.
+        finally:
+            first.kill()
+        assert first.stdout.read() == ""
+    for output in ("Some tips\n", ""):
+        assert subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120) == output
 
 
 def test_three_equal_commands_are_one_cluster_after_every_start(tmp_path: Path) -> None:

@@ -294,17 +294,15 @@ def headline(seen: list[Round], hardware: str) -> str:
     """Return the figures of the README."""
     rows = []
     for nodes in SYSTEMS:
-        rounds, on = of_size(seen, nodes), size(nodes)
-        rows += [
-            row(f"{on}: ms for a run", rounds, "median_ms", "Raftoral"),
-            row(f"{on}: steps a second", rounds, "steps_per_s", "Raftoral"),
-            ratio_row(f"{on}: times Restate's steps", rounds, "steps_per_s", "Restate"),
-        ]
+        rounds, cells = of_size(seen, nodes), []
+        for name in (f"steps_per_s {shape}" for shape in SHAPES):
+            rate = median(each["Raftoral"][name] for each in rounds)
+            ratio = median(each["Raftoral"][name] / each["Restate"][name] for each in rounds)
+            cells.append(f"{rate:,.0f} ({ratio:.2f})")
+        rows.append([size(nodes), *cells])
     return (
-        "A run has ten steps, each synced to disk. "
-        f"Steps a second are measured with {IN_FLIGHT} runs in flight, or {TEXTS_IN_FLIGHT} with 1 MB.\n"
-        f"These are medians and ranges of {len(rounds)} rounds on {hardware}.\n\n"
-        + "\n".join([table("steps pass on", rows), task_table(seen)])
+        "Steps a second, each synced to disk, and their ratio to Restate's; below 1, Restate wins. "
+        f"Medians on {hardware}:\n\n{table('steps pass on', rows)}"
     )
 
 

@@ -31,12 +31,14 @@ def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
         rivals.PAGE: rivals.tables(seen, "2 cores"),
         rivals.README: rivals.headline(seen, "2 cores"),
     }
+    figures = texts[rivals.PAGE]
+    assert "| 1 node | 3,000 (2,000 to 4,000) | 2,000 (1,000 to 3,000) | 2.00 (1.00" in figures
+    assert "| 3 nodes | 3,000 (2,000 to 4,000) |  |  |" in figures
+    assert "| 10 (10 to 10) | 3,000 (2,000 to 4,000) | 10 (10 to 10) |" in figures
+    assert "| 1.00 (1.00 to 1.00) | 2.00 (1.00 to 2.00) | 1.00 (1.00 to 1.00) |" in figures
+    assert "| 1 node | 10 (1.00) | 3,000 (2.00) | 10 (1.00) |" in texts[rivals.README]
     for page, figures in texts.items():
         assert "| tiny values | 5 KB of JSON | 5 KB as models | 1 MB of text |" in figures
-        assert "| 1 node | 3,000 (2,000 to 4,000) | 2,000 (1,000 to 3,000) | 2.00 (1.00" in figures
-        assert "| 3 nodes | 3,000 (2,000 to 4,000) |  |  |" in figures
-        assert "| 10 (10 to 10) | 3,000 (2,000 to 4,000) | 10 (10 to 10) |" in figures
-        assert "| 1.00 (1.00 to 1.00) | 2.00 (1.00 to 2.00) | 1.00 (1.00 to 1.00) |" in figures
         written = rivals.with_figures((ROOT / page).read_text(), figures)
         assert figures in written
         assert rivals.with_figures(written, figures) == written
