@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[2]
 PAGES = [
     ROOT / "README.md",
+    *sorted(ROOT.glob("docs/*.md")),
     *sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "design"),
 ]
 _BLOCK = re.compile(r'^((?:<!--[^\n]*\n)*)```(\w*)(?: title="(.*?)")?\n(.*?)^```', re.M | re.S)

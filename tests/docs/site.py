@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import inspect
+import json
 import re
 import shutil
 import subprocess
 import sys
 import tomllib
 from dataclasses import fields, is_dataclass
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_type_hints
 
 from typer.main import get_command
 
 import raftoral
-from raftoral import testing
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import root
 from raftoral.runtime import canary_views, views, worker_views
 from raftoral.runtime.operations import responses
 from raftoral.runtime.settings import SETTINGS
 from tests.docs.check import ROOT
+from tests.golden import public
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,43 +34,46 @@ def _doc(thing: object) -> str:
     return (inspect.getdoc(thing) or "").replace("``", "`").replace("::\n", ":\n")
 
 
-def _signature(name: str, function: Any) -> str:
-    whole = inspect.signature(function)
-    parameters = [each for each in whole.parameters.values() if each.name != "self"]
-    text = re.sub(r"(: |-> )'([^']*)'", r"\1\2", str(whole.replace(parameters=parameters)))
-    text = text.replace("(/, ", "(")
-    if len(text) > 80:
-        text = re.sub(r"(^\(|,) ?(?=\*|\w+:)", "\\1\n    ", text)
-    return f"```python\n{'async ' * inspect.iscoroutinefunction(function)}{name}{text}\n```"
+def documented_names() -> Iterator[tuple[str, str]]:
+    """Yield the module and the name of each entry of the API reference. Deprecated names have their own page."""
+    for module in public.MODULES:
+        for name in public.names_of(module):
+            is_repeated = module == "raftoral.errors" and name in raftoral.__all__
+            is_deprecated = module == "raftoral" and name not in dir(raftoral)
+            if not (is_repeated or is_deprecated):
+                yield module, name
 
 
 def python_api() -> Iterator[str]:
-    """Yield the paragraphs about every public name."""
+    """Yield a directive of mkdocstrings for every public name."""
     yield "# Python API"
-    yield "`BlockingNode`, `Client` and `AsyncClient` have the methods of `Node`. They return [these types](types.md)."
-    for module in (raftoral, testing):
-        current = dir(module)  # It omits the deprecated names, which the upgrade page lists.
-        for name in filter(current.__contains__, module.__all__):
-            thing = getattr(module, name)
-            yield f"## {'testing.' * (module is testing)}{name}"
-            maker = thing.__init__ if inspect.isclass(thing) else thing
-            if inspect.isfunction(maker):
-                yield _signature(name, maker)
-            yield (
-                _doc(thing) if inspect.isclass(thing) or inspect.isfunction(thing) else f"`{thing}`"
-            )
-            if name == "Node":
-                yield _doc(
-                    next(each for each in thing.__mro__ if each.__module__.endswith("runtime.node"))
-                )
-            if inspect.isclass(thing) and name not in ("BlockingNode", "Client", "AsyncClient"):
-                for method, function in inspect.getmembers(thing, inspect.isfunction):
-                    if method[0] != "_":
-                        yield from (
-                            f"### {name}.{method}",
-                            _signature(method, function),
-                            _doc(function),
-                        )
+    yield "`BlockingNode`, `Client` and `AsyncClient` have the methods of `Node`."
+    for module, names in groupby(documented_names(), lambda each: each[0]):
+        yield f"## {module}"
+        for _, name in names:
+            omitted = "|".join(["_.*", *public.PLUMBING.get(name, "").split()])
+            options = {
+                "filters": [f"!^({omitted})$"],
+                "merge_init_into_class": not public.is_returned(name),
+            }
+            yield f"::: {module}.{name}\n    options: {json.dumps(options)}"
+
+
+def undocumented(page: str) -> list[str]:
+    """Return the public names, methods and properties that the built API reference lacks."""
+    expected = []
+    for module, name in documented_names():
+        expected.append(f"{module}.{name}")
+        thing = None if module == public.NEEDS_SETTINGS else public.found(f"{module}:{name}")
+        for base in getattr(thing, "__mro__", ()):
+            expected += [
+                f"{module}.{name}.{member}"
+                for member, value in vars(base).items()
+                if base.__module__.startswith("raftoral")
+                and (inspect.isfunction(value) or isinstance(value, property))
+                and not (member.startswith("_") or member in public.PLUMBING.get(name, "").split())
+            ]
+    return sorted({*expected} - {*re.findall(r'id="(.*?)"', page)})
 
 
 def types() -> Iterator[str]:
@@ -152,7 +157,8 @@ def llms_txt(nav: list[Any], source: Path) -> str:
     def links(entry: Any) -> Iterator[str]:
         if isinstance(entry, str):
             title = (source / entry).read_text().partition("\n")[0].removeprefix("# ")
-            yield f"- [{title}]({entry})"
+            # The source of that page has only directives.
+            yield f"- [{title}]({entry.replace('python_api.md', 'python_api.html')})"
         else:
             for each in entry.values() if isinstance(entry, dict) else entry:
                 yield from links(each)
@@ -188,6 +194,8 @@ def main() -> int:
     if code := subprocess.call([zensical, "build", "--clean", "--strict"], cwd=source.parent):
         return code
     site = source.parent / "site"
+    if missing := undocumented((site / "reference/python_api.html").read_text()):
+        raise SystemExit(f"the API reference lacks {', '.join(missing)}")
     for page in source.rglob("*.md"):
         shutil.copy(page, site / page.relative_to(source))
     nav = tomllib.loads((ROOT / "docs/zensical.toml").read_text())["project"]["nav"]

@@ -47,7 +47,7 @@ def test_every_anchor_is_a_heading() -> None:
 
     broken = [
         f"{page.relative_to(ROOT)}: {target}#{anchor}"
-        for pattern in ("*.md", "*/README.md", "docs/*/*.md", "grammar/codes/*.md")
+        for pattern in ("*.md", "*/README.md", "docs/*.md", "docs/*/*.md", "grammar/codes/*.md")
         for page in ROOT.glob(pattern)
         for target, anchor in re.findall(r"\]\(([\w./-]*)#([\w-]+)\)", page.read_text())
         if anchor not in anchors((page.parent / (target or page.name)).resolve())

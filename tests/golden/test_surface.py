@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import tarfile
 
 import pytest
 
-from tests.golden import surface
+from tests.golden import public, surface
 from tests.golden.releases import RELEASES, ROOT, SUMS, read, sums
 
 pytestmark = pytest.mark.xdist_group("surface")
@@ -134,19 +135,35 @@ def test_the_comparison_of_signatures(before, now, is_refused) -> None:
     assert bool([*surface._refusals("f", before.split(", "), now.split(", "))]) == is_refused
 
 
-def test_the_upgrade_page_lists_every_public_import() -> None:
+def test_the_page_on_stability_lists_every_public_import() -> None:
     """That is each path that a release has recorded or will record, and each that the manual imports."""
-    table = (ROOT / "docs/operate/upgrade.md").read_text().partition("## Public modules")[2]
-    listed = {
-        module: names
-        for modules, names in re.findall(r"(?m)^\| (`.*`) \| (.*) \|$", table)
-        for module in re.findall(r"`(.*?)`", modules)
-    }
-    paths = {*surface.NAMES, *surface.RETURNED}
-    paths.update(*(read(release, "python.json") for release in RELEASES))
+    for modules in (public.MODULES, public.EARLIER_PATHS):
+        assert f"\n{public.table(modules)}\n\n" in (ROOT / "docs/stability.md").read_text()
+    paths = {path for release in RELEASES for path in read(release, "python.json")}
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         for module, names in re.findall(r"from (raftoral\S*) import ([\w, ]+)", page.read_text()):
             paths |= {f"{module}:{name.split()[0]}" for name in names.split(", ")}
-    for module, name in (path.split(":") for path in sorted(paths)):
-        names = listed.get(module, "")
-        assert names.startswith("all ") or f"`{name}`" in names, f"{module}.{name} is not listed"
+    assert paths - {*public.paths()} == set()
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_each_type_in_a_public_signature_has_a_public_name() -> None:
+    """Export a new one from `raftoral.types`, or say in `public.UNNAMED` why no user must name it."""
+    source = "".join(file.read_text() for file in ROOT.glob("raftoral/**/*.py"))
+    defined = re.findall(r"(?m)^(?:class (\w+)|(\w+)(?:: TypeAlias| = NewType))", source)
+    internal = {"".join(each) for each in defined} - {*" ".join(public.UNNAMED.values()).split()}
+    internal -= {name for module in public.MODULES for name in public.names_of(module)}
+    used = {}
+    for path, described in surface.python_names().items():
+        thing, name = public.found(path), path.partition(":")[2]
+        members = {*described.get("members", ())} - {*public.PLUMBING.get(name, "").split()}
+        parts = [inspect.getattr_static(thing, each, None) for each in members]
+        if not inspect.isclass(thing) or name.endswith("View"):
+            parts.append(thing)
+        elif described["parameters"] is not None:
+            parts.append(thing.__init__)
+        for part in parts:
+            hints = getattr(getattr(part, "fget", part), "__annotations__", {})
+            used |= dict.fromkeys(internal & {*re.findall(r"\w+", str([*hints.values()]))}, path)
+    assert used == {}
