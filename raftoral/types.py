@@ -3,7 +3,7 @@
 from raftoral.registry.definition import Definition
 from raftoral.replay.effects.base import Span
 from raftoral.runtime.blocking import BlockingRun
-from raftoral.runtime.canary_views import ComparisonView
+from raftoral.runtime.canary_views import ComparisonView, FailureCount, VersionRuns
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.pagination import Page
 from raftoral.runtime.services.histories import Steps
@@ -80,6 +80,7 @@ __all__ = [
     "DefinitionView",
     "DueView",
     "ErrorView",
+    "FailureCount",
     "GroupView",
     "HistoryBatch",
     "HistoryView",
@@ -115,6 +116,7 @@ __all__ = [
     "TokenView",
     "UpdateStage",
     "Value",
+    "VersionRuns",
     "WarningView",
     "WorkerCheckView",
     "WorkersView",

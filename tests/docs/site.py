@@ -20,6 +20,7 @@ import raftoral
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import root
 from raftoral.runtime import canary_views, views, worker_views
+from raftoral.runtime.facade import Calls
 from raftoral.runtime.operations import responses
 from raftoral.runtime.settings import SETTINGS
 from tests.docs.check import ROOT
@@ -44,6 +45,13 @@ def documented_names() -> Iterator[tuple[str, str]]:
                 yield module, name
 
 
+def omitted_members(name: str) -> list[str]:
+    """Return the members of a class that are plumbing, or that the entry of `Node` describes."""
+    if name in ("BlockingNode", "Client", "AsyncClient"):
+        return [each for each in dir(Calls) if not each.startswith("_")]
+    return public.PLUMBING.get(name, "").split()
+
+
 def python_api() -> Iterator[str]:
     """Yield a directive of mkdocstrings for every public name."""
     yield "# Python API"
@@ -51,7 +59,7 @@ def python_api() -> Iterator[str]:
     for module, names in groupby(documented_names(), lambda each: each[0]):
         yield f"## {module}"
         for _, name in names:
-            omitted = "|".join(["_.*", *public.PLUMBING.get(name, "").split()])
+            omitted = "|".join(["_.*", *omitted_members(name)])
             options = {
                 "filters": [f"!^({omitted})$"],
                 "merge_init_into_class": not public.is_returned(name),
@@ -71,7 +79,7 @@ def undocumented(page: str) -> list[str]:
                 for member, value in vars(base).items()
                 if base.__module__.startswith("raftoral")
                 and (inspect.isfunction(value) or isinstance(value, property))
-                and not (member.startswith("_") or member in public.PLUMBING.get(name, "").split())
+                and not (member.startswith("_") or member in omitted_members(name))
             ]
     return sorted({*expected} - {*re.findall(r'id="(.*?)"', page)})
 

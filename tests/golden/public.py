@@ -48,6 +48,7 @@ RETURNED = {
         "HistoryBatch",
     ),
     *("Page", "Pending", "Run", "Steps", "StreamItem", "Tested", "Verdict", "Workflow"),
+    *("FailureCount", "VersionRuns"),
 }
 """Classes that the library constructs, like all views: their members are public, their constructors are not."""
 
@@ -64,7 +65,7 @@ UNNAMED = {
     "an effect that is only yielded": "AwaitCallback Group Respond SetCell Work",
     "an alias of built-in or public types": """
         ArgumentForm Code ErrorFilter ExitHook Isolation Millis Position Public Query RetryReason RunId Secret
-        Severity Testable
+        NodeId Severity Testable
     """,
     "only passed between the library's own parts": """
         Attachment CheckedTest Compiled Event Fault Invocation Limits Notation Observer Schemas TargetStart
