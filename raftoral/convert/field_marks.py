@@ -55,6 +55,19 @@ def read_marks(
     return renamed, frozenset(removed)
 
 
+def renamed_members(kind: Any) -> dict[str, str]:
+    """Return the stored name of each renamed member of an enum. Raises `UsageError` for an invalid mark."""
+    names = vars(kind).get(STORED_NAMES)
+    if not (isinstance(names, dict) and _are_names(names.values())):
+        raise _malformed(kind, STORED_NAMES, '{"NEW_NAME": "STORED_NAME"}')
+    for name in names.keys() - {each.name for each in kind.__members__.values()}:
+        raise UsageError(
+            f"`{kind.__name__}.{STORED_NAMES}` names `{name}`, which is no member; "
+            "map the member's current name to its stored name"
+        )
+    return dict(names)
+
+
 def _are_names(names: Collection[object]) -> bool:
     return all(type(each) is str and each for each in names)
 

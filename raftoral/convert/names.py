@@ -3,6 +3,9 @@
 A stored value has the name of its class, and a member with an integer value also has its own name. If the code reads
 it under another name, that is a rename, unless one release has had both names side by side. A *group* is a set of such
 names: the classes of one union, or the members of one enum, which are named like ``Plan.PRO``.
+
+A group also has *labels*, which start with ``@`` and say whose it is: an enum's, or that of the *places* whose types
+have the union. A group counts unless the record shows that it belongs elsewhere. Those of release 0.8 have no labels.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from enum import Enum, Flag
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from raftoral.convert.classes import cached
+from raftoral.convert.field_marks import STORED_NAMES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -20,6 +24,15 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Members: TypeAlias = "Mapping[str, str]"
 """The name of each member of an enum, by the ``repr`` of its value."""
+
+UNION: Final = "@union"
+PLACES: Final = "@places"
+"""The label of a group that lists places whose unions are recorded."""
+WORKFLOW: Final = "@workflow "
+ACTIVITY: Final = "@activity "
+"""With a name, the places of a workflow's input and messages, and of an activity's result."""
+CHILDREN: Final = "@children"
+"""The place of the results of all workflows."""
 
 
 class KnownNames:
@@ -38,31 +51,60 @@ class KnownNames:
             for name in group:
                 self.groups_of.setdefault(name, set()).add(group)
 
-    def read(self, read: Callable[..., T], *arguments: Any) -> T:
-        """Return ``read(*arguments)``, which takes no name for another one of its group."""
-        token = current.set(self)
+    def read(self, read: Callable[..., T], *arguments: Any, place: str = "") -> T:
+        """Return ``read(*arguments)``, which takes no name for another one of its group at this ``place``."""
+        token, place_token = current.set(self), _place.set(place)
         try:
             return read(*arguments)
         finally:
             current.reset(token)
+            _place.reset(place_token)
 
 
 current: Final = ContextVar[KnownNames | None]("known_names", default=None)
 """Set during `KnownNames.read`, for the readers."""
+_place: Final = ContextVar("place", default="")
+
+
+def enum_labels(kind: type) -> dict[str, str]:
+    """Return an enum's labels by their prefixes. The first survives a move to another module."""
+    names = {"@enum ": kind.__qualname__, "@module ": f"{kind.__module__}:{kind.__qualname__}"}
+    return {prefix: prefix + name for prefix, name in names.items()}
+
+
+def _groups_with(one: str, other: str) -> list[frozenset[str]]:
+    known = current.get()
+    return [each for each in known.groups_of.get(one, ()) if other in each] if known else []
 
 
 def are_distinct(one: str, other: str) -> bool:
-    """Return whether two different names are known to be in one group."""
-    known = current.get()
-    return known is not None and any(other in group for group in known.groups_of.get(one, ()))
+    """Return whether two classes have been in one union, at the place that is being read if that is recorded."""
+    groups, place = _groups_with(one, other), _place.get()
+    if groups and _groups_with(PLACES, place):
+        return any(place in group or UNION not in group for group in groups)
+    return bool(groups)
+
+
+def _is_of_namesake(group: frozenset[str], kind: type) -> bool:
+    """Return whether a group belongs to another enum, which a release has had beside ``kind``."""
+    return any(
+        label.startswith(prefix) and label != own and _groups_with(label, own)
+        for prefix, own in enum_labels(kind).items()
+        for label in group
+    )
 
 
 @cached
 def members_of(kind: Any) -> Members:
-    """Return the members of an enum; none for the standard library's, whose names differ between Pythons."""
+    """Return the stored names of an enum; none for the standard library's, whose names differ between Pythons."""
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return {}
-    return {repr(each.value): each.name for each in kind.__members__.values()}
+    renamed = vars(kind).get(STORED_NAMES)
+    if not isinstance(renamed, dict):
+        renamed = {}
+    return {
+        repr(each.value): renamed.get(each.name, each.name) for each in kind.__members__.values()
+    }
 
 
 def stored_name(member: Enum) -> str | None:
@@ -90,10 +132,19 @@ def is_other_member(enum: str, name: str, member: Enum) -> bool:
     """Return whether the value of the stored member ``name`` of the class ``enum`` now means another ``member``."""
     kind = type(member)
     stored, found = {*name.split("|")}, {*_name_in(members_of(kind), member).split("|")}
+    known = current.get()
+    if (
+        type(member.value) is not int
+        and known
+        and found.isdisjoint(known.enums.get(enum, {}).values())
+    ):
+        return False  # Only `auto()` integers move by themselves, so a new name for this value is a rename.
     for each in stored - found:
         if (same := kind.__members__.get(each)) is None:
-            if any(are_distinct(f"{enum}.{each}", f"{enum}.{other}") for other in found - stored):
-                return True
+            for other in found - stored:
+                groups = _groups_with(f"{enum}.{each}", f"{enum}.{other}")
+                if not all(_is_of_namesake(group, kind) for group in groups):
+                    return True
         elif not (same is member or (isinstance(member, Flag) and same in member)):  # type: ignore[operator]
             return True
     return False
@@ -101,7 +152,8 @@ def is_other_member(enum: str, name: str, member: Enum) -> bool:
 
 def member_named(kind: Any, name: str) -> Any:
     """Return the member of an enum that has a stored name, or None."""
-    members = [*map(kind.__members__.get, name.split("|"))]
+    by_name = {_name_in(members_of(kind), each): each for each in kind} | {**kind.__members__}
+    members: list[Any] = [*map(by_name.get, name.split("|"))]
     if any(each is None for each in members):
         return None
     return members[0] if len(members) == 1 else kind(sum(each.value for each in members))

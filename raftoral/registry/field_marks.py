@@ -6,11 +6,12 @@ import inspect
 import typing
 from collections import ChainMap
 from contextlib import suppress
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert.annotations import resolve
 from raftoral.convert.classes import conversion_of
-from raftoral.convert.field_marks import REMOVED_FIELDS, STORED_NAMES, has_marks
+from raftoral.convert.field_marks import REMOVED_FIELDS, STORED_NAMES, has_marks, renamed_members
 from raftoral.convert.hints import underlying_type
 from raftoral.convert.layouts import is_root, layout_of
 from raftoral.errors import UsageError
@@ -62,6 +63,8 @@ def walk_types(
 
 
 def _describe_marks(kind: Any) -> str:
+    if issubclass(kind, Enum) and REMOVED_FIELDS not in vars(kind):
+        return f"{kind.__name__} {sorted(renamed_members(kind).items())}"
     layout = layout_of(kind)
     if layout is None or is_root(kind):
         raise UsageError(

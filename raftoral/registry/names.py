@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.convert.annotations import resolve
-from raftoral.convert.names import members_of
+from raftoral.convert.names import (
+    ACTIVITY,
+    CHILDREN,
+    PLACES,
+    UNION,
+    WORKFLOW,
+    enum_labels,
+    members_of,
+)
 from raftoral.registry.definition import Reach, python_definition
 from raftoral.registry.field_marks import walk_types
 from raftoral.replay.effects import Activity
@@ -41,15 +49,21 @@ class Names(NamedTuple):
 
 def names_of(registry: Registry) -> Names:
     """Return the names in the unions and the enums that an application declares."""
-    groups: set[frozenset[str]] = set()
-    enums: dict[str, list[Members]] = {}
-    for part in walk_types([*_declared_types(registry)], {}):
-        if typing.get_origin(part) in (typing.Union, types.UnionType):
-            classes = filter(_is_of_application, walk_types([part], {}, with_fields=False))
-            groups.add(frozenset(each.__name__.partition("[")[0] for each in classes))
-        elif issubclass(type(part), EnumType) and (members := members_of(part)):
-            groups.add(frozenset(f"{part.__name__}.{name}" for name in members.values()))
-            enums.setdefault(part.__name__, []).append(members)
+    declared = [*_declared_types(registry)]
+    parts = [*walk_types([kind for _, kind in declared], {})]
+    groups = {*_union_groups(registry, parts, declared)}
+    enums: dict[str, list[type]] = {}
+    for part in parts:
+        if issubclass(type(part), EnumType) and (members := members_of(part)):
+            enums.setdefault(part.__name__, []).append(part)
+            if len(members) > 1:
+                member_names = (f"{part.__name__}.{name}" for name in members.values())
+                groups.add(frozenset((*member_names, *enum_labels(part).values())))
+    for namesakes in enums.values():
+        if len(namesakes) > 1:
+            groups.add(
+                frozenset(label for each in namesakes for label in enum_labels(each).values())
+            )
     by_workflow: dict[str, dict[str, Members]] = {}
     for workflow in registry.declared_workflows():
         if workflow.name in registry.editable:
@@ -57,28 +71,75 @@ def names_of(registry: Registry) -> Names:
             models = dict(Reach.of(python_definition(workflow)).models)
             # A stored value does not say which of two classes with one name it has.
             own |= {
-                name: one for name, (one, *more) in enums.items() if name in models and not more
+                name: members_of(one)
+                for name, (one, *more) in enums.items()
+                if name in models and not more
             }
     return Names(
-        sorted("\n".join(sorted(group)) for group in groups if len(group) > 1),
+        sorted("\n".join(sorted(group)) for group in groups),
         {name: _pack_enums(own) for name, own in by_workflow.items() if own},
     )
 
 
-def _declared_types(registry: Registry) -> Iterator[Any]:
-    """Yield the types of all functions and messages. A step's function may also be unregistered, in a module."""
-    functions: list[Any] = [each.function for each in registry.activities.values()]
+def _union_groups(
+    registry: Registry, parts: list[Any], declared: list[tuple[str, Any]]
+) -> Iterator[frozenset[str]]:
+    """Yield the groups of the unions among ``parts``, each with its places, and a group of all places with classes."""
+    labels = {group: {UNION} for part in parts for group in _alternatives(part)}
+    if not labels:
+        return
+    places = {PLACES}
+    for place, kind in declared:
+        for part in walk_types([kind], {}) if place else ():
+            if _is_of_application(part):
+                places.add(place)
+            for group in _alternatives(part):
+                labels.setdefault(group, {UNION}).add(place)
+    yield frozenset(places)
+    # Any union may be the type of a message that the lint could not follow.
+    unknown = {
+        WORKFLOW + name
+        for (name, _), each in registry.mailboxes.items()
+        if each.has_unknown_types()
+    }
+    yield from (group | own | unknown for group, own in labels.items())
+
+
+def _alternatives(kind: Any) -> list[frozenset[str]]:
+    """Return the sets of classes that can take each other's place in a union. Those of one tuple cannot."""
+    if typing.get_origin(kind) not in (typing.Union, types.UnionType):
+        return []
+    arms = [
+        {
+            each.__name__.partition("[")[0]
+            for each in filter(_is_of_application, walk_types([arm], {}, with_fields=False))
+        }
+        for arm in typing.get_args(kind)
+    ]
+    names = frozenset[str]().union(*arms)
+    return [names] if sum(map(bool, arms)) > 1 and len(names) > 1 else []
+
+
+def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
+    """Yield the types of all functions and messages, each with the place where a replay reads it, if any."""
+    steps: list[tuple[str, Any]] = [
+        (each.name, each.function) for each in registry.activities.values()
+    ]
     for workflow in registry.declared_workflows():
+        for name, kind in resolve(workflow.function).hints.items():
+            yield CHILDREN if name == "return" else WORKFLOW + workflow.name, kind
+        for kind in registry.mailboxes[workflow.name, workflow.version].types():
+            yield WORKFLOW + workflow.name, kind
+        # A step's function may also be unregistered, in the workflow's module.
         namespace = getattr(inspect.unwrap(workflow.function), "__globals__", {})
-        functions.append(workflow.function)
-        yield from registry.mailboxes[workflow.name, workflow.version].types()
         for each in [*namespace.values()]:
             if issubclass(type(each), Activity):
-                functions.append(each.function)
+                steps.append((each.name, each.function))
             elif type(each) is types.FunctionType and each.__globals__ is namespace:
-                functions.append(each)
-    for function in {id(each): each for each in functions}.values():
-        yield from resolve(function).hints.values()
+                steps.append((each.__qualname__, each))
+    for (activity, _), function in {(name, id(each)): each for name, each in steps}.items():
+        for name, kind in resolve(function).hints.items():
+            yield ACTIVITY + activity if name == "return" else "", kind
 
 
 def _is_of_application(kind: Any) -> bool:

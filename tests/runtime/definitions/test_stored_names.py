@@ -1,11 +1,13 @@
 """A stored member or object keeps its meaning through releases, and a rename keeps working."""
 
 import itertools
+import re
+from textwrap import indent
 
 import pytest
 
-from raftoral import formats
-from raftoral.convert import fast, tagged_encode
+from raftoral import UsageError, formats
+from raftoral.convert import fast, names, tagged_encode
 from raftoral.registry.apps import load_app
 from tests.runtime.definitions.rollouts import Shop
 from tests.runtime.executors import run
@@ -217,3 +219,82 @@ async def test_a_renamed_class_is_read_in_both_directions(tmp_path):
         assert (await shop.go()).result == "Payment(cents=5)"
         await shop.roll_out(old)
         assert (await shop.go("s")).result == "Charge(cents=6)"
+
+
+@pytest.mark.parametrize(("members", "result"), [("NEW=1 PRO=2", "NEW"), ("PRO=1", None)])
+@run
+async def test_an_enum_ignores_the_members_of_a_namesake(tmp_path, members, result):
+    """Its own members still count, although the other enum has those too."""
+    other = (
+        f"\nclass Mail:\n{indent(plans('FREE PRO NEW'), '    ')}\ndef send(plan: Mail.Plan): ..."
+    )
+    old, new = (release(tmp_path, plans(each) + other, "Plan") for each in ("FREE PRO", members))
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(old)
+        await start(shop, {"item": 1})
+        refusal = await shop.restart(new)
+        if result is None:
+            assert "stands for `Plan.FREE`" in refusal
+        else:
+            assert (refusal, (await shop.go()).result) == ("", f"<Plan.{result}: 1>")
+
+
+@pytest.mark.parametrize(("kept", "added"), [(2, 3), ("pro", "pro2")])
+@run
+async def test_a_name_passes_to_a_new_member(tmp_path, kept, added):
+    """An integer may have moved by `auto()`, so its rename must be stated, as the refusal advises."""
+    old = release(tmp_path, plans(f"PRO={kept!r}"), "Plan")
+    enum = plans(f"LEGACY={kept!r} PRO={added!r}")
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(old)
+        await start(shop, {"item": kept})
+        refusal = await shop.restart(release(tmp_path, enum, "Plan"))
+        assert bool(refusal) == (kept == 2)
+        if refusal:
+            mark = re.search("`(__stored_names__ = .*?)` in the enum", refusal)[1]
+            await shop.roll_out(release(tmp_path, f"{enum}\n    {mark}", "Plan"))
+        await start(shop, {"item": added}, id="new")
+        await start(shop, {"item": kept}, id="rolled-back")
+        assert (await shop.go()).result == f"<Plan.LEGACY: {kept!r}>"
+        assert (await shop.go("new")).result == f"<Plan.PRO: {added!r}>"
+        await shop.roll_out(old)
+        assert (await shop.go("rolled-back")).result == f"<Plan.PRO: {kept!r}>"
+
+
+@pytest.mark.parametrize("mark", ['{"GONE": "PRO"}', '["PRO"]'])
+def test_a_wrong_mark_of_an_enum_is_refused(tmp_path, mark):
+    """Registration says how to write it."""
+    with pytest.raises(UsageError, match=r"no member|malformed"):
+        release(tmp_path, f"{plans('PRO')}\n    __stored_names__ = {mark}", "Plan")
+
+
+@pytest.mark.parametrize(
+    "helper",
+    [
+        "def label(who: Customer | Account): ...",
+        "def find() -> Customer | Account: ...",
+        "def pair() -> tuple[Customer, Account] | None: ...",
+    ],
+)
+@run
+async def test_a_union_elsewhere_prevents_no_rename(tmp_path, helper):
+    """The run holds the class in its input, a result and a signal."""
+    classes = records("Customer", "Account") + helper
+    old, new = (
+        release(tmp_path, classes, each, loaded=f"{each}(1)", received=each)
+        for each in ("Customer", "Account")
+    )
+    async with Shop(tmp_path) as shop:
+        await shop.roll_out(old)
+        await start(shop, *evaluate(old, "Order(Customer(5)), Customer(6)"))
+        await shop.roll_out(new)
+        assert (await shop.go()).result == "Account(cents=5)"
+
+
+def test_a_group_without_labels_counts_everywhere():
+    """Release 0.8 has not recorded where its unions were."""
+    known = names.KnownNames()
+    known.add([["A", "B"], ["A", "C", names.UNION], [names.PLACES, "@activity load"]])
+    found = [known.read(names.are_distinct, "A", each, place="@activity load") for each in "BC"]
+    assert found == [True, False]
+    assert known.read(names.are_distinct, "A", "C", place="@activity unrecorded")
