@@ -67,6 +67,8 @@ if run_version == 2: pass  #!
 won = yield from Race("r", back=ReceiveSignal("back"), late=Sleep("1d"))
 if won.name in ("back", "overdue"): pass  #!
 if won.name == "late": pass
+try: yield from Race(None, ReceiveSignal("back"), Sleep("1d"))
+except TimeoutError: pass  #!
 named = yield from Parallel("p", a=borrow(), b=borrow())
 if all(named): pass  #!
 if named: pass  #!
