@@ -1,7 +1,7 @@
 """A research desk: an agent that searches side by side, asks a colleague, and outlives its process.
 
 `raftoral demo --agent` runs this on three nodes and kills the one that does the work. For an agent of your own,
-put a real model in place of `FunctionModel`: `Agent("openai:gpt-5", name="desk", capabilities=[Durable()])`.
+put a real model in place of `FunctionModel`: `Agent("openai:gpt-5", ...)`.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import os
 from typing import Any
 
 import httpx
-from pydantic_ai import Agent
+from pydantic_ai import Agent, RunContext
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
 
-from raftoral import Compute, Flow, Registry, activity, workflow
+from raftoral import Compute, Flow, Registry, activity, current_attempt, workflow
 from raftoral.agents import Durable
 
 
@@ -46,8 +46,10 @@ async def doubt(_messages: list[Any], _info: Any) -> ModelResponse:
     return ModelResponse([TextPart("it is so")])
 
 
-desk = Agent(FunctionModel(think), name="desk", capabilities=[Durable()])
-expert = Agent(FunctionModel(doubt), name="expert", capabilities=[Durable()])
+desk = Agent(FunctionModel(think), name="desk", deps_type=str, capabilities=[Durable(by="deps")])
+expert = Agent(
+    FunctionModel(doubt), name="expert", deps_type=str, capabilities=[Durable(by="deps")]
+)
 
 
 @desk.tool_plain
@@ -56,14 +58,15 @@ async def search(topic: str) -> str:
     return f"{topic} is likely"
 
 
-@desk.tool_plain
-async def colleague(question: str) -> str:
-    return (await expert.run(question)).output
+@desk.tool
+async def colleague(ctx: RunContext[str], question: str) -> str:
+    return (await expert.run(question, deps=ctx.deps)).output
 
 
 @activity("desk.ask", idempotent=True)
 async def ask(question: str) -> str:
-    return (await desk.run(question)).output
+    # Each run has one question, so its id identifies the work.
+    return (await desk.run(question, deps=current_attempt().run_id)).output
 
 
 @workflow("research", version=2, since=1, edition=2)

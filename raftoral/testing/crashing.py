@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 from raftoral.errors import NonDeterminismError, RunHeld
 from raftoral.ids import Millis
 from raftoral.lang.primitives import text
+from raftoral.replay.activity.agent_parts import is_keyed_response
 from raftoral.replay.checking.divergence import compare, explain, render
 from raftoral.replay.checking.steps import recorded_steps
 from raftoral.replay.display.describe import describe
@@ -30,7 +31,6 @@ from raftoral.replay.history import (
     RunEnded,
     decode,
     encode,
-    is_kind,
 )
 from raftoral.testing.blocks import run_trial
 from raftoral.testing.histories import begin_of
@@ -274,7 +274,8 @@ def _all_events(tested: Tested[Any]) -> list[Event]:
 
 
 def _count_parts(tested: Tested[Any]) -> int:
-    return sum(is_kind(data, Remembered) for each in tested.histories for data in each.events)
+    parts = (each.part for each in _all_events(tested) if isinstance(each, Remembered))
+    return sum(not is_keyed_response(part) for part in parts)
 
 
 def _require_same(baseline: Tested[Any], crashed: Tested[Any] | None, where: str) -> None:
@@ -283,7 +284,7 @@ def _require_same(baseline: Tested[Any], crashed: Tested[Any] | None, where: str
     if _count_parts(crashed) > _count_parts(baseline):
         warnings.warn(
             "after a crash, an activity stored more parts than without it, so it may have repeated finished work. "
-            "The names of its parts, and the prompts and deps of its agents, must be the same in each attempt",
+            "The names of its parts must be the same in each attempt, and its agents need a stable `Durable(by=...)`",
             stacklevel=4,
         )
     same = encode_for_comparison(baseline.events) == encode_for_comparison(crashed.events)

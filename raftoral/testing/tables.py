@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftoral.replay.activity.context import attempt_context
+from raftoral.replay.activity.dropped_calls import warn_of_dropped_calls
 from raftoral.replay.transactional import SETTLE, Barred, is_transactional
 from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.results import PlainResults, step_info
@@ -60,11 +61,13 @@ class Tables:
         results = self._attach(run, wait, context, "", None, transactional=bool(marked))
         untouched = deepcopy((args, kwargs)) if marked else (args, kwargs)
         try:
-            return _call_in(context, wait, partial(function, *args, **kwargs))
+            result = _call_in(context, wait, partial(function, *args, **kwargs))
         finally:
             self._calls.pop((run.id, wait.path), None)
             if marked and results.is_used:
                 self._calls[run.id, wait.path] = partial(marked[0], *untouched[0], **untouched[1])
+        warn_of_dropped_calls(context)
+        return result
 
     def probe(self, run: Run, wait: ComputeWait, context: ActivityContext, failure: Value) -> Any:
         """Probe a step that is about to end with ``failure``. Return the result, or the exception."""

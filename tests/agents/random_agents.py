@@ -10,6 +10,7 @@ at a crash.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -101,6 +102,45 @@ VALUES = (
     *(["see", IMAGE], {"kind": "image-url", "url": "https://a.test/", "media_type": "image/png"}),
     ToolReturn((Order(orderId=2), b"\xfe"), content=["more", IMAGE], metadata={"n": 1}),
 )
+
+
+@dataclass(frozen=True)
+class Keying:
+    """How an agent uses ``by``. ``varying`` names the inputs that differ in each attempt."""
+
+    by: tuple[str, ...]
+    varying: frozenset[str]
+    stores_notes: bool
+    repeats_download: bool
+
+    @classmethod
+    def of(cls, seed):
+        """Return a random one."""
+        random = Random(f"keying {seed}")
+        by = random.choice([("deps.id",), ("deps.id", "metadata.round")])
+        varying = frozenset(
+            each for each in ("prompt", "instructions", "token") if random.random() < 0.5
+        )
+        return cls(by, varying, random.random() < 0.5, random.random() < 0.4)
+
+    @property
+    def varies_requests(self):
+        """Whether a response may be requested again."""
+        return bool(self.varying - {"token"})
+
+
+@dataclass
+class Deps:
+    """Tools add to ``notes`` and ``files``. Only the notes are stored."""
+
+    id: int
+    token: str
+    notes: list[str]
+    files: list[str]
+
+
+def _timeless(text):
+    return re.sub(r"@\d+", "@", text)
 
 
 class Ledger:
@@ -200,7 +240,7 @@ async def _redacted(messages):
 class RandomAgent:
     """The agent of one seed. ``mode`` says how it is run."""
 
-    def __init__(self, seed, ledger, *, durable, depth=0):
+    def __init__(self, seed, ledger, *, durable, depth=0, keying=None):
         self.seed, self.ledger, self.durable, self.depth = seed, ledger, durable, depth
         random = Random(seed)
         self.steps = random.randint(1, 2) if depth else random.randint(2, 3)
@@ -209,25 +249,50 @@ class RandomAgent:
         self.has_output_function, self.has_triage = (random.random() < 0.5 for _ in range(2))
         self.is_resumed, self.has_validator = (random.random() < 0.5 for _ in range(2))
         self.events, self.step = [], 0
+        self.keying = keying
+        self.is_varying = bool(keying and keying.varies_requests)
+        """If so, a request may be repeated, and then gets the same response."""
+        self.has_validator &= not self.is_varying
+        self.deps = keying and Deps(seed, self._time("token"), [], [])
+        self.identity = {"deps": self.deps, "metadata": {"round": 1}} if keying else {}
+
+    def _time(self, place):
+        """Return a text that differs in each attempt, if ``place`` varies. Models ignore it."""
+        if not (self.keying and place in self.keying.varying):
+            return ""
+        context = attempt_context.get(None)
+        return f" @{context.attempt if context else 0}"
+
+    def _durable(self):
+        if not self.keying:
+            return Durable()
+        return Durable(
+            by=self.keying.by,
+            stored_deps="deps.notes" if self.keying.stores_notes else None,
+            repeated_tools=["download"] * self.keying.repeats_download,
+        )
 
     async def run(self):
         """Run the agent, and return all that its caller can see."""
         agent, usage = self._agent(), RunUsage()
-        options = {"message_history": EARLIER, "usage": usage}
+        options = {"message_history": EARLIER, "usage": usage, **self.identity}
+        prompt = "pay with 4111" + self._time("prompt")
         if self.is_resumed and not self.depth:
             options |= self._approved_calls()
         if self.has_triage:
             await self._triage()
         try:
             if self.mode == "stream":
-                async with agent.run_stream("pay with 4111", **options) as result:
+                async with agent.run_stream(prompt, **options) as result:
                     output = await result.get_output()
                     self.ledger.point()
             else:
                 handler = self._consume if self.mode == "events" else None
-                result = await agent.run("pay with 4111", event_stream_handler=handler, **options)
+                result = await agent.run(prompt, event_stream_handler=handler, **options)
                 output = result.output
-            seen = f"{output} {transcript(result.all_messages())}"
+            seen = _timeless(f"{output} {transcript(result.all_messages())}")
+            if self.deps:
+                seen += f" {self.deps.notes} {self.deps.files}"
         except RunCancelled:
             seen = "cancelled"
         self.ledger.point()
@@ -257,10 +322,10 @@ class RandomAgent:
 
     async def _triage(self):
         """Run an agent whose response is unusable, and handle that."""
-        model, capabilities = self._model("triage"), [Durable()] * self.durable
+        model, capabilities = self._model("triage"), [self._durable()] * self.durable
         agent = Agent(model, name="triage", output_type=int, retries=0, capabilities=capabilities)
         with suppress(UnexpectedModelBehavior):
-            await agent.run("how urgent?")
+            await agent.run("how urgent?" + self._time("prompt"), **self.identity)
 
     async def _publish(self, ctx: RunContext, text: str) -> object:
         """Return an output that shows how often the function has returned."""
@@ -296,11 +361,19 @@ class RandomAgent:
             *(each for name, each in optional.items() if name in self.hooks),
         ]
         if self.durable:
-            capabilities.insert(self.seed % len(capabilities), Durable())
+            capabilities.insert(self.seed % len(capabilities), self._durable())
+        has_state = bool(self.keying and (self.keying.stores_notes or self.keying.repeats_download))
         tools = [
-            Tool(self._tool, name="parallel", args_validator=self._validate),
+            Tool(
+                self._tool,
+                name="parallel",
+                args_validator=self._validate,
+                sequential=has_state and not self.durable,
+            ),
             Tool(self._tool, name="alone", sequential=True),
         ]
+        if self.keying and self.keying.repeats_download:
+            tools.append(Tool(self._download, name="download", sequential=True))
         agent = Agent(
             self._model("main"),
             name="random",
@@ -313,7 +386,7 @@ class RandomAgent:
         @agent.instructions
         async def instruct(ctx: RunContext) -> str:
             self.step = ctx.run_step
-            return "Be kind."
+            return "Be kind." + self._time("instructions")
 
         @agent.output_validator
         async def validate(ctx: RunContext, output: str) -> str:
@@ -331,13 +404,14 @@ class RandomAgent:
 
     def _request(self, model, messages, info):
         text = f"{self.seed} {model} {info.instructions} {transcript(messages)}"
-        return sha256(text.encode()).hexdigest()[:8]
+        return sha256(_timeless(text).encode()).hexdigest()[:8]
 
     def _model(self, name):
         def plan(messages, info):
             self.ledger.point()
             request = self._request(name, messages, info)
-            random, own_id = Random(request), f"{request}.{self.ledger.requests[request]}"
+            repeats = 0 if self.is_varying else self.ledger.requests[request]
+            random, own_id = Random(request), f"{request}.{repeats}"
             if not info.function_tools:
                 return request, [TextPart(f"summary {own_id}")]
             step = self.step
@@ -345,12 +419,17 @@ class RandomAgent:
             is_down = (
                 "fallback" in self.hooks
                 and step == 2
-                and not self.ledger.requests[self._request("spare", messages, info)]
+                and (
+                    self.is_varying
+                    or not self.ledger.requests[self._request("spare", messages, info)]
+                )
             )
             if name == "main" and is_down:
                 raise ModelHTTPError(503, name)
             if step > self.steps:
                 return request, [TextPart(f"answer {own_id}")]
+            if step == 1 and self.keying and self.keying.repeats_download:
+                return request, [ToolCallPart("download", {}, own_id)]
             kinds = random.choices(
                 TOOLS[: None if step == self.steps else -2], k=random.randint(1, 3)
             )
@@ -386,9 +465,7 @@ class RandomAgent:
 
         return FunctionModel(respond, stream_function=stream, model_name=name)
 
-    async def _tool(self, ctx: RunContext, kind: str, n: int) -> object:
-        """Behave as ``kind`` says."""
-        call = ctx.tool_call_id, kind, ctx.tool_call_approved
+    def _start(self, call):
         self.ledger.started[call] += 1
         if context := attempt_context.get(None):
             assert (
@@ -396,6 +473,18 @@ class RandomAgent:
                 == context.idempotency_key
             )
         self.ledger.point()
+
+    async def _download(self, ctx: RunContext) -> None:
+        """Do what a crash undoes."""
+        self._start(ctx.tool_call_id)
+        ctx.deps.files.append(ctx.tool_call_id)
+
+    async def _tool(self, ctx: RunContext, kind: str, n: int) -> object:
+        """Behave as ``kind`` says."""
+        call, context = (ctx.tool_call_id, kind, ctx.tool_call_approved), attempt_context.get(None)
+        if self.keying and self.keying.stores_notes:
+            ctx.deps.notes.append(f"{ctx.deps.id} {kind}")
+        self._start(call)
         for _ in range(n % 3):
             await asyncio.sleep(0)
         try:
@@ -430,6 +519,7 @@ class RandomAgent:
                     self.ledger,
                     durable=self.durable,
                     depth=1,
+                    keying=self.keying,
                 ).run()
             case "emit":
                 await ctx.emit(Progress(text=str(n)))

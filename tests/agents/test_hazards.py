@@ -2,13 +2,23 @@
 
 import asyncio
 from contextvars import ContextVar
-from uuid import uuid4
+from dataclasses import field, make_dataclass
+from uuid import UUID, uuid4
 
 import pytest
 from pydantic_ai import Agent, RunContext
 
-from raftoral import Compute, UsageError, activity, current_attempt, remember, workflow
-from raftoral.agents import Durable, hazards
+from raftoral import (
+    Compute,
+    LimitExceeded,
+    UsageError,
+    activity,
+    current_attempt,
+    remember,
+    workflow,
+)
+from raftoral.agents import Durable
+from raftoral.agents.digested import hazards
 from raftoral.testing import crash_at_every_event
 from tests.agents.playing import Scripted, attempt_with, fail_first, is_first, play, world_of
 
@@ -49,7 +59,7 @@ def test_deps_that_differ_in_each_attempt_are_reported(caplog):
 
 
 def test_a_token_in_a_context_variable_repeats_nothing(caplog):
-    """That is the advice of the warning."""
+    """It is in no digest."""
     tokens = []
 
     async def book() -> None:
@@ -143,3 +153,31 @@ def test_a_release_gives_no_new_key_to_a_call_in_doubt(error):
 def test_a_release_may_replace_a_call_without_a_key_or_without_doubt(error, keys):
     """A corrected prompt must be able to end such a failure."""
     assert play(after_a_release(error, keys, ["Be brief."])) == "done"
+
+
+def test_a_doubt_that_cannot_be_stored_is_reported(caplog):
+    """The tool's own error still ends the attempt."""
+
+    async def book() -> None:
+        current_attempt().memory.refusal = LimitExceeded("the history is full")
+        raise TimeoutError(current_attempt().idempotency_key)
+
+    with attempt_with({}), pytest.raises(TimeoutError):
+        asyncio.run(clerk(book).run("go"))
+    assert "clerk/request-1/book may have done its work (the history is full)" in caplog.text
+
+
+@pytest.mark.parametrize("by", [None, "prompt"])
+def test_a_generated_id_that_cannot_be_restored_is_reported(caplog, by):
+    """Its stored class is gone."""
+    entry = make_dataclass("Entry", [("serial", UUID, field(default_factory=uuid4))])
+    agent = Agent(
+        Scripted(["final_result"]), name="reader", output_type=entry, capabilities=[Durable(by=by)]
+    )
+    with attempt_with(parts := {}):
+        asyncio.run(agent.run("go"))
+    (name,) = (each for each, value in parts.items() if isinstance(value, str))
+    assert not caplog.text
+    with attempt_with(parts | {name: parts[name].replace("uuid:UUID", "uuid:Gone")}):
+        asyncio.run(agent.run("go"))
+    assert "cannot restore the first value of serial" in caplog.text

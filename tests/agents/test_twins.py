@@ -13,7 +13,8 @@ import pytest
 from pydantic_ai import Agent
 
 from raftoral import UsageError
-from raftoral.agents import Durable, twins
+from raftoral.agents import Durable
+from raftoral.agents.digested import twins
 from raftoral.agents.digests import digest_and_opaque
 from tests.agents.playing import Scripted, attempt_with, fail_first, is_first, world_of
 

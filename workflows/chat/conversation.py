@@ -48,7 +48,8 @@ assistant = Agent(
     OpenAIChatModel(os.environ.get("CHAT_MODEL", "mock"), provider=provider),
     name="assistant",
     model_settings={"max_tokens": RESPONSE_TOKENS_MAX},
-    capabilities=[Durable()],
+    deps_type=int,  # the number of the turn
+    capabilities=[Durable(by="deps")],
 )
 
 
@@ -85,7 +86,9 @@ async def respond(number: int, question: str, recent: list[Turn]) -> str:
         messages.append(ModelRequest([UserPromptPart(turn.question)]))
         messages.append(ModelResponse([TextPart(turn.response)]))
     emit({"turn": number, "question": question})
-    result = await assistant.run(question, message_history=messages, event_stream_handler=on_events)
+    result = await assistant.run(
+        question, deps=number, message_history=messages, event_stream_handler=on_events
+    )
     return result.output
 
 

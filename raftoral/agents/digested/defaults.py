@@ -18,7 +18,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from raftoral.agents.digests import digest
-from raftoral.agents.outputs import decode_output, encode_output
+from raftoral.agents.outputs import decode_output, encode_output, warn_of_new_values
 from raftoral.replay.activity.context import current
 from raftoral.runtime.remembering import remember
 
@@ -52,6 +52,7 @@ class Defaults:
             return
         new = encode_output([getattr(owner, name) for owner, name in self.fields])
         if new.obstacle:
+            warn_of_new_values(name for _, name in self.fields)
             return
         context = current()
         names = (f"~defaults-{digest(self._others, number)}" for number in count())
@@ -62,11 +63,14 @@ class Defaults:
 
     def _restore(self, stored: str) -> None:
         # A release may have changed a field's class. That field keeps its new value.
+        restored = set()
         with suppress(LookupError, AttributeError, TypeError, ValueError):
             values = decode_output(json.loads(stored))
             for (owner, name), value in [*zip(self.fields, values, strict=True)]:
                 if type(value) is type(getattr(owner, name)):
                     object.__setattr__(owner, name, value)  # The owner may be frozen.
+                    restored.add((id(owner), name))
+        warn_of_new_values(name for owner, name in self.fields if (id(owner), name) not in restored)
 
 
 def _members(value: Any) -> dict[Any, Any] | None:

@@ -15,8 +15,8 @@ import logging
 import weakref
 from typing import TYPE_CHECKING, Final
 
+from raftoral.agents.digested.stream_contents import content_digest, streams_of
 from raftoral.agents.digests import digest
-from raftoral.agents.stream_contents import content_digest, streams_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -1,0 +1,198 @@
+"""Stores and restores what a call changes in ``stored_deps``, and reports its other changes to ``deps``.
+
+A *change* is ``[JSON text, replaced]``: a field's new value, and the paths in it to which the call assigned another
+object. All other objects are restored in place, since the activity may hold them too.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from contextlib import contextmanager
+from contextvars import ContextVar
+from datetime import date, time, timedelta
+from enum import Enum
+from numbers import Number
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+from uuid import UUID
+
+from raftoral.agents.digests import digest
+from raftoral.agents.keyed.attempt import AttemptTurns
+from raftoral.agents.keyed.matching import RESTART
+from raftoral.agents.keyed.members import Member, members_of, walk
+from raftoral.agents.keyed.options import read_path, warn_once
+from raftoral.agents.outputs import decode_output, encode_output
+from raftoral.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping
+
+    from pydantic_ai import RunContext
+
+    from raftoral.replay.activity.remembered import Memory
+
+_SCALARS: Final = (str, bytes, Number, date, time, timedelta, UUID, Enum, PurePath)
+
+_depth: ContextVar[int] = ContextVar("depth", default=0)
+"""How many keyed turns enclose the current code."""
+
+
+class Deps:
+    """The deps of one turn, of which ``paths`` are stored. If that is None, tools must not change them."""
+
+    def __init__(self, ctx: RunContext[Any], paths: tuple[str, ...] | None) -> None:
+        self._ctx = ctx
+        self._paths = paths or ()
+        self._is_declared = paths is not None
+        if "deps" in self._paths and not _is_container(ctx.deps):
+            raise UsageError(
+                "these deps cannot be restored as a whole: list their fields in `stored_deps`"
+            )
+        for path in self._paths:
+            self._encode(path)  # Raise before a request is paid for.
+
+    @contextmanager
+    def owned(self, memory: Memory, turn_id: str) -> Iterator[None]:
+        """Refuse to share a field with a turn whose changes it would overwrite. A sub-agent may borrow it."""
+        owners, depth, keys = memory.shared(AttemptTurns).owners, _depth.get(), set()
+        for field in map(self._field, self._paths):
+            is_mutable = type(field.value).__hash__ is None
+            held, name = (field.value, "") if is_mutable else (field.owner, field.key)
+            key = f"{depth} {id(held)} {name}"
+            owner, _ = owners.setdefault(key, (turn_id, held))
+            if key in memory.running_names or (owner != turn_id and not depth):
+                raise UsageError(
+                    f"two turns share the stored `{field.path}`: give each its own, and join them afterwards"
+                )
+            keys.add(key)
+        memory.running_names.update(keys)
+        token = _depth.set(depth + 1)
+        try:
+            yield
+        finally:
+            _depth.reset(token)
+            memory.running_names.difference_update(keys)
+
+    def fingerprint(self) -> dict[str, str]:
+        """Return a short digest of the user, and of the plain data in each field that is not stored."""
+        inputs = {"user_id": self._ctx.user_id, **self._unstored()}
+        return {name: digest(each)[:8] for name, each in inputs.items()}
+
+    def watch(self, actor: str) -> Callable[[], dict[str, list[Any]]]:
+        """Return a function that returns the changes to stored fields since now, and reports any others."""
+        unstored = self._unstored()
+        before = {path: (self._encode(path), self._containers(path)) for path in self._paths}
+
+        def changes() -> dict[str, list[Any]]:
+            self._check_unchanged(unstored, actor)
+            found = {}
+            for path, (old_text, old) in before.items():
+                text, new = self._encode(path), self._containers(path)
+                replaced = [each for each in new if old.get(each, new[each]) is not new[each]]
+                if replaced or text != old_text:
+                    found[path] = [text, replaced]
+            return found
+
+        return changes
+
+    def restore(self, changes: Mapping[str, list[Any]], park: Callable[[str], NoReturn]) -> None:
+        """Repeat the changes of a stored call."""
+        for path, (text, replaced) in changes.items():
+            try:
+                field = self._field(path)
+                value = _merge(field, decode_output(json.loads(text)), {*replaced})
+                if value is not field.value:
+                    field.assign(value)
+            except (UsageError, LookupError, AttributeError, TypeError, ValueError) as error:
+                park(
+                    f"the stored `{path}` no longer fits ({type(error).__name__}). Undo the change, {RESTART}"
+                )
+
+    def _check_unchanged(self, old: dict[str, object], actor: str) -> None:
+        new = self._unstored()
+        if path := next((each for each in old | new if old.get(each) != new.get(each)), ""):
+            text = (
+                f"`{path}` changed during {actor}, which a retry does not call again. "
+                "List it in `Durable(stored_deps=...)`"
+            )
+            if not self._is_declared:
+                raise UsageError(f"{text}. If it is only a cache, write `stored_deps=[]`")
+            warn_once(f"{text}, unless it is only a cache")
+
+    def _field(self, path: str) -> Member:
+        owner, _, name = path.rpartition(".")
+        return Member(path, read_path(self._ctx, path), read_path(self._ctx, owner), name)
+
+    def _containers(self, path: str) -> dict[str, object]:
+        return {
+            each.path: each.value for each in walk(self._field(path)) if _is_container(each.value)
+        }
+
+    def _encode(self, path: str) -> str:
+        encoded = encode_output(read_path(self._ctx, path))
+        if encoded.obstacle:
+            raise UsageError(
+                f"`{path}` is {encoded.obstacle.removeprefix('returned ')}. Store plain data, or list the tools "
+                "that build it in `Durable(repeated_tools=...)`"
+            )
+        return encoded.text
+
+    def _unstored(self) -> dict[str, object]:
+        """Return a copy of the plain data in each public field that is not stored."""
+
+        def skips(member: Member) -> bool:
+            return member.path in self._paths or str(member.key).startswith("_")
+
+        root = self._field("deps")
+        if skips(root) or isinstance(root.value, list | set):
+            fields = [root]
+        else:
+            named = (
+                root.value._asdict()
+                if hasattr(type(root.value), "_asdict")
+                else members_of(root.value)
+            )
+            fields = [
+                root.child(*each) for each in (named or getattr(root.value, "__dict__", {})).items()
+            ]
+        return {
+            field.path: {each.path: _plain(each.value) for each in walk(field, skips)}
+            for field in fields
+            if not skips(field)
+        }
+
+
+def _plain(value: object) -> object:
+    """Return what is compared of a value, apart from its members."""
+    if isinstance(value, set | frozenset):
+        return frozenset(map(_plain, value))
+    if isinstance(value, tuple | deque):
+        return tuple(map(_plain, value))
+    return value if isinstance(value, _SCALARS) else type(value)
+
+
+def _is_container(value: object) -> bool:
+    return isinstance(value, set | deque) or members_of(value) is not None
+
+
+def _merge(member: Member, new: Any, replaced: Collection[str]) -> Any:
+    """Return the member's own object with the contents of ``new``, or ``new`` if the call replaced that object."""
+    old = member.value
+    if member.path in replaced or type(old) is not type(new) or not _is_container(old):
+        return new
+    members = members_of(old) or {}
+    merged = {
+        key: _merge(member.child(key, members.get(key)), each, replaced)
+        for key, each in (members_of(new) or {}).items()
+    }
+    if isinstance(old, list | deque):
+        old.clear()
+        old.extend(merged.values() or new)
+    elif isinstance(old, dict | set):
+        old.clear()
+        old.update(merged or new)
+    else:
+        for key, each in merged.items():
+            member.child(key, None).assign(each)
+    return old
