@@ -3,6 +3,7 @@
 import asyncio
 import json
 import runpy
+import socket
 import sys
 import threading
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from raftoral import current_attempt
+from raftoral.agents import Durable
 from tests.agents.playing import attempt_with, fail_first, is_first, play
 from tests.docs.check import ROOT, blocks_of
 
@@ -72,7 +74,8 @@ def converse(load, monkeypatch, sdk):
         async def refund(order: str) -> str:
             """Refund an order."""
 
-        async def respond(_transport, _request):
+        async def respond(_transport, request):
+            sent.append(request)
             response = left.pop(0)
             if isinstance(response, int):
                 return httpx2.Response(response, json={})
@@ -81,12 +84,13 @@ def converse(load, monkeypatch, sdk):
         async def work():
             return (await take_turn("Where is my tea?", "", False)).text
 
-        left = [*responses]
+        left, sent = [*responses], []
         monkeypatch.setattr(httpx2.AsyncHTTPTransport, "handle_async_request", respond)
         monkeypatch.setitem(sys.modules, "parts", load("parts.py"))
         monkeypatch.setitem(sys.modules, "shop", SimpleNamespace(look_up=look_up, refund=refund))
         take_turn = load("turns.py", f"from {sdk}").take_turn
         assert (play(work), left) == ("done", [])
+        return sent
 
     return converse
 
@@ -130,6 +134,61 @@ def test_a_failing_tool_fails_the_attempt_and_keeps_its_response(converse):
 
     converse(look_up, completion(calls(TEA)), DONE)
     assert attempts == [1, 2]
+
+
+@pytest.fixture
+def default_host(load, monkeypatch):
+    """Let the SDKs build their requests for OpenAI's own host. Nothing can be sent."""
+
+    def refuse(*_args, **_options):
+        pytest.fail("a request bypassed the mock transport")
+
+    monkeypatch.delenv("OPENAI_BASE_URL")
+    monkeypatch.setattr(socket, "getaddrinfo", refuse)
+    monkeypatch.setattr(socket.socket, "connect", refuse)
+
+
+@pytest.mark.usefixtures("default_host")
+def test_requests_for_openais_host_are_equal_in_each_attempt(converse, sdk):
+    """Only there does the Agents SDK add a cache key and ``store``."""
+
+    async def look_up(order: str) -> str:
+        """Describe an order."""
+        return order
+
+    _, refused, repeated = converse(look_up, completion(calls(TEA)), 429, DONE)
+    assert (repeated.url.host, repeated.content) == ("api.openai.com", refused.content)
+    assert repeated.extensions["timeout"]["read"] == 600
+    added = json.loads(repeated.content).keys() & {"prompt_cache_key", "store"}
+    assert len(added) == (2 if sdk == "agents" else 0)
+
+
+@pytest.mark.usefixtures("default_host")
+@pytest.mark.parametrize("by", [None, "deps"])
+def test_pydantic_ai_reuses_the_responses_of_openais_host(by):
+    """It needs no recipe."""
+    from pydantic_ai import Agent
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    left, orders = [completion(calls(TEA)), DONE], []
+
+    def respond(request):
+        assert request.url.host == "api.openai.com"
+        return httpx2.Response(200, json=left.pop(0))
+
+    async def look_up(order: str) -> None:
+        orders.append(order)
+
+    async def work():
+        async with httpx2.AsyncClient(transport=httpx2.MockTransport(respond)) as http:
+            model = OpenAIChatModel("mock", provider=OpenAIProvider(http_client=http))
+            agent = Agent(model, name="desk", tools=[look_up], capabilities=[Durable(by=by)])
+            result = await agent.run("Where is my tea?", deps=7)
+        fail_first()
+        return result.output
+
+    assert (play(work), orders) == ("done", ["tea"])
 
 
 class Order(BaseModel):
