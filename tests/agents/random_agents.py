@@ -433,6 +433,9 @@ class RandomAgent:
             kinds = random.choices(
                 TOOLS[: None if step == self.steps else -2], k=random.randint(1, 3)
             )
+            if self.keying and "cancel" in kinds:
+                # A plain run may still start the next call, and a durable one never does.
+                del kinds[kinds.index("cancel") + 1 :]
             if {"cancel", "submit"} & {
                 *kinds
             }:  # These race with parallel calls, also in a plain run.

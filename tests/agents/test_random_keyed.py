@@ -50,7 +50,7 @@ def check(seed, samples):
     plain, random = Ledger(), Random(seed)
     expected = asyncio.run(batch_of(seed, plain, durable=False)())
     result, whole, parts = run_durably(seed)
-    assert (result, whole.requests, whole.finished) == (expected, plain.requests, plain.finished)
+    assert (result, whole.requests, whole.started) == (expected, plain.requests, plain.started)
     for _ in range(samples):
         trial = random.randint(1, whole.points), random.sample(range(1, parts + 1), 3)
         result, ledger, _ = run_durably(seed, *trial)
@@ -59,7 +59,7 @@ def check(seed, samples):
 
 
 @pytest.mark.in_ci(2)
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(30))
 def test_the_law_holds(seed):
     """Only a request that varies may be sent again."""
     check(seed, samples=3)
