@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 VALUE_BYTES_MAX: Final = 256 * 1024
+SPARE_BYTES: Final = 4096
+"""The space for what surrounds a value in an event."""
 LARGE_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit of a large value. Runs record no number, so changing it needs new rules."""
 

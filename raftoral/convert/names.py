@@ -63,6 +63,8 @@ class KnownNames:
 
 current: Final = ContextVar[KnownNames | None]("known_names", default=None)
 """Set during `KnownNames.read`, for the readers."""
+moved: Final = ContextVar[dict[tuple[type, object], Any] | None]("moved_members", default=None)
+"""While a caller reads a value: the members that its integers stand for. It may name each only once."""
 _place: Final = ContextVar("place", default="")
 
 

@@ -1,0 +1,67 @@
+"""Keeps the names of enum members from counting towards the limit of a packed value.
+
+Since release 0.8, a member with an integer value is stored with its name (`raftoral.convert.names`). A value that
+fits its limit only without those keeps the first occurrence of each, which still reveals a changed enum. If even that
+is too much, it keeps none, and has the bytes that release 0.7 stored.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from raftoral import wire
+from raftoral.tagged import MEMBER, Tagged, TaggedInt
+from raftoral.value_limits import SPARE_BYTES, VALUE_BYTES_MAX, allows_large
+
+_NAMED: Final = re.compile(
+    b"\x94" + wire.pack(wire.MARK) + rb"(?:[\xa0-\xbf]|\xd9.)[#%]", re.DOTALL
+)
+"""Matches the start of each named member, also inside a converted object."""
+_NAME_BYTES_MAX: Final = 256
+"""A generous average, by which most values are found too large without parsing them."""
+
+
+def fit(data: bytes, limit: int = VALUE_BYTES_MAX) -> bytes:
+    """Return a valid packed value with fewer names, if that keeps it within ``limit``, or from being large.
+
+    A run without large values also has the small history of release 0.7, so it never repeats a name in a value.
+    """
+    target = min(limit, VALUE_BYTES_MAX - SPARE_BYTES)  # An event or a codec adds some.
+    if len(data) <= target and allows_large.get():
+        return data
+    limit, count = min(limit, VALUE_BYTES_MAX + SPARE_BYTES), len(_NAMED.findall(data))
+    if not count or len(data) - count * _NAME_BYTES_MAX > limit:
+        return data
+    form = wire.unpack(data)
+    first: dict[tuple[Any, ...], list[Any]] = {}
+    _drop_repeated(form, first)
+    if len(shorter := wire.pack(form)) <= target:
+        return shorter
+    for member in first.values():
+        member.pop()
+    shortest = wire.pack(form)
+    return shortest if len(shortest) <= limit else data
+
+
+def _drop_repeated(form: Any, first: dict[tuple[Any, ...], list[Any]]) -> None:
+    """Remove the repeated names from a container in wire form, and add the members that keep theirs to ``first``."""
+    match form:
+        case [wire.MARK, str(tag), int(value), str(name)] if MEMBER in tag:
+            if first.setdefault((tag, value, name), form) is not form:
+                form.pop()
+        case list() | dict():
+            for item in form.values() if type(form) is dict else form:
+                if type(item) is list or type(item) is dict:
+                    _drop_repeated(item, first)
+
+
+def has_stored_name(value: Any) -> bool:
+    """Return whether a value has a name that was read from bytes. Replicas and mailboxes need those bytes again."""
+    if type(value) is TaggedInt:
+        return type(value.extra) is str and not value.is_new_member
+    if isinstance(value, Tagged) and has_stored_name(value.extra):
+        return True
+    if isinstance(value, dict):
+        return any(map(has_stored_name, value.values()))
+    return isinstance(value, list | tuple) and any(map(has_stored_name, value))
