@@ -194,7 +194,10 @@ class _Method:
         }
 
         async def read() -> Request:
-            return Request([*parts.values()], query, proto.parse_json_fields(fields), {})
+            seconds = context.time_remaining()
+            has_deadline = seconds is not None and "policy" in fields
+            header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
+            return Request([*parts.values()], query, proto.parse_json_fields(fields), header)
 
         return serving.Incoming(
             partial(access.authenticate, self._node, access.bearer_token(headers), self._peer),

@@ -242,7 +242,6 @@ def read_text(name: str, option: str, limit: str = "") -> str:
 def read_json(text: str, option: str) -> Any:
     """Parse a JSON option: a literal, ``@FILE``, or ``-`` for standard input. Exits with 2 if it is invalid."""
     import json
-    import shlex
 
     from raftoral.convert import from_json
     from raftoral.errors import InvalidInput
@@ -264,10 +263,9 @@ def read_json(text: str, option: str) -> Any:
     except InvalidInput as error:
         if argument == "-" or argument.startswith("@"):
             refuse(f"{option} {argument}: {error}")
-        if text.strip()[:1] in ("", "{", "[", '"') or len(text) > 60:
-            refuse(f'{option}: {error}. Write {option} \'{{"name": "value"}}\', @FILE or -')
-        literal = shlex.quote(json.dumps(text, ensure_ascii=False))
-        refuse(f"{option}: {error}. For a string, write {option} {literal}")
+        from raftoral.cli.json_advice import json_advice
+
+        refuse(f"{option}: {error}. {json_advice(text, option)}")
     with suppress(RecursionError):  # Such a value is rejected when it is sent.
         json.loads(text, object_pairs_hook=check_keys, parse_int=str, parse_float=str)
     return value
@@ -303,6 +301,7 @@ def parse_time(text: str, option: str, http: Client) -> datetime:
     """Parse an ISO 8601 timestamp (UTC unless it has a zone), or a duration before now such as ``2h``."""
     from datetime import UTC, datetime
 
+    from raftoral.runtime.operations.arguments import warn_of_fraction
     from raftoral.values import instant_of, parse_span
 
     try:
@@ -314,6 +313,7 @@ def parse_time(text: str, option: str, http: Client) -> datetime:
         at = datetime.fromisoformat(text)
     except ValueError:
         refuse(f"{option} must be a timestamp such as 2026-11-25T09:00Z, or a time ago such as 2h")
+    warn_of_fraction(text)
     return at if at.tzinfo is not None else at.replace(tzinfo=UTC)
 
 

@@ -13,6 +13,7 @@ from raftoral.cli.options import (
     Url,
     client,
     has_subcommand,
+    print_error,
     refuse,
     report_success,
 )
@@ -112,7 +113,8 @@ def set_(
     if not changes and not per and fair is None:
         refuse("give a limit to change: --concurrency, --rate, --per, --per-key or --fair")
     with client(node) as http:
-        old = next((view for view in http.queues() if view.name == name), QueueView(name))
+        views = {view.name: view for view in http.queues()}
+        old = views.get(name, QueueView(name))
         limits = {
             "concurrency": old.concurrency if old.declared else None,
             "rate": old.rate,
@@ -120,7 +122,14 @@ def set_(
             **changes,
         }
         period, is_fair = per or _format_period(old.per_ms), old.fair if fair is None else fair
+        if per and limits["rate"] is None:
+            print_error("--per has no effect, because the queue has no rate; give --rate too")
         http.set_queue(Queue(name, per=period, fair=is_fair, **limits), request=request)
+    if name not in views:
+        from difflib import get_close_matches
+
+        advice = "".join(f"; did you mean {each}?" for each in get_close_matches(name, views, 1))
+        print_error(f"this has created the queue {name}, which nothing has used so far{advice}")
     report_success(f"queue {name} has new limits", as_json)
 
 

@@ -198,6 +198,8 @@ def _test_case(
             else ""
         )
         return CaseResult(trial.title, place, tuple(failures), debug=debug)
+    for note in verdict.notes:
+        print(sanitize(f"note: {place.removesuffix(' {')}: {note}"), file=sys.stderr)
     crashes, faults = [], []
     if injection.crashes:
         runs = crash_trial(trial, compiled, verdict)

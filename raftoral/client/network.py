@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import httpx
 
-from raftoral import __version__
+from raftoral import __version__, slips
 from raftoral.client.wire import DEFAULT_URL, Proxy, TransportWire, parse_address, without_password
 from raftoral.errors import UsageError
+from raftoral.runtime.unused_settings import unknown_variables
 from raftoral.system import IS_PYODIDE, require_sockets
 
 if TYPE_CHECKING:
@@ -48,6 +49,17 @@ def resolve(
 
     The arguments are those of `AsyncClient`. Raises `UsageError` if one is invalid.
     """
+    for warning in unknown_variables():
+        slips.warn(warning, slips.caller())
+    if (
+        url is DEFAULT_URL
+        and not has_transport
+        and os.environ.get("RAFTORAL_NODE", "") not in ("", url)
+    ):
+        slips.warn(
+            f"this client calls {url}, since only commands read RAFTORAL_NODE; pass the node's URL",
+            slips.caller(),
+        )
     nodes = [parse_address(each) for each in ([url] if isinstance(url, str) else url)]
     if not nodes:
         raise UsageError(f"a client needs the URL of a node; an example is {DEFAULT_URL}")

@@ -16,7 +16,7 @@ from urllib.parse import quote
 from raftoral.client.traffic import REPEATED
 from raftoral.convert import from_plain
 from raftoral.errors import Unavailable
-from raftoral.registry.screening import INPUT_WARNINGS, log_once
+from raftoral.registry.screening import INPUT_WARNINGS, warn_caller
 from raftoral.runtime.operations import arguments, runs
 from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
 
@@ -48,7 +48,9 @@ class HttpTransport:
         """Execute an operation and return its result. One with a ``timeout`` is polled until its response is final."""
         if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
-        if isinstance(op, runs.Query) and op.consistent:
+        if (isinstance(op, runs.Query) and op.consistent) or (
+            isinstance(op, runs.Start) and op.policy == "retry_failed"
+        ):
             sent = sent.replace(
                 timeout_ms=math.ceil(1000 * min(arguments.seconds(self.http.timeout), POLL_SECONDS))
             )
@@ -118,7 +120,7 @@ class HttpTransport:
         """Send one request, with ``extra_s`` added to its timeout, and return its typed response."""
         body = await self.body_of(op, extra_s)
         for warning in body.get(INPUT_WARNINGS, ()):
-            log_once(warning)
+            warn_caller(warning)
         return body["text"] if op.spec.response is str else from_plain(body, op.spec.response)
 
     async def body_of(self, op: Call, extra_s: float = 0.0) -> dict[str, Any]:

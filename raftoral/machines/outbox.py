@@ -71,6 +71,8 @@ class Begin:
     labels: str = ""
     cancel_after: int = 0
     reports_waits: bool = False
+    parameters: str = ""
+    """As in a schedule's `Spec`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,9 +113,10 @@ def encode(message: Message) -> bytes:
         case Begin(run_id, parent, name, version, run_input, then, policy, restored):
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
             place = message.queue, message.key, message.priority, message.limits
-            if message.cancel_after or message.reports_waits:
+            if message.cancel_after or message.reports_waits or message.parameters:
                 times = message.cancel_after, message.reports_waits
-                return pack_record([*fields, restored, *place, message.labels, *times])
+                names = [message.parameters] if message.parameters else []
+                return pack_record([*fields, restored, *place, message.labels, *times, *names])
             if message.labels:
                 return pack_record([*fields, restored, *place, message.labels])
             if message.queue:

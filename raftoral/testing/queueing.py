@@ -13,6 +13,7 @@ from raftoral.machines.commands import AskPermits, PutQueue, TendQueues
 from raftoral.machines.queues import queues
 from raftoral.machines.queues.queue_declarations import CALLER
 from raftoral.machines.records import runs
+from raftoral.registry import queue_warnings
 from raftoral.replay.effects.queues import Limits
 
 if TYPE_CHECKING:
@@ -70,6 +71,15 @@ class WorldQueues:
     def is_used(self) -> bool:
         """Whether any queue has been declared."""
         return bool(self._declared)
+
+    def warnings(self, what: queue_warnings.Queued, place: Place | Begin) -> list[str]:
+        """Return the warnings that a node gives for a call in a queue."""
+        if isinstance(place, tuple):
+            stated = place.declared.limits if place.declared else None
+        else:
+            stated = Limits.parse(place.limits) if place.limits else None
+        registered = self._registered.get(place.queue)
+        return [*queue_warnings.in_queue(what, place.queue, bool(place.key), stated, registered)]
 
     def _declare(self, name: str, limits: Limits | None, run_id: str = "") -> None:
         """Give a queue the ``limits`` that a caller or the run ``run_id`` states, or else those of the registry."""

@@ -165,7 +165,8 @@ class _FixTester:
 def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     """Yield fixes that convert a value to the expected type."""
     types = re.search(r" must be ([\w<>, ]+)\??, not ([\w<>, ]+)$", diagnostic.message)
-    value = source.text[slice(*diagnostic.span)]
+    span = _with_parentheses(mask_strings(source.text), diagnostic.span)
+    value = source.text[slice(*span)]
     if diagnostic.code != "RWF0210" or types is None or value.count("(") != value.count(")"):
         return
     wanted, actual = types.groups()
@@ -182,8 +183,7 @@ def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     ):
         if applies:
             edits = (
-                Edit(Span(at, at), text)
-                for at, text in zip(diagnostic.span, (before, after), strict=True)
+                Edit(Span(at, at), text) for at, text in zip(span, (before, after), strict=True)
             )
             yield Fix(f"write `{before}...{after}`", tuple(edits))
 
@@ -238,6 +238,34 @@ def _literals(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Hab
         )
 
 
+def _is_outermost(masked: str, span: Span, at: int) -> bool:
+    """Return whether the `/` at an offset is the last operation of the expression in ``span``."""
+    span = _with_parentheses(masked, span)
+    if not span.start <= at < span.end:
+        return False
+    before, after = (
+        _top_level(part) for part in (masked[span.start : at], masked[at + 1 : span.end])
+    )
+    return not re.search(r"[(\[]|\w *[-+]", before) and not re.search(r"[-+*/%]", after)
+
+
+def _with_parentheses(masked: str, span: Span) -> Span:
+    """Extend the span of an expression by the parentheses of its first and its last operand."""
+    (start, end), unpaired = span, _top_level(masked[slice(*span)])
+    for _ in range(unpaired.count(")")):
+        start = max(0, masked.rfind("(", 0, start))
+    for _ in range(unpaired.count("(")):
+        end = masked.find(")", end) + 1 or end
+    return Span(start, end)
+
+
+def _top_level(code: str) -> str:
+    """Replace each pair of brackets, and what it holds, with a name."""
+    while (shorter := re.sub(r"[(\[][^()\[\]]*[)\]]", "x", code)) != code:
+        code = shorter
+    return code
+
+
 def _candidate_fixes(
     source: Source, masked: str, diagnostic: Diagnostic, symbols: Sequence[Symbol]
 ) -> Iterator[tuple[Diagnostic, Fix]]:
@@ -266,6 +294,8 @@ def _candidate_fixes(
     for start, end, message, new, _, safe in find_habits(
         [*MEANING, *_literals(diagnostic, symbols)], source.text, masked, diagnostic.span.start
     ):
+        if new == "//" and not _is_outermost(masked, diagnostic.span, start):
+            continue  # It would round an intermediate result.
         if new is not None and new != source.text[start:end]:
             fix = Fix(message, (minimal_edit(start, source.text[start:end], new),), safe)
             habits.append(

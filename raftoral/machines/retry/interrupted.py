@@ -1,7 +1,8 @@
-"""In edition 2, a retry continues what the engine itself has stopped: by a full history, or by closing a child.
+"""In edition 2, a retry continues what the engine itself has stopped: by a full history, a time limit or a close.
 
 Such a stop interrupts the steps in flight. Refusing the retry for their sake would strand all finished work, so a step
-that may not be repeated is held again instead, and a closed child is retried with its parent.
+that may not be repeated is held again instead, and a closed child is retried with its parent. After a time limit,
+such a step of the run itself still refuses the retry.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ if TYPE_CHECKING:
     from raftoral.replay.origins import Evidence
 
 
-def stop_of(events: Sequence[h.Event], options: Options) -> int | None:
+def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = False) -> int | None:
     """Return the position at which the engine stopped an ended run; None if something else stopped it first."""
     for at, event in enumerate(events):
         if isinstance(event, h.HistoryFull):
             return at if truncation.is_extended(events) else None
         if isinstance(event, h.CancelRequested):
-            return at if options.reopens else None
+            return at if options.reopens or is_overdue else None
     return None
 
 
@@ -43,11 +44,19 @@ def closed_children(events: Sequence[h.Event], stop: int) -> list[h.ChildRequest
     ]
 
 
+def need_verdicts(events: Sequence[h.Event], evidence: Evidence) -> set[str]:
+    """Return the interrupted steps that are in doubt, and may not be repeated."""
+    in_doubt = {
+        each.path for each in events if isinstance(each, h.ActivityEnded) and is_in_doubt(each)
+    }
+    return in_doubt.intersection(evidence.interrupted).difference(evidence.repeatable)
+
+
 def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut, set[str]]:
     """Return a cut at the stop that leaves the interrupted steps open, and the steps that can safely continue."""
     interrupted, repeatable = {*evidence.interrupted}, {*evidence.repeatable}
     ends = [e for e in events if isinstance(e, h.ActivityEnded) and e.path in interrupted]
-    held = _held(events, {each.path for each in ends if is_in_doubt(each)} - repeatable)
+    held = _held(events, need_verdicts(events, evidence))
     yielded = [at for at in cut.dropped if isinstance(events[at], LEAD_TO_STEPS)]
     kept = {*cut.kept, *yielded[: len(evidence.unrecorded)]}
     kept.update(

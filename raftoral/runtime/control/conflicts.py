@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from raftoral.errors import RunConflict
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
-    from raftoral.runtime.operations.runs import Update
+    from raftoral.runtime.operations.runs import Start, Update
     from raftoral.values import Value
 
 FIELDS_MAX: Final = 5
@@ -38,18 +38,21 @@ _UNROUNDED: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 
 
 async def is_repeated_start(
-    error: RunConflict, starts: Starts, histories: Histories, run_id: str, name: str, given: object
+    error: RunConflict, starts: Starts, histories: Histories, op: Start, given: object
 ) -> bool:
     """Return whether a refused start repeats the run's first input, if that can be read.
 
     Adds the fields that differ to the error's message. They count as the run's data.
     """
+    run_id, name = op.id or "", op.workflow
     with suppress(RaftoralError):
         group = await starts.routing.find_group(RunId(run_id))
         page = await histories.public_page(group, RunId(run_id), 0, 0)
         started = decode(page.events[0]) if page.events and not page.generation else None
         if isinstance(started, RunStarted) and started.name == name:
-            command = await starts.command(RunId(run_id), name, started.version, given)
+            command = await starts.command(
+                RunId(run_id), name, started.version, given, parameters=op.parameters
+            )
             now = unpack_trusted(command.input)
             is_other = any(_differences("input", normalize(started.input), normalize(now)))
             now, stored = _trim_zeros(now), _trim_zeros(started.input)

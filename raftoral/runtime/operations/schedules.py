@@ -24,7 +24,7 @@ from raftoral.runtime.operations.arguments import (
     one_of,
 )
 from raftoral.runtime.operations.base import Operation, Perform
-from raftoral.runtime.operations.runs import Reason
+from raftoral.runtime.operations.runs import Parameters, Reason
 from raftoral.runtime.operations.start_times import TimeLimit
 from raftoral.runtime.views import Overlap, ScheduleView
 from raftoral.values import instant_of, millis_since_epoch
@@ -49,6 +49,7 @@ class PutSchedule(Operation[ScheduleView], route="PUT /v1/schedules/{id}", scope
     catch_up: Duration | None = None
     labels: Labels = {}
     cancel_after: TimeLimit | None = None
+    parameters: Parameters = ""
 
 
 class ShowSchedule(Operation[ScheduleView], route="GET /v1/schedules/{id}", scope="read"):

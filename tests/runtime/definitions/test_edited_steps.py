@@ -53,7 +53,7 @@ def test_an_attempted_step_needs_the_mark_and_keeps_its_key(app):
         app.fail("old")
         await app.release(step("old", SLOWLY))
         await app.start()
-        assert "add `.allow_changed_arguments()`" in await app.refusal(step("new", SLOWLY))
+        assert "`.allow_changed_arguments()`" in await app.refusal(step("new", SLOWLY))
         assert "keep its activity" in await app.refusal(step("old", MARK, activity="book"))
         await app.release(step("new", SLOWLY + MARK))
         assert (await app.view(after=20)).status == "completed"

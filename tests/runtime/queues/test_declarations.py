@@ -87,7 +87,9 @@ async def test_a_hold_survives_the_repeated_declarations_of_two_versions(
         assert services.routing.supports("queue.source") == is_upgraded
         assert await limit_after(node, *order) == 2
         await node.set_queue(Queue("shop", concurrency=0))
-        services.declarations = Declarations(services.routing, services.queues, ())
+        services.declarations = Declarations(
+            services.routing, services.queues, services.starts.loader
+        )
         assert await limit_after(node, *order) == 0
 
 

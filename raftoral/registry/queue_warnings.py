@@ -1,0 +1,59 @@
+"""Finds the queue options of a start, a step or a child that do not have their stated effect."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal, TypeAlias
+
+from raftoral.replay.effects.queues import NO_LIMIT, PRIORITY, Limits
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.replay.effects.queues import Queue
+
+Queued: TypeAlias = Literal["start", "step", "child"]
+
+_WHERE_KEYS_GO = {
+    "start": "pass `key` with the queue",
+    "child": "write `.queue(..., key=...)`",
+    "step": "write `.queue(..., key=...)`; for a task, move `queue=` from the decorator to `start_run`, beside `key=`",
+}
+
+
+def without_queue(key: object, priority: int) -> Iterator[str]:
+    """Yield the warnings of a start that names no queue."""
+    for option, is_given in (("key", key != ""), ("priority", priority != PRIORITY)):
+        if is_given:
+            yield (
+                f"`{option}` has no effect, because this start names no queue; pass `queue` too. "
+                "If a task's decorator has that queue, remove it there"
+            )
+
+
+def in_queue(
+    what: Queued,
+    name: str,
+    has_key: bool,
+    stated: Limits | None,
+    registered: Queue | None,
+    current: Limits | None = None,
+) -> Iterator[str]:
+    """Yield the warnings of a call in the queue ``name``.
+
+    The call has ``stated`` limits if it passes a `Queue`. ``current`` are those in force, if they are known.
+    """
+    if what != "step" and stated == Limits():
+        stated = None  # It only refers to the queue.
+    if stated and registered and stated != registered.limits:
+        effect = "replace" if what == "step" else "are ignored in favour of"
+        yield (
+            f"the limits in a {what}'s `Queue` {effect} those that the registry has for queue {name}; "
+            f'pass the registered `Queue`, or only its name, "{name}"'
+        )
+        return
+    known = [each for each in (stated, registered and registered.limits, current) if each]
+    has_per_key = any(each.per_key != NO_LIMIT for each in known)
+    if has_per_key and not has_key:
+        yield f"`per_key` of queue {name} does not limit a {what} without a key; {_WHERE_KEYS_GO[what]}"
+    elif has_key and known and not (has_per_key or any(each.fair for each in known)):
+        yield f"the key of a {what} has no effect in queue {name}; give the queue `per_key` or `fair`"

@@ -1,0 +1,36 @@
+"""Warns of filters that probably select other runs than their caller means."""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+from typing import TYPE_CHECKING
+
+from raftoral.registry import catalog
+from raftoral.runtime.visibility.listing import parse_where
+
+if TYPE_CHECKING:
+    from raftoral.runtime.base.routing import Routing
+
+
+async def filter_warnings(routing: Routing, where: str, workflow: str | None = None) -> list[str]:
+    """Return the warnings of a filter, and of the ``workflow`` that a list names beside it."""
+    compared = (await parse_where(where)).equalities if where else []
+    warnings = []
+    for field, value in [*compared, *([("workflow", workflow)] if workflow else [])]:
+        if (field, value) == ("parent", ""):
+            warnings.append(
+                'in this filter, "" is the parent of every top-level run; check for an empty variable, '
+                "or compare `parent` with `none` if you mean those runs"
+            )
+        elif (field, value) == ("id", ""):
+            warnings.append(
+                'this filter compares `id` with "", which no run has; check for an empty variable'
+            )
+        elif field == "workflow" and value not in (names := catalog.names(routing.topology)):
+            advice = "".join(
+                f"; did you mean {each}?" for each in get_close_matches(value, names, 1)
+            )
+            warnings.append(
+                f"this filter names the workflow {value!r:.60}, which is not deployed{advice}"
+            )
+    return warnings

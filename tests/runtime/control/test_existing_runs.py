@@ -1,0 +1,136 @@
+"""Starts and retries of runs that were cancelled, and the warnings of a join."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+
+from raftoral import (
+    Compute,
+    Queue,
+    Registry,
+    Sleep,
+    UsageError,
+    activity,
+    current_attempt,
+    slips,
+    workflow,
+)
+from raftoral.runtime.explanations import resolve_commands
+from tests.runtime.remote.rig import in_virtual_time
+from tests.runtime.virtual_node import virtual_node
+
+
+@activity("tidy")
+async def tidy(seconds: int) -> None:
+    """Take its time."""
+    await asyncio.sleep(seconds)
+
+
+@workflow("lease", version=1, since=1, edition=2)
+def lease(seconds: int):
+    """Clean up slowly."""
+    try:
+        yield from Sleep("1h")
+    finally:
+        yield from Compute("tidy", tidy, seconds)
+
+
+REGISTRY = Registry(workflows=[lease], queues=[Queue("q", concurrency=1)])
+
+
+@pytest.mark.parametrize("new_input", [4, 5])
+@pytest.mark.parametrize("limit", [None, "1s"])
+@in_virtual_time
+async def test_retry_failed_waits_for_a_cancellation(limit, new_input):
+    """But the repeat of the first request returns at once."""
+    async with virtual_node(REGISTRY) as node:
+        options = {"id": "r", "policy": "retry_failed"}
+        await node.start_run(lease, [4], request="first", cancel_after=limit, **options)
+        await asyncio.sleep(2)
+        if not limit:
+            await node.cancel("r")
+        with slips.capture() as found:
+            await node.start_run(lease, [4], request="first", **options)
+            assert not (await node.show("r")).ended
+            await node.start_run(lease, [new_input], **options)
+        view = await node.show("r")
+        assert (view.generation, view.status, found) == (1, "running", [])
+
+
+@in_virtual_time
+async def test_a_long_cancellation_is_joined_with_a_warning():
+    """The wait ends before the request's timeout, and the advice works."""
+    async with virtual_node(REGISTRY) as node:
+        await node.start(lease, 30, id="r")
+        await asyncio.sleep(1)
+        await node.cancel("r")
+        before = node.clock.monotonic()
+        with slips.capture() as found:
+            for _ in range(2):
+                await node.start(lease, 30, id="r", policy="retry_failed", request="again")
+            assert 5 < node.clock.monotonic() - before < 10
+            await node.wait("r")
+            await node.start(lease, 30, id="r")
+            await node.start(lease, 30, id="r", policy="retry_failed")
+        assert ["being cancelled" in each.message for each in found] == [True, True, False]
+        assert "joined a cancelled run" in found[2].message
+        assert (await node.show("r")).generation == 1
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        {"delay": "1d"},
+        {"start_at": datetime(2100, 1, 1, tzinfo=UTC)},
+        {"cancel_after": "1d"},
+        {"labels": {"tenant": "a"}},
+        {"queue": "q"},
+    ],
+)
+@in_virtual_time
+async def test_a_join_names_the_option_that_it_ignores(option):
+    """An equal repeat is silent."""
+    async with virtual_node(REGISTRY) as node:
+        with slips.capture() as found:
+            for _ in range(2):
+                await node.start_run(lease, [1], id="same", **option)
+                await asyncio.sleep(3)
+            await node.start_run(lease, [1], id="other")
+            assert not found
+            await node.start_run(lease, [1], id="other", **option)
+        assert f"ignores its `{min(option)}`;" in found[0].message
+
+
+@pytest.mark.parametrize(
+    ("idempotent", "hangs", "limit"),
+    [(True, True, "3s"), (True, False, "3s"), (False, True, "3s"), (True, True, None)],
+)
+@in_virtual_time
+async def test_a_retry_repeats_an_idempotent_step_that_its_limit_interrupted(
+    idempotent, hangs, limit
+):
+    """It keeps its key. Other steps, and a user's cancellation, still need a verdict."""
+    keys, is_down = set(), True
+
+    @activity("notify", task=True, idempotent=idempotent)
+    async def notify() -> None:
+        keys.add(current_attempt().idempotency_key)
+        if is_down:
+            await asyncio.sleep(100 * hangs)
+            raise TimeoutError
+
+    async with virtual_node(Registry(activities=[notify])) as node:
+        await node.start_run(notify.task, id="r", cancel_after=limit)
+        if not limit:
+            await asyncio.sleep(1)
+            await node.cancel("r")
+        view, is_down = await node.reaches("r", "cancelled", 30), False
+        if not (idempotent and limit):
+            with pytest.raises(UsageError, match="raftoral resolve"):
+                await node.retry("r")
+            return
+        assert resolve_commands(view)[0].startswith("`raftoral retry r`")
+        assert [await node.retry("r", generation=0) for _ in range(2)] == [1, 1]
+        assert not (await node.reaches("r", "completed")).holds
+        assert len(keys) == 1

@@ -1,0 +1,101 @@
+"""Positional arguments across releases."""
+
+import asyncio
+
+import pytest
+
+from raftoral import BlockingNode, Client, DefinitionRefused, InvalidInput, Registry, activity
+from raftoral.cli import main
+from raftoral.registry.positions import bind_by_name
+from raftoral.runtime.cluster import registration
+from tests.runtime.remote.rig import in_virtual_time
+from tests.runtime.virtual_node import virtual_node
+
+
+@activity("resize", task=True)
+async def old(image: str, höhe: int = 1) -> list[int]:
+    """Be the first release. Its second name does not fit a header."""
+    return [0, höhe]
+
+
+@activity("resize", task=2)
+async def new(image: str, width: int = 0, höhe: int = 1) -> list[int]:
+    """Insert a parameter."""
+    return [width, höhe]
+
+
+@pytest.mark.parametrize(
+    ("sent", "now", "bound"),
+    [
+        ("a,b", "abc", [1, 2]),
+        ("a,b", "ax", [1, 2]),
+        ("a,b", "bc", [1, 2]),
+        ("a,b", "ba", {"a": 1, "b": 2}),
+        ("a,b", "axb", {"a": 1, "b": 2}),
+        ("a,b", "xyb", {"x": 1, "b": 2}),
+        ("a,b,c", "ac", {"a": 1, "b": 2}),
+        ("a,a", "xa", [1, 2]),
+    ],
+)
+def test_names_decide_unless_they_were_renamed(sent, now, bound):
+    """A removed name is kept for validation, and a malformed header loses no value."""
+    assert bind_by_name([1, 2], sent, [*now], [*now]) == bound
+
+
+@in_virtual_time
+async def test_a_newer_callers_value_reaches_no_other_parameter():
+    """That is the other half of a rolling deploy."""
+    async with virtual_node(Registry(activities=[old])) as node:
+        with pytest.raises(InvalidInput, match="width"):
+            await node.run(new.task, "cat", 9)
+        assert await node.run(new.task, "cat") == [0, 1]
+
+
+@pytest.mark.parametrize("cluster_format", [7, 8])
+@in_virtual_time
+async def test_names_alone_do_not_replace_a_schedule(cluster_format, monkeypatch):
+    """That would skip its missed times. They are stored only once every node reads them."""
+    monkeypatch.setattr(registration, "NEWEST", cluster_format)
+    async with virtual_node(Registry(activities=[new])) as node:
+        first = await node.put_schedule("s", "resize", ["cat", 9], when="every 10s")
+        second = await node.put_schedule("s", new.task, ["cat", 9], when="every 10s")
+        assert (second.revision, second.next_at) == (first.revision, first.next_at)
+        assert bool(second.spec.parameters) == (cluster_format == 8)
+        await node.put_schedule("s", old.task, ["cat", 9], when="every 10s")
+        await asyncio.sleep(12)
+        assert [each.result for each in await node.list()] == [[0, 9]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_a_release_moves_no_argument(tmp_path, caplog, is_encrypted):
+    """Repeats stay duplicates, and the check names only the schedules that have no names."""
+    options = {"data": tmp_path / "data", "http": "127.0.0.1:0", "trust": "all", "groups": 1}
+    if is_encrypted:
+        options["encryption"] = str(tmp_path / "keys")
+        main(["keys", "create", options["encryption"]])
+    with BlockingNode(Registry(activities=[old]), **options) as node:
+        node.start(old.task, "cat", 9, id="listed", request="q").result()
+        node.run(old.task, image="cat", höhe=9, id="named")
+        node.start_run(old.task, ["cat"], delay="1d")
+        for name, target in (("known", old.task), ("bare", "resize"), ("idle", "resize")):
+            node.put_schedule(name, target, ["cat", 9], when="@yearly")
+        node.pause_schedule("idle")
+    with pytest.raises(DefinitionRefused, match=r'keep `@activity\("resize", task=True\)`'):
+        BlockingNode(
+            Registry(activities=[activity("scale", task=True)(old.function)]), **options
+        ).start()
+    with BlockingNode(Registry(activities=[new]), **options) as node, Client(node.url) as client:
+        for caller in (node, client):
+            assert caller.start(old.task, "cat", 9, id="listed", request="q").result() == [0, 9]
+            assert caller.run(old.task, "cat", 9, id="named") == [0, 9]
+            assert caller.run(old.task, "dog", 7) == [0, 7]
+            assert caller.run("resize", "dog", 7) == [7, 1]
+        node.put_schedule("bare", "resize", {"image": "cat", "höhe": 9}, when="@yearly")
+        for name in ("known", "bare"):
+            assert node.wait(node.trigger_schedule(name)).result == [0, 9]
+    assert [f"schedule {name} gives" in caplog.text for name in ("known", "bare", "idle")] == [
+        False,
+        True,
+        True,
+    ]

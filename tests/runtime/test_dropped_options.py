@@ -1,0 +1,268 @@
+"""An option takes effect, or its caller is warned."""
+
+import asyncio
+import functools
+import logging
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import httpx
+import pytest
+
+from raftoral import (
+    AsyncClient,
+    BlockingNode,
+    CallWorkflow,
+    Client,
+    Compute,
+    InvalidInput,
+    Node,
+    Queue,
+    Registry,
+    Sleep,
+    activity,
+    settings,
+    slips,
+    workflow,
+)
+from raftoral.cli import main
+from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.unused_settings import node_warnings
+from raftoral.testing import World
+
+keyed, plain = Queue("keyed", per_key=1), Queue("plain", concurrency=9)
+PLAN = "workflow plan version 1 edition 2 () {\n  sleep until self.started + 1d\n}\n"
+
+
+@activity("ping", task=True, idempotent=True)
+def ping() -> None:
+    """Do nothing."""
+
+
+@workflow("queued", version=1, edition=2)
+def queued(how: str):
+    """Use a queue in one of several ways."""
+    if how == "child":
+        yield from CallWorkflow("child", ping.task).queue(keyed)
+    elif how == "copy":
+        yield from Compute("copy", ping).queue(Queue("plain"))
+    else:
+        yield from Compute("step", ping).queue("keyed", key=how)
+
+
+REGISTRY = Registry(workflows=[queued], activities=[ping], queues=[keyed, plain])
+
+
+@pytest.fixture(scope="module")
+def node():
+    """Return a node with an API."""
+    with BlockingNode(
+        REGISTRY, listen="127.0.0.1:0", http="127.0.0.1:0", trust="all", groups=1
+    ) as one:
+        yield one
+
+
+@pytest.fixture
+def found():
+    """Return the warnings of the test."""
+    with slips.capture() as captured:
+        yield captured
+
+
+def has_only(found, text, count=1):
+    """Return whether there are ``count`` warnings, each with a text and a line of this file."""
+    return [(text in each.text, each.at.file) for each in found] == [(True, __file__)] * count
+
+
+@pytest.mark.parametrize(
+    ("options", "text", "fix"),
+    [
+        ({"key": "a"}, "ping: `key` has no effect", {"queue": keyed}),
+        ({"priority": 1}, "`priority` has no effect", {"queue": plain}),
+        ({"queue": "keyed"}, "a start without a key", {"key": 0}),
+        ({"queue": plain, "key": "a"}, "`per_key` or `fair`", {"queue": Queue("f", fair=True)}),
+        ({"queue": Queue("plain", concurrency=1)}, "are ignored", {"queue": "plain"}),
+        ({"request": "q"}, "`request` has no effect", {"id": "one"}),
+        ({"policy": "retry_failed"}, "`policy` has no effect", {"id": "two"}),
+    ],
+)
+def test_a_start_warns_at_its_callers_line(node, found, options, text, fix):
+    """With the advised option it is silent."""
+    with Client(node.url) as client:
+        for caller in (node, client):
+            caller.start_run(ping.task, **options)
+            caller.start_run(ping.task, **options | fix)
+    assert has_only(found, text, 2)
+
+
+@pytest.mark.long
+def test_every_path_has_the_warning(node, found):
+    """Plain HTTP has it in the response."""
+
+    async def start():
+        async with AsyncClient(node.url) as client:
+            await client.start_run("ping", key="a")
+
+    asyncio.run(start())
+    World(REGISTRY).start(ping.task, key="a")
+    assert main(["run", "ping", "--queue", "keyed", "--node", node.url]) == 0
+    body = httpx.post(
+        f"{node.url}/v1/runs", json={"name": "ping", "key": "a", "request": "q"}, trust_env=False
+    ).json()
+    assert ["`key`" in each.message for each in found] == [True] * 3
+    assert len(body["input_warnings"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("how", "text"),
+    [("", "a step without"), ("child", "a child without"), ("copy", "replace those"), ("k", "")],
+)
+def test_a_workflows_queues_are_checked_on_a_node_and_in_a_world(node, found, how, text):
+    """The warning names the workflow's function."""
+    node.run(queued, how)
+    world = World(REGISTRY, mocks={"ping": None})
+    world.start(queued, how)
+    world.run()
+    assert has_only(found, text, 2 * bool(text))
+
+
+def logged(function):
+    """Decorate a function, without `wraps`."""
+    return lambda *args: function(*args)
+
+
+@pytest.mark.parametrize(
+    ("make", "text"),
+    [
+        (lambda _: Compute("s", lambda: ping() or None), "lacks its `idempotent`"),
+        (lambda _: Compute("s", logged(ping)), "only wraps"),
+        (lambda _: Compute("s", functools.wraps(ping)(logged(ping))), "only wraps"),
+        (lambda _: Compute("s", lambda: ping.task.name), ""),
+        (lambda _: Compute("s", activity(logged(ping))), ""),
+        (lambda step: step.retry(3, first="5m"), "raise `longest`"),
+        (lambda step: step.retry(3, first="5m", longest="5m"), ""),
+        (lambda step: step.deadline("1s").timeout("1m").best_effort(), "`timeout` has no"),
+        (lambda step: step.timeout("1s").heartbeat("1m"), "`heartbeat` has no"),
+        (lambda step: step.deadline("1h").timeout("1m").heartbeat("1s"), ""),
+        (lambda step: step.compensate(ping).compensate(ping), "one compensation"),
+        (lambda step: step.queue("a").queue("b"), "one queue"),
+        (lambda _: Queue("q", concurrency=5, per="1m"), "without `rate`"),
+        (lambda _: activity(idempotent="false")(ping.function), "counts as true"),
+    ],
+)
+def test_the_options_of_a_step(found, make, text):
+    """An empty text is a correct form."""
+    make(Compute("s", ping))
+    assert has_only(found, text, bool(text))
+
+
+@pytest.mark.long
+def test_a_delay_and_an_edition_of_rwf(node, found):
+    """The second version follows the advice about its start, and forgets its edition."""
+    node.deploy(PLAN)
+    node.start_run("plan")
+    node.start_run("plan", delay="1h")
+    step = found.pop().message.split("`")[-2]
+    node.deploy(PLAN.replace("1 edition 2", "2").replace("self.", "").replace("{", "{\n" + step))
+    node.start_run("plan", delay="1h")
+    assert has_only(found, "write `edition 2`")
+
+
+def test_a_function_that_forgets_its_edition(node, found):
+    """The earlier version may be registered, or only deployed."""
+
+    @workflow("nap", version=1, edition=2)
+    def first():
+        yield from Sleep("1s")
+
+    @workflow("nap", version=2)
+    def second():
+        yield from Sleep("1s")
+
+    Registry(workflows=[first, second])
+    Registry(workflows=[second, first])
+    node.deploy("workflow nap version 1 edition 2 () { sleep 1s }")
+    node.deploy(second)
+    assert has_only(found, "write `edition=2`", 3)
+
+
+@pytest.mark.parametrize("time", ["09.30Z", "09:30+05.30"])
+def test_a_point_for_a_colon_is_not_silent(node, found, time):
+    """Some Pythons refuse it."""
+    node.start_run(ping.task, start_at="2100-01-01T09:30:00.5+05:30")
+    assert not found
+    with suppress(InvalidInput):
+        node.start_run(ping.task, start_at=f"2100-01-01T{time}")
+        assert has_only(found, "write a colon")
+
+
+def test_a_schedule_that_never_fires(node, found):
+    """Its end has passed."""
+    node.put_schedule("s", ping.task, when="@daily", end=datetime(2020, 1, 1, tzinfo=UTC))
+    assert has_only(found, "no future time")
+
+
+def test_filters_that_widen(node, found):
+    """`none` selects the same runs as an empty string."""
+    node.run(queued, "child")
+    found.clear()
+    for sign in ("==", "!="):
+        said, slipped = (
+            [run.id for run in node.list(where=f"parent {sign} {value}")]
+            for value in ("none", '""')
+        )
+        assert said == slipped != []
+    assert has_only(found, "top-level", 2)
+    node.count(where='not (workflow in ["ping", "qeued"])')
+    assert has_only(found[2:], "did you mean queued?")
+
+
+def test_setting_an_unknown_queue_says_so(node, capsys):
+    """A known one gets no note."""
+    for name in ("plain", "plian"):
+        assert main(["queues", "set", name, "--concurrency", "9", "--node", node.url]) == 0
+        assert ("did you mean plain?" in capsys.readouterr().err) == (name == "plian")
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "text"),
+    [
+        ({"RETENTION": "1d"}, dict, "ignores the variable RAFTORAL_RETENTION"),
+        ({"RETENTION": "1d"}, settings, ""),
+        ({"DEV": "1"}, lambda: settings(dev=False), ""),
+        ({"CONFIG": "node.toml"}, dict, "ignores `zone`"),
+        ({"CONFIG": "node.toml"}, settings, ""),
+        ({"PEERS": "a:1"}, settings, "did you mean RAFTORAL_JOIN?"),
+        ({"PORT": "tcp://a:1", "API_SERVICE_HOST": "a", "PORT_1_TCP_ADDR": "a"}, dict, ""),
+        ({}, lambda: {"insecure": "False"}, "counts as true"),
+        ({}, lambda: {"insecure": "true"}, ""),
+        ({}, lambda: {"config": NodeConfig(), "data": "d"}, "`data` has no effect"),
+        ({}, lambda: {"plain_cells": "a"}, "without `encryption`"),
+        ({}, lambda: {"tls_mode": "prefer"}, "without `tls`"),
+        ({}, lambda: {"id_retention": "1d"}, "`id_retention` has no"),
+    ],
+)
+def test_the_settings_of_a_node(monkeypatch, tmp_path, variables, options, text):
+    """An empty text is a correct form."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "node.toml").write_text('zone = "a"')
+    for name, value in variables.items():
+        monkeypatch.setenv(f"RAFTORAL_{name}", value)
+    warnings = node_warnings(options(), Node(**options()).config)
+    assert [text in each for each in warnings] == [True] * bool(text)
+
+
+@pytest.mark.long
+def test_a_script_is_told_what_it_ignores_and_leaves(monkeypatch, found, caplog):
+    """A client does not read the command line's variable either."""
+    monkeypatch.setenv("RAFTORAL_ZONE", "a")
+    monkeypatch.setenv("RAFTORAL_NODE", "http://127.0.0.1:1")
+    Client().close()
+    Client("http://127.0.0.1:2").close()
+    with (
+        caplog.at_level(logging.WARNING, "raftoral"),
+        BlockingNode(Registry(activities=[ping]), groups=1) as one,
+    ):
+        one.start_run(ping.task, delay="1h")
+    assert has_only(found, "RAFTORAL_", 2)
+    assert "stops with 1 live run; its runs are lost" in caplog.text
