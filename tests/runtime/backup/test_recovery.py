@@ -56,7 +56,7 @@ def voter(original, folder, node, terms=(), knows=None):
 
 
 def test_a_folder_that_its_peer_knows_to_be_older_is_not_counted(original, tmp_path, capsys):
-    """Without that knowledge the two are a majority, but even then nothing is promised."""
+    """Without that knowledge the two are a majority, which lacks nothing unless one is a snapshot."""
     survivor = voter(original, tmp_path / "survivor", 3, [7, 7], knows=1)
     for node, is_older in ((1, True), (2, False)):
         copy = voter(original, tmp_path / f"copy-{node}", node)
@@ -65,7 +65,8 @@ def test_a_folder_that_its_peer_knows_to_be_older_is_not_counted(original, tmp_p
         assert (f"{copy} is an older copy" in printed) == is_older
         assert ("These folders hold a majority" in printed) != is_older
         assert f"{2 - is_older} of 3 copies, the newest from {survivor}" in printed
-        assert printed.count("IS LOST") == 2
+        assert ("IS LOST" in printed) == is_older
+        assert ("A snapshot lacks all that came after" in printed) != is_older
 
 
 def test_of_two_histories_the_longer_one_is_kept_and_the_other_is_named(original, tmp_path):
