@@ -32,7 +32,7 @@ def select(
     """Return the next rows for `to_page`. Without an index on ``run_id``, this reads the whole table."""
     failure = "NULL, NULL" if is_old else "failure, failed_in"
     sql = (
-        f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, {failure} "
+        f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, {failure}, created_at "
         "FROM {results} WHERE ((run_id IN (:run_id1, :run_id2) AND generation >= :generation) "
         "OR run_id LIKE :run_id3 ESCAPE '!' OR run_id LIKE :run_id4 ESCAPE '!') "
         f"AND {{key}} > :key ORDER BY {{key}} {first_rows(database, PAGE_ROWS)}"
@@ -58,7 +58,16 @@ def to_page(
     """
     info, size, key = results.info, 0, ""
     rows: list[ListedRow] = []
-    for stored_key, stored_run, generation, stored_step, has_result, failure, failed_in in found:
+    for (
+        stored_key,
+        stored_run,
+        generation,
+        stored_step,
+        has_result,
+        failure,
+        failed_in,
+        at,
+    ) in found:
         if size > PAGE_BYTES:
             return Listing(table_id(database), rows, key)
         key = hex_of(stored_key)
@@ -73,6 +82,6 @@ def to_page(
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
             stop = str(ended[0]) if tuple(ended[:2]) in STOPS else "Cancelled" * cancelling
-        rows.append(ListedRow(row_run, generation, step, bool(has_result), stop))
+        rows.append(ListedRow(row_run, generation, step, bool(has_result), stop, at))
         size += len(f"{row_run}{step}".encode())
     return Listing(table_id(database), rows, key if len(found) == PAGE_ROWS else "")

@@ -95,7 +95,7 @@ def silent_pool(engine, *, is_async=False):
 def test_delivery_and_purge_leave_a_silent_pool(shop, monkeypatch, caplog, is_async):
     """Each loses one connection to it."""
     monkeypatch.setattr(background_calls, "RESPONSE_S", 0.1)
-    monkeypatch.setattr(relay, "PURGE_RESPONSE_S", 0.1)
+    monkeypatch.setattr(relay, "SCAN_RESPONSE_S", 0.1)
     engine = source = sa.create_engine(shop.url)
     if is_async:
         source = create_async_engine(shop.url.replace("sqlite:", "sqlite+aiosqlite:"))
@@ -105,7 +105,7 @@ def test_delivery_and_purge_leave_a_silent_pool(shop, monkeypatch, caplog, is_as
     with silent_pool(engine, is_async=is_async) as hung, node_of(sql) as node:
         until(lambda: not shop.query("select id from raftoral_outbox"))
         assert node.wait("a").status == "completed"
-    assert len(hung) <= 2
+    assert len(hung) <= 3  # The relay, the purge and the audit.
     assert "the outbox is not being delivered: DatabaseTimeout" in caplog.text
 
 

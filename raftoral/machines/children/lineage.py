@@ -37,6 +37,11 @@ def as_request(lineage: str, *, restored: bool = False) -> str:
     return _PREFIX + lineage + _RESTORED * restored
 
 
+def is_in(request: str) -> bool:
+    """Return whether a request id is from `as_request`, and not a caller's."""
+    return request.startswith(_PREFIX)
+
+
 def split_request(request: str) -> tuple[str, bool]:
     """Return the id by which a start is deduplicated, and the ``restored`` of `as_request`."""
     is_restored = request.startswith(_PREFIX) and request.endswith(_RESTORED)

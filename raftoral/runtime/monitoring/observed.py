@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.cluster.node_reports import Condition, NodeReports
     from raftoral.runtime.cluster.releases import Releases
     from raftoral.runtime.config import NodeConfig
+    from raftoral.runtime.control.receipts import Receipts
     from raftoral.runtime.definitions.versions import Versions
     from raftoral.runtime.environment import Network
     from raftoral.runtime.execution.counters import Counters
@@ -43,6 +44,7 @@ class ObservedServices(Protocol):
     versions: Versions
     counts: Counts
     queues: Queues
+    receipts: Receipts
 
 
 class Observed(Protocol):
