@@ -1,0 +1,138 @@
+"""A real node with its relay, a SQLite database and a payment provider, on a clock that skips hours."""
+
+import asyncio
+import io
+import shutil
+import time
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import sqlalchemy as sa
+
+from raftoral import Node, Registry, activity, cli, current_attempt
+from raftoral.cli import bulk
+from raftoral.groups.clock import SystemClock
+from raftoral.runtime.schedules import alarms
+from raftoral.sqlalchemy import Transactions
+from raftoral.transactions import relay
+from tests.harness.restores.stories import play
+from tests.waiting import until_async
+
+
+@contextmanager
+def skipping_clock():
+    """Yield a clock whose ``hour`` is added to this process's time. To a node, a change is a suspend."""
+    clock, real_ns = SimpleNamespace(hour=0, origin=datetime.now(UTC)), time.time_ns
+    patches = (
+        patch.object(time, "time_ns", lambda: real_ns() + clock.hour * 3600 * 10**9),
+        patch.object(time, "time", lambda: time.time_ns() / 10**9),
+        patch.object(SystemClock, "boottime", lambda _: time.monotonic() + clock.hour * 3600),
+        patch.multiple(relay, POLL_S=0.02, RETRY_S=0.05),
+        patch.object(alarms, "POLL_S", 0.04),
+    )
+    with ExitStack() as stack:
+        for each in patches:
+            stack.enter_context(each)
+        yield clock
+
+
+async def command(*words):
+    """Run a command, and return its output."""
+    with redirect_stdout(io.StringIO()) as out, redirect_stderr(out):
+        code = await asyncio.to_thread(cli.main, [*map(str, words)], ends_process=False)
+    assert code == 0, out.getvalue()
+    return out.getvalue()
+
+
+class Site:
+    """Everything in one folder. ``paid`` is the provider's ledger: the hour at which it first saw each key."""
+
+    def __init__(self, folder, clock, groups, paid=()):
+        self.folder, self.data, self.clock = folder, folder / "data", clock
+        self.paid, self.node, self._groups = dict(paid), None, groups
+        folder.mkdir(exist_ok=True)
+        self.engine = sa.create_engine(f"sqlite:///{folder}/app.db", connect_args={"timeout": 60})
+        sa.event.listen(self.engine, "connect", lambda db, _: db.execute("pragma synchronous=0"))
+        self.sql = Transactions(self.engine, outbox=True)
+        self.sql.create_table()
+        self.query("create table if not exists books (entry text)")
+
+    def clone(self, folder):
+        """Return a copy of this stopped site."""
+        shutil.copytree(self.folder, folder)
+        return Site(folder, self.clock, self._groups, self.paid)
+
+    def query(self, sql):
+        """Return the rows of a statement."""
+        with self.engine.begin() as connection:
+            result = connection.execute(sa.text(sql))
+            return result.all() if result.returns_rows else None
+
+    async def start(self, **settings):
+        """Start the node, and wait until it is at rest."""
+
+        @activity("pay", idempotent=True)
+        async def pay():
+            self.paid.setdefault(current_attempt().idempotency_key, self.clock.hour)
+
+        @activity("book")
+        @self.sql.transactional
+        def book(connection, entry):
+            connection.execute(sa.text("insert into books values (:entry)"), {"entry": entry})
+
+        registry = Registry(workflows=[play], activities=[pay, book])
+        settings |= {"data": self.data, "listen": "127.0.0.1:0", "groups": self._groups}
+        self.node = await Node(registry, **settings).start()
+        await self.settle()
+
+    async def stop(self):
+        """Stop the node, if it runs."""
+        if self.node is not None:
+            await self.node.stop()
+        self.engine.dispose()
+
+    async def runs(self):
+        """Return all runs, by id."""
+        return {run.id: run for run in await self.node.list(limit=1000)}
+
+    async def settle(self):
+        """Wait until only time or a request can change anything."""
+        states = []
+
+        async def is_at_rest():
+            state = await self.node._with_engine(_idle_state)
+            states.append(state and not await self._has_deliverable_row() and state)
+            return states[-1] and states[-3:] == [state] * 3
+
+        await until_async(is_at_rest)
+
+    async def _has_deliverable_row(self):
+        rows = self.query("select run_id from raftoral_outbox where state = 'pending'")
+        return rows and any(["/" not in id or id in await self.runs() for (id,) in rows])
+
+    async def resume_all(self):
+        """Repeat `bulk resume` until it finds no run. Its pauses last until the node is at rest."""
+        loop = asyncio.get_running_loop()
+
+        def pause(_seconds):
+            asyncio.run_coroutine_threadsafe(self.settle(), loop).result()
+
+        with patch.object(bulk, "time", SimpleNamespace(time=time.time, sleep=pause)):
+            for _ in range(20):
+                if "succeeded" not in await command("bulk", "resume", "--yes", "--node", self.data):
+                    return
+        raise AssertionError("`bulk resume` keeps finding runs")
+
+
+async def _idle_state(engine):
+    """Return the applied indexes of the groups if the node has no work, and else None."""
+    executors, clock = engine.executors.values(), engine.services.dev_clock
+    for each in executors:
+        each.tick()
+    await asyncio.sleep(0.002)
+    is_busy = clock._running_attempt() or any(each._driver.fences._queues for each in executors)
+    if is_busy or not (clock._is_idle() and engine.redelivery.is_done):
+        return None
+    return [each.store.applied for each in engine.host.groups.values()]
