@@ -260,7 +260,7 @@ def _check_version(
     ``all_runs`` and ``sample`` correspond to --breaking, --require all and --sample.
     """
     from raftoral.cli.compatibility import ended_histories, live_histories, replay_by_shape
-    from raftoral.registry.definition import edition_of
+    from raftoral.registry.definition import dropped_edition_warning, edition_of
 
     definition, code = new
     report = Report(
@@ -274,11 +274,9 @@ def _check_version(
         return report
     old = http.definition(current.name, current.version)
     if edition_of(definition) < edition_of(old):
-        words = "edition 2" if definition.kind == "rwf" else "edition=2"
-        report.warnings.append(
-            f"{definition} returns to edition 1, so errors that hold a step in version {old.version} will fail "
-            f"its runs; write `{words}` after its version"
-        )
+        is_python = definition.kind == "python"
+        warning = dropped_edition_warning(definition.version, old.version, is_python=is_python)
+        report.warnings.append(f"{definition.name} {warning}")
     if current.kind == definition.kind:
         diffs = interface_changes(old, definition)
         report.warnings.extend(caller_warnings(old, definition))

@@ -217,5 +217,5 @@ def test_a_deploy_names_what_an_omitted_word_does(node, tmp_path, capsys):
     assert "price@2 keeps its share of 10 %" in deploy("2 edition 2", "--percent", "100")
     assert main(["versions", "activate", "price@2"]) == 0
     assert "keeps its share" not in deploy("2 edition 2")
-    assert "price version 3 returns to edition 1" in deploy("3", "--dry-run")
+    assert "price version 3 is of edition 1" in deploy("3", "--dry-run")
     assert "edition" not in deploy("3 edition 2")

@@ -166,13 +166,15 @@ def check_json_number(checker: Expressions, span: Span, left: Type, right: Type)
     """Warn of a comparison of json with a number or json, which depends on how a JSON text has spelled a number."""
     sides = [*map(_innermost, (left, right))]
     if sides == [JSON, JSON] or (JSON in sides and any(map(is_number, sides))):
-        other_types = ("for other values, decode one side, as in `decode(string, ...)`",)
+        advice = ["compare `decode(decimal, ...)` instead"]
+        if sides == [JSON, JSON]:
+            advice.append("for other values, decode one side, as in `decode(string, ...)`")
         checker.diagnostics.warning(
             "RWF0515",
             "a number in json equals only a number of the same type",
             span,
             "here `0` and `0.00` differ",
-            help=("compare `decode(decimal, ...)` instead", *other_types * (sides == [JSON, JSON])),
+            help=tuple(advice),
         )
 
 
