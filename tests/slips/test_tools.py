@@ -82,3 +82,11 @@ def test_the_repl_warns_once_and_keeps_the_values_of_expressions(write):
     assert done.stdout.count(f":{line}: workflow library: a checkpoint") == 1
     assert "False\nnote: in the workflow's code, `due` is a checkpoint's handle" in done.stdout
     assert (done.stdout.count("note: in"), done.stderr) == (1, "")
+
+
+def test_running_a_file_points_to_the_repl(write):
+    """No node listens on this socket."""
+    path, _ = write("")
+    done = python(path, "raftoral", "run", "--node", "unix:absent.sock")
+    assert done.returncode != 0
+    assert f"raftoral repl {path.name}" in done.stderr
