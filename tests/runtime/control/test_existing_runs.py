@@ -16,6 +16,7 @@ from raftoral import (
     slips,
     workflow,
 )
+from raftoral.codec import pack, unpack
 from raftoral.runtime.explanations import resolve_commands
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
@@ -134,3 +135,21 @@ async def test_a_retry_repeats_an_idempotent_step_that_its_limit_interrupted(
         assert [await node.retry("r", generation=0) for _ in range(2)] == [1, 1]
         assert not (await node.reaches("r", "completed")).holds
         assert len(keys) == 1
+
+
+@in_virtual_time
+async def test_a_node_outside_the_group_asks_a_member(monkeypatch):
+    """The response must survive its encoding."""
+    async with virtual_node(REGISTRY) as node:
+        await node.start_run(lease, [1], id="r", queue="q", delay="1d")
+        service, routing = node.engine.services.existing_runs, node.engine.services.routing
+        local = await service._read("r", is_latest=True)
+
+        async def call_group(_group, method, body):
+            monkeypatch.undo()
+            return unpack(pack(await routing.call(routing.node, method, body)))
+
+        monkeypatch.setattr(routing, "is_here", lambda _: False)
+        monkeypatch.setattr(routing, "call_group", call_group)
+        assert await service._read("r", is_latest=False) == local
+        assert local.place == ["q", "", 5]
