@@ -96,7 +96,7 @@ def test_the_help_fits_the_edit(app, save, capsys):
     """It offers neither a mark nor a version that would change nothing."""
     save(app(), "a")
     for edit, start in [
-        ({'"hello"': '"hi"'}, "if a `Compute` may keep"),
+        ({'"hello"': '"hi"'}, "write version=2, and keep the old code"),
         ({'activity("quote")': 'activity("price")'}, "if the change is intended, write version=2"),
         (SECOND | RENAMED_STEP, "if the change is intended, keep the old code"),
         ({"cents": "pence"}, "keep the names and types"),
