@@ -56,8 +56,8 @@ PLUMBING = {
     "World": "paced propose reader random_below is_limited held_step wait_at",
     "Call": "of_activity of_ask of_child",
     "Coverage": "begin",
-    "Compute": "of as_undo undone_by",
-    "Ask": "as_undo undone_by",
+    "Compute": "of as_undo",
+    "Ask": "as_undo",
 }
 """Members that only the library calls. They keep working, but the reference omits them."""
 

@@ -63,6 +63,30 @@ if optional is not None: pass
 if (yield from StartWorkflow("b", branch)): pass  #!
 if run_version == 2: pass  #!
 """,
+    "habits of other libraries": """
+import asyncio
+from raftoral import Callback, Cancelled, Random
+signed = yield from Callback("signed")  #!
+awaited = yield from Callback("awaited")
+yield from Compute(None, lend, signed.token + awaited.token)
+yield from awaited.wait()
+try: yield from Sleep("1d")
+except asyncio.CancelledError: raise  #!
+try: yield from Sleep("1d")
+except (Cancelled, asyncio.CancelledError): raise
+try: yield from Compute(None, lend, "a").best_effort()
+except WorkflowFailed as failure:
+    yield from Log(type(failure).__name__)  #!
+    yield from Log(failure.__class__.__name__)  #!
+    yield from Log(failure.name)
+group = yield from Parallel("p", Compute(None, lend, "a").best_effort()).tolerate(1)
+failed = [each for each in group.outcomes if isinstance(each, Exception)]  #!
+failed = [each for each in group if isinstance(each.error, Exception)]
+if (yield from Random()) < 0.1: pass  #!
+if (yield from Random(100)) < 10: pass
+yield from Compute(None, lend, "a").idempotency_key("loan")  #!
+yield from Compute(None, lend, "a").idempotency_key(f"loan-{again}")
+""",
     "groups": """
 won = yield from Race("r", back=ReceiveSignal("back"), late=Sleep("1d"))
 if won.name in ("back", "overdue"): pass  #!

@@ -42,6 +42,14 @@ def check(code: Code) -> Found:
                 node
             ):
                 yield from _check_capture(code, node, function, is_deferred=True)
+            case ast.Call(ast.Attribute(_, "idempotency_key"), [ast.Constant() as key]) if (
+                code.names.effect(node)
+            ):
+                yield (
+                    key,
+                    "all runs share this key, so the service does the work only once",
+                    "build it from the run's data, or use the default key",
+                )
             case ast.Call(callee) if code.names.kind(node) == "flow":
                 if getattr(code.names.target(callee), "is_generator", False):
                     yield from _check_capture(code, node, callee)
