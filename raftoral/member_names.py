@@ -8,7 +8,7 @@ is too much, it keeps none, and has the bytes that release 0.7 stored.
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftoral import wire
 from raftoral.tagged import MEMBER, Tagged, TaggedInt
@@ -49,7 +49,7 @@ def _drop_repeated(form: Any, first: dict[tuple[Any, ...], list[Any]]) -> None:
     match form:
         case [wire.MARK, str(tag), int(value), str(name)] if MEMBER in tag:
             if first.setdefault((tag, value, name), form) is not form:
-                form.pop()
+                cast("list[Any]", form).pop()
         case list() | dict():
             for item in form.values() if type(form) is dict else form:
                 if type(item) is list or type(item) is dict:
