@@ -119,7 +119,7 @@ async def _follow_guide(story, site, copy):
     runs = await site.runs()
     for order in story.orders:
         if order.cancelled_at is not None and not runs[order.id].ended:
-            await site.node.cancel(order.id)
+            await (site.node.terminate if order.stages[0].child else site.node.cancel)(order.id)
     await site.settle()
     if story.pauses_timers:
         await site.stop()

@@ -18,7 +18,7 @@ class Outcome(NamedTuple):
         """Return the status, the result, the payments and the bookings of an order, with those of its children."""
         run, own = self.runs[order.id], (f"{order.id} ", f"{order.id}.")
         paid, books = ([key for key in sorted(keys) if key.startswith(own)] for keys in self[2:4])
-        return run.status, run.result, paid, books
+        return run.status.replace("terminated", "cancelled"), run.result, paid, books
 
 
 async def observe(site):
