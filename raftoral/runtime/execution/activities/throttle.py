@@ -1,0 +1,176 @@
+"""Delays the attempts of activities whose large results arrive faster than the log stores them.
+
+A result that is only in memory is lost with its process, and its work is repeated. So a node keeps about as many bytes
+of them as its log has lately stored in one *period*, a fraction of ``stop_grace``. Running attempts may exceed that.
+
+An attempt that starts reserves the size of its activity's recent results, so that those that wait do not all start at
+once. The reservation expires, so it limits the rate of starts, and never how many attempts run at a time.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.runtime.execution.activities.attempt import failure_outcome
+from raftoral.runtime.execution.activities.runners import ProcessRunner, Runner, ThreadRunner
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.runtime.execution.activities.attempt import Attempt
+    from raftoral.runtime.execution.activities.runners import Sink
+
+PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The limit, however fast the log is."""
+RESERVED_PERIODS: Final = 0.8
+"""How long a reservation lasts. Below one period, so that the rate of starts rises until the log is busy."""
+
+_POLL_S: Final = 0.02
+_DECAY: Final = 0.8
+"""The weight that earlier measurements keep after each new one."""
+_SAMPLE_MAX_S: Final = 4.0
+"""A longer wait for the log is an outage, which says nothing about its speed afterwards."""
+
+
+class LargeResult(NamedTuple):
+    """A result for the log. It does not count while it ``is_blocked``, so one run or group cannot stop the others."""
+
+    size: int
+    is_pending: Callable[[], bool]
+    is_blocked: Callable[[], bool]
+
+
+@dataclass(slots=True)
+class _Producer:
+    """An activity that has lately returned a large result."""
+
+    active_at: float
+    result_size: float = 0
+    load: float = 0
+    """The bytes of its pending results and reservations."""
+    has_overflowed: bool = False
+    results: list[LargeResult] = field(default_factory=list)
+    reserved_until: dict[Attempt, float] = field(default_factory=dict)
+    waiting: OrderedDict[Attempt, tuple[Runner, Any]] = field(default_factory=OrderedDict)
+
+
+class Throttle(Runner):
+    """Has the attempts of `producers` until the log has room for their results."""
+
+    def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
+        """``withdraw`` returns an unstarted attempt to its run, which decides again."""
+        super().__init__(sink)
+        self.producers: dict[str, _Producer] = {}
+        self._return_to_run, self._loop = withdraw, sink.loop
+        self._in_flight: Callable[[], Iterable[Attempt]] = tuple
+        self._period_s = 1.0
+        self._stored_bytes, self._stored_in_s = 100_000.0, 0.1  # Assume a slow log at first.
+        self._busy_since: float | None = None
+
+    def configure(self, stop_grace_s: float, in_flight: Callable[[], Iterable[Attempt]]) -> None:
+        """Fit the period to a node. ``in_flight`` returns the attempts of its runs."""
+        self._period_s, self._in_flight = min(max(stop_grace_s / 4, 0.25), 1.0), in_flight
+
+    def add_result(self, activity: str, result: LargeResult) -> None:
+        """Count a result for as long as it is pending."""
+        now = self._loop.time()
+        if not self.producers:
+            self._loop.call_later(_POLL_S, self._poll)
+        if self._busy_since is None:
+            self._busy_since = now
+        producer = self.producers.setdefault(activity, _Producer(now))
+        producer.results.append(result)
+        producer.load += result.size
+        producer.result_size = max(result.size, producer.result_size * _DECAY)
+
+    def note_small_result(self, activity: str) -> None:
+        """Reserve less for the next attempts of a producer."""
+        self.producers[activity].result_size *= _DECAY
+
+    def run(self, attempt: Attempt, prepared: Any) -> None:
+        """Pass an attempt to the runner that it has, now or in its turn."""
+        producer = self.producers[attempt.effect.call.activity]
+        if not producer.waiting and self._is_full(producer):
+            self._recount()
+        if producer.waiting or self._is_full(producer):
+            producer.waiting[attempt] = attempt.runner, prepared
+            attempt.runner = self
+        else:
+            self._start(producer, attempt, prepared)
+
+    def waits_for(self, attempt: Attempt) -> str:
+        """See `Runner.waits_for`."""
+        return "write of earlier results"
+
+    def withdraw(self, attempt: Attempt) -> bool:
+        """See `Runner.withdraw`."""
+        producer = self.producers.get(attempt.effect.call.activity)
+        if producer is None or producer.waiting.pop(attempt, None) is None:
+            return False
+        self._sink.report_exit(attempt)
+        return True
+
+    def _is_full(self, producer: _Producer) -> bool:
+        """Return whether the node has reached its limit, and the activity its equal share of that."""
+        limit = min(self._period_s * self._stored_bytes / self._stored_in_s, PENDING_BYTES_MAX)
+        loads = [each.load for each in self.producers.values()]
+        return sum(loads) >= limit and producer.load >= limit / len(loads)
+
+    def _start(self, producer: _Producer, attempt: Attempt, prepared: Any) -> None:
+        producer.reserved_until[attempt] = self._loop.time() + RESERVED_PERIODS * self._period_s
+        producer.load += producer.result_size
+        try:
+            attempt.runner.run(attempt, prepared)
+        except Exception as error:
+            self._sink.outcomes.send((attempt, failure_outcome(attempt, error)))
+            self._sink.report_exit(attempt)
+
+    def _recount(self) -> None:
+        """Drop the stored results and the expired reservations, and measure the speed of the log."""
+        now, stored, is_busy = self._loop.time(), 0, False
+        for producer in self.producers.values():
+            if producer.results or producer.waiting:
+                producer.active_at = now
+            stored += sum(each.size for each in producer.results)
+            producer.results = [each for each in producer.results if each.is_pending()]
+            stored -= sum(each.size for each in producer.results)
+            for attempt, until in [*producer.reserved_until.items()]:
+                if attempt.over or until <= now:
+                    del producer.reserved_until[attempt]
+            pending = sum(each.size for each in producer.results if not each.is_blocked())
+            producer.load = pending + producer.result_size * len(producer.reserved_until)
+            is_busy |= pending > 0
+        if stored and self._busy_since is not None:
+            seconds = min(max(now - self._busy_since, 0.001), _SAMPLE_MAX_S)
+            self._stored_bytes = _DECAY * self._stored_bytes + stored
+            self._stored_in_s = _DECAY * self._stored_in_s + seconds
+        if stored or not is_busy:
+            self._busy_since = now if is_busy else None
+
+    def _poll(self) -> None:
+        """Start the attempts that have room. Polling notices every way in which a run can drop a result."""
+        started = self._loop.time()
+        self._recount()
+        pause_s = min(max(_POLL_S, 20 * (self._loop.time() - started)), self._period_s / 2)
+        for activity, producer in [*self.producers.items()]:
+            if not producer.has_overflowed and self._is_full(producer):
+                producer.has_overflowed = True
+                self._recall_from_pools(activity)
+            while producer.waiting and not self._is_full(producer):
+                attempt = next(iter(producer.waiting))
+                if attempt.may_start() or not self._return_to_run(attempt):
+                    attempt.runner, prepared = producer.waiting.pop(attempt)
+                    self._start(producer, attempt, prepared)
+            if started > producer.active_at + self._period_s:
+                del self.producers[activity]
+        if self.producers:
+            self._loop.call_later(pause_s, self._poll)
+
+    def _recall_from_pools(self, activity: str) -> None:
+        """Withdraw the attempts that already wait for a thread or a process, so that they come here instead."""
+        for attempt in self._in_flight():
+            is_pooled = isinstance(attempt.runner, ThreadRunner | ProcessRunner)
+            if is_pooled and attempt.effect.call.activity == activity and not attempt.is_withdrawn:
+                self._return_to_run(attempt)

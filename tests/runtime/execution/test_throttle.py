@@ -1,0 +1,184 @@
+"""Activities with large results cannot outrun a slow log, so a stop stores what has finished."""
+
+# ruff: noqa: D103
+
+import asyncio
+import re
+import threading
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftoral import Compute, Flow, ForEach, Node, Queue, Registry, activity, workflow
+from raftoral.groups.host import Host
+from raftoral.runtime import explanations
+from raftoral.runtime.execution.activities import runners
+from raftoral.runtime.execution.threads import Threads
+from tests.runtime.remote.rig import in_virtual_time
+from tests.runtime.virtual_node import virtual_node
+
+pytestmark = pytest.mark.long
+
+SIZE = 300_000
+WAITING = "waiting for a write of earlier results"
+FINISHED = []
+MAY_CONTINUE = threading.Event()
+
+
+@activity("scan")
+async def scan(page: int, seconds: float = 0.01) -> bytes:
+    await asyncio.sleep(seconds)
+    FINISHED.append(page)
+    return bytes(SIZE)
+
+
+@activity("queued_scan", queue=Queue("scanners", concurrency=3))
+async def queued_scan(page: int) -> bytes:
+    return await scan.function(page)
+
+
+@activity("threaded_scan")
+def threaded_scan(page: int) -> bytes:
+    if page != 0:
+        MAY_CONTINUE.wait()
+    FINISHED.append(page)
+    return bytes(2_000_000)
+
+
+@activity("count")
+async def count() -> int:
+    return 1
+
+
+@workflow("single", version=1, since=1, edition=2)
+def single(page: int, seconds: float = 0.01) -> Flow[int]:
+    return len((yield from Compute("scan", scan, page, seconds).timeout(f"{int(seconds) + 1}s")))
+
+
+@workflow("queued", version=1, since=1, edition=2)
+def queued(page: int) -> Flow[int]:
+    return len((yield from Compute("scan", queued_scan, page)))
+
+
+@workflow("book", version=1, since=1, edition=2)
+def book(pages: int, in_threads: bool = False) -> Flow[int]:
+    def step(page):
+        return Compute("scan", threaded_scan if in_threads else queued_scan, page).at_most_once()
+
+    return len((yield from ForEach("pages", [*range(pages)], step, limit=pages)))
+
+
+@workflow("small", version=1, since=1, edition=2)
+def small() -> Flow[int]:
+    return (yield from Compute("count", count))
+
+
+REGISTRY = Registry(
+    workflows=[single, queued, book, small], activities=[scan, queued_scan, threaded_scan, count]
+)
+
+
+@pytest.fixture(autouse=True)
+def _reset():
+    FINISHED.clear()
+    MAY_CONTINUE.clear()
+    yield
+    MAY_CONTINUE.set()
+
+
+@asynccontextmanager
+async def slow_node():
+    """Run a node whose disk is always behind, so that it stores one large result a second."""
+    async with virtual_node(REGISTRY) as node:
+        node.engine.host._pacer._is_disk_behind = lambda: True
+        yield node
+
+
+def stored(node):
+    return sum(node.engine.counters.steps.values())
+
+
+async def whereabouts(node, run_id):
+    return [*map(explanations.whereabouts, (await node.show(run_id)).attempts)]
+
+
+@pytest.mark.parametrize("shape", ["queue", "fan-out", "arrivals"])
+@in_virtual_time
+async def test_a_stop_stores_every_finished_result(shape, caplog):
+    async with slow_node() as node:
+        if shape == "fan-out":
+            await node.start(book, 30)
+        for page in range(0 if shape == "fan-out" else 30):
+            await node.start(queued if shape == "queue" else single, page)
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(4)
+        await node.engine.wind_down()
+        assert 4 <= stored(node) == len(FINISHED) < 15
+        assert not any(each.interrupted_runs() for each in node.engine.executors.values())
+    assert "stops before" not in caplog.text
+
+
+@in_virtual_time
+async def test_a_stop_names_what_it_drops_and_keeps_its_grace(caplog):
+    """All attempts have started before the first result shows their size."""
+    async with slow_node() as node:
+        for page in range(15):
+            await node.start(single, page, 2, id=f"r{page}")
+        await asyncio.sleep(2.5)
+        async with asyncio.timeout(8.5):
+            await node.engine.wind_down()
+        dropped = 15 - stored(node)
+    assert len({*re.findall(r"run (r\d+), step scan has finished", caplog.text)}) == dropped > 0
+
+
+@in_virtual_time
+async def test_waiting_attempts_run_once_or_are_cancelled_and_others_pass():
+    """The wait counts towards no timeout, and attempts that take long still overlap."""
+    async with slow_node() as node:
+        runs = [await node.start(single, page, 0.5) for page in range(6)]
+        await asyncio.sleep(1)
+        runs += [await node.start(single, page, 0.5 if page < 8 else 20) for page in range(6, 12)]
+        await node.start(single, 99, id="cancelled")
+        async with asyncio.timeout(0.5):
+            assert await node.run(small) == 1
+        assert await whereabouts(node, "cancelled") == [WAITING]
+        await node.cancel("cancelled")
+        async with asyncio.timeout(40):
+            assert [await each.result() for each in runs] == [SIZE] * 12
+        assert sorted(FINISHED) == [*range(12)]
+        await asyncio.sleep(2)
+        assert not node.engine._attempts.throttle.producers
+
+
+@in_virtual_time
+async def test_the_results_of_terminated_runs_delay_nothing():
+    async with slow_node() as node:
+        for page in range(6):
+            await node.start(single, page, 0.5, id=f"r{page}")
+        await asyncio.sleep(0.8)
+        await node.start(single, 99)
+        for page in range(6):
+            await node.terminate(f"r{page}")
+        await asyncio.sleep(0.2)
+        assert 99 in FINISHED
+
+
+def test_attempts_that_already_wait_for_a_thread_wait_for_the_log(monkeypatch):
+    propose = Host._propose_entry
+
+    async def stalled(*arguments):
+        await asyncio.to_thread(MAY_CONTINUE.wait)
+        return await propose(*arguments)
+
+    async def main():
+        async with Node(REGISTRY, groups=1) as node:
+            run = await node.start(book, 5, True)
+            while (await whereabouts(node, run.id)).count(WAITING) < 3:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            MAY_CONTINUE.set()
+            assert await run.result() == 5
+
+    monkeypatch.setattr(Host, "_propose_entry", stalled)
+    monkeypatch.setattr(runners, "Threads", lambda _size: Threads(1))
+    asyncio.run(asyncio.wait_for(main(), 60))
+    assert sorted(FINISHED) == [*range(5)]
