@@ -135,6 +135,17 @@ def test_another_grammar_has_its_own_tables() -> None:
     assert shelf.writes == 3
 
 
+def test_shipped_tables_are_ignored_unless_they_fit(shelf, tmp_path, monkeypatch):
+    """They may be missing, or built by another version of Lark."""
+    monkeypatch.setattr(grammar, "asset", lambda _folder: tmp_path)
+    load = grammar._shipped_tables.__wrapped__
+    assert load() is None
+    (tmp_path / grammar.TABLES_FILE).write_bytes(*shelf.kept.values())
+    assert load()
+    monkeypatch.setattr("lark.__version__", "0.1")
+    assert load() is None
+
+
 def test_a_folder_keeps_bytes(tmp_path: Path) -> None:
     """What is written is read, whole; a folder that cannot be made is done without."""
     folder = FolderCache(tmp_path / "a" / "b")
