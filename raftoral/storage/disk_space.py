@@ -63,6 +63,13 @@ class DiskSpace(NamedTuple):
         warn_below = max(2 * needed, min(self.size // 10, 10 * GIB))
         return Level.FILLING if self.free < warn_below else Level.AMPLE
 
+    def fits(self, size: int) -> bool:
+        """Return whether a large command leaves room to flush the write buffers, and to delete runs.
+
+        A disk that accepts new work accepts any command.
+        """
+        return self.free >= min(self.reserve // 4 + 8 * MIB + 2 * size, self.reserve)
+
 
 def disk_space_of(path: str) -> DiskSpace:
     """Return the space on the disk that holds ``path``. Raises `StorageFailed` if it cannot be read."""

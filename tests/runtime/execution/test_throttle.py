@@ -14,6 +14,7 @@ from raftoral.groups.host import Host
 from raftoral.runtime import explanations
 from raftoral.runtime.execution.activities import runners
 from raftoral.runtime.execution.threads import Threads
+from raftoral.storage.disk_space import MIB, DiskSpace
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -163,7 +164,22 @@ async def test_the_results_of_terminated_runs_delay_nothing():
         assert 99 in FINISHED
 
 
-def test_attempts_that_already_wait_for_a_thread_wait_for_the_log(monkeypatch):
+@in_virtual_time
+async def test_large_results_leave_the_last_space_of_a_disk_to_small_ones():
+    async with virtual_node(REGISTRY) as node:
+        run = await node.start(single, 0, 0.5)
+        other = await node.start_run(small, delay="1s")
+        reports = node.engine.services.node_reports
+        measure = reports._measure
+        reports._measure = lambda: measure()._replace(disk=DiskSpace(20 * MIB, 200 * MIB))
+        assert await other.result() == 1
+        assert not (await node.show(run.id)).ended
+        reports._measure = lambda: measure()._replace(disk=DiskSpace(40 * MIB, 200 * MIB))
+        assert await run.result() == SIZE
+        assert FINISHED == [0]
+
+
+def test_attempts_leave_the_queue_of_a_thread_pool_and_still_run_once(monkeypatch):
     propose = Host._propose_entry
 
     async def stalled(*arguments):
@@ -173,7 +189,7 @@ def test_attempts_that_already_wait_for_a_thread_wait_for_the_log(monkeypatch):
     async def main():
         async with Node(REGISTRY, groups=1) as node:
             run = await node.start(book, 5, True)
-            while (await whereabouts(node, run.id)).count(WAITING) < 3:  # noqa: ASYNC110
+            while not FINISHED or "waiting for a thread" in await whereabouts(node, run.id):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             MAY_CONTINUE.set()
             assert await run.result() == 5
