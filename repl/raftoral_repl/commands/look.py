@@ -23,6 +23,8 @@ from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.move import resolve_target
 from raftoral_repl.commands.table import command, parse_number
+from raftoral_repl.controls import NEVER
+from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.handles import handle_notes
 from raftoral_repl.history import NEXT
 from raftoral_repl.trace import path_of
@@ -241,7 +243,7 @@ def _mailbox(session: Session, _: str) -> Output:
 
 @command("timers")
 def _timers(session: Session, _: str) -> Output:
-    """List the active timers, deadlines and retry delays."""
+    """List the active timers, deadlines and retry delays, and the run's pause, delay and time limit."""
     history = session.run.current
     with closing(session.trace.replay(session.stop.position)) as replay:
         awaited = [*map(session.trace.awaited, replay.waits.values())]
@@ -253,7 +255,21 @@ def _timers(session: Session, _: str) -> Output:
             for field, verb in (("due", "ends"), ("not_before", "retries"))
             if (due := getattr(wait, field, None)) and due < h.DUE_MAX
         ]
-    yield from sorted(lines) or ["no active timers"]
+    yield from sorted([*lines, *_control_lines(session)]) or ["no active timers"]
+
+
+def _control_lines(session: Session) -> Iterator[str]:
+    history, cut = session.run.current, max(1, session.stop.position)
+    if not session.whole_run:
+        return
+    with closing(ForkBuilder(history, cut, **session.switches)) as builder:
+        controls, due = builder.run.controls, builder.run.cancels_at()
+    yield from words.describe_pause(history, controls)
+    limit = f"the time limit of {format_span(span_of(history.alarms.cancel_after))}"
+    if due == NEVER:
+        yield f"{limit} is suspended while the run waits for an operator"
+    elif due:
+        yield f"{words.format_timestamp(due)} ({words.format_elapsed(history, due)}) {limit} cancels the run"
 
 
 @command("retries", "[KEY]")

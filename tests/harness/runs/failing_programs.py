@@ -38,12 +38,13 @@ def _body(text):
 
 
 class Program:
-    """A workflow `top` with a child. If it ``restarts``, it may do so on a second version.
+    """A workflow `top` with a child. If it ``restarts``, it may do so on a second version. ``calls`` weights its calls.
 
     Each part is a pair: its text in `.rwf`, and in Python.
     """
 
-    def __init__(self, rng, edition, *, restarts):
+    def __init__(self, rng, edition, *, restarts, calls=1):
+        self.calls = calls
         self.rng, self.edition, self.numbers = rng, edition, count(1)
         parts = [(RWF_HEAD, PYTHON_HEAD), self.workflow("kid", 1)]
         parts.append(self.workflow("top", 1, restarts=restarts))
@@ -100,7 +101,7 @@ class Program:
         rng, n, span = self.rng, next(self.numbers), self.span()
         kinds = ["compute"] * 7 + ["sleep", "callback"]
         if self.has_child and not may_lose:
-            kinds.append("call")
+            kinds += ["call"] * self.calls
         if depth:
             kinds += ["saga", "race", "parallel", "try"] * 3 + ["finally"]
 
@@ -157,10 +158,10 @@ class Program:
                 )
 
 
-def valid_program(rng, edition, *, restarts):
+def valid_program(rng, edition, **options):
     """Return a program that the checker of `.rwf` accepts, and its units."""
     while True:
-        program = Program(rng, edition, restarts=restarts)
+        program = Program(rng, edition, **options)
         compiled = compile_source(Source("w.rwf", program.rwf))
         if not compiled.has_errors:
             return program, compiled.units

@@ -1,0 +1,130 @@
+"""What controls a run from outside its code: a pause, a delayed start and a time limit.
+
+The rules are those of `raftoral.machines.runs.alarms`. A history has the pauses; the times are in the run's view.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.runs.held_runs import TURN_REASON
+from raftoral.replay import history as h
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from raftoral.runtime.views import RunView
+    from raftoral_repl.fork_run import ForkRun
+    from raftoral_repl.history import History
+
+NEVER: Final = h.DUE_MAX + 1
+DELAY: Final = h.Paused(queued_runs.DELAYED)
+OVERDUE: Final = "it has not ended within its time limit of "
+ALARM_LAG_MS: Final = 5_000
+"""How long a node may take to act on an alarm."""
+
+
+class Alarms(NamedTuple):
+    """A run's delayed start and its time limit, which ends no earlier than ``cancels_at``. 0 means none."""
+
+    starts_at: int = 0
+    cancel_after: int = 0
+    cancels_at: int = 0
+
+
+@dataclass
+class Interval:
+    """The times of a state that started with the event at ``position``."""
+
+    position: int
+    start: int
+    end: int = NEVER
+
+
+class Controls:
+    """The pauses and holds of one generation. A wait in a queue is no pause here, since a fork ignores queues."""
+
+    def __init__(self, events: Iterable[tuple[h.Event, int]]) -> None:
+        self.is_delayed = self.is_paused = False
+        self.delayed_until = 0
+        self.operator_waits: list[Interval] = []
+        self.awaited_until: dict[str, int] = {}
+        """Until when the run has awaited each child, by path."""
+        self._stops: list[Interval] = []
+        self._held: set[str] = set()
+        for position, (event, time) in enumerate(events):
+            self.add(position, event, time)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the run starts no steps."""
+        return self.is_paused or self.is_delayed
+
+    def add(self, position: int, event: h.Event, time: int) -> None:
+        """Record the generation's next event."""
+        match event:
+            case h.Paused(queued_runs.DELAYED):
+                self.is_delayed, self.is_paused = True, False
+            case h.Paused(reason) if not reason.startswith((queued_runs.REASON, TURN_REASON)):
+                self.is_paused = True
+            case h.Paused() | h.Resumed():
+                self.delayed_until = time if self.is_delayed else self.delayed_until
+                self.is_delayed = self.is_paused = False
+            case h.CancelRequested(unadmitted=True) | h.RunEnded():
+                self.is_delayed = self.is_paused = False
+            case h.AttemptFailed() if event.held:
+                self._held.add(event.path)
+            case h.StepResolved() | h.ActivityEnded() | h.StepSkipped():
+                self._held.discard(event.path)
+            case h.ChildRequested(detached=False):
+                self.awaited_until[event.path] = NEVER
+            case h.ChildEnded() | h.ChildAbandoned():
+                self.awaited_until[event.path] = time
+            case _:
+                pass
+        waits = (self.is_paused or bool(self._held)) and not isinstance(event, h.GenerationEnd)
+        for intervals, is_on in ((self._stops, self.is_stopped), (self.operator_waits, waits)):
+            was_on = bool(intervals) and intervals[-1].end == NEVER
+            if is_on and not was_on:
+                intervals.append(Interval(position, time))
+            elif was_on and not is_on:
+                intervals[-1].end = time
+
+    def attempt_start(self, position: int, due: int) -> int:
+        """Return when an attempt starts that follows the event at ``position``; `NEVER` if a pause still stops it."""
+        for each in self._stops:
+            if position >= each.position or due > each.start:
+                due = max(due, each.end)
+        return due
+
+
+def needed_operator_until(run: History | ForkRun, until: int = NEVER) -> int:
+    """Return when a run or an awaited descendant last needed an operator; 0 if never, ``until`` if it still does."""
+    controls = run.controls
+    ends = [each.end for each in controls.operator_waits if each.start <= until]
+    for path, child in run.children.items():
+        awaited = NEVER if child.newest is run.newest else controls.awaited_until.get(path, 0)
+        ends.append(needed_operator_until(child, min(until, awaited)))
+    return until if run.is_parked else min(until, max(ends, default=0))
+
+
+def is_overdue(event: h.Event) -> bool:
+    """Return whether an event is the cancellation at a time limit."""
+    return isinstance(event, h.CancelRequested) and event.reason.startswith(OVERDUE)
+
+
+def alarms_of(history: History, view: RunView | None) -> Alarms:
+    """Return the alarms of a recorded run, as far as they are known."""
+    starts_at = (view and view.starts_at) or history.controls.delayed_until
+    if view is None or not (limit := view.cancel_after_ms):
+        return Alarms(starts_at)
+    planned, freed = (starts_at or history.times[0]) + limit, needed_operator_until(history)
+    events = zip(history.times, history.trace.events, strict=True)
+    cancels = (time for time, event in events if isinstance(event, h.CancelRequested))
+    reached = next(cancels, history.times[-1])
+    actual = view.cancels_at or (reached if view.overdue else max(planned, reached + 1))
+    # A retry, a restore and the end of a park restart the limit without an event.
+    is_explained = freed and actual <= freed + limit + ALARM_LAG_MS
+    return Alarms(starts_at, limit, planned if is_explained else actual)

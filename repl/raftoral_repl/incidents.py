@@ -1,0 +1,94 @@
+"""Completes a recorded run with what a fork or a test needs beyond its own history: its children and its alarms."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError, Unavailable
+from raftoral.machines.outbox import CLOSED
+from raftoral.replay import history as h
+from raftoral.replay.errors.failures import as_error
+from raftoral_repl.controls import alarms_of
+from raftoral_repl.words import Line
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral_repl.history import History
+    from raftoral_repl.session import Session
+
+CHILDREN_MAX: Final = 500
+PROGRESS_EVERY: Final = 25
+NOTES_MAX: Final = 5
+
+
+def complete_run(session: Session) -> Iterator[Line]:
+    """Add its children and alarms to the open run, unless it is a fork, which has inherited them."""
+    run = session.opened
+    if run is None or run.root.parent or run.root.is_local or not session.whole_run:
+        return
+    yield from fetch_children(session, run.root)
+    run.root.alarms = alarms_of(run.root, run.state)
+    if run.lacks_limit:
+        run.lacks_limit = False
+        yield Line(
+            "this history does not say whether the run has a time limit; forks assume none", "note"
+        )
+
+
+def fetch_children(session: Session, top: History) -> Iterator[Line]:
+    """Add the descendants of a cluster's run to ``top``, nearest first, and renew the live ones. Yield the progress."""
+    run, count, notes = session.run, 0, []
+    if not run.attached or top.parent:
+        return
+    entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
+    queue = _requests(top)
+    for number, (parent, request) in enumerate(queue):
+        if number == CHILDREN_MAX:
+            notes.insert(0, f"the limit is {CHILDREN_MAX} children; `open KEY` fetches another")
+            break
+        old = parent.children.get(request.path)
+        if old is None or not (old.has_ended or old in entered):
+            if count % PROGRESS_EVERY == 0:
+                yield Line(f"fetching child {number + 1} of {len(queue):,}", "note")
+            count += 1
+            try:
+                reason = _fetch(session, parent, request)
+            except Unavailable as error:
+                notes.insert(0, f"cannot fetch the children: {error}")
+                break
+            except RaftoralError as error:
+                reason = str(error)
+            if reason:
+                notes.append(f"only the result of the child {request.id} is used: {reason}")
+        if request.path in parent.children:
+            queue.extend(_requests(parent.children[request.path]))
+    yield from (Line(each, "note") for each in notes[:NOTES_MAX])
+    if len(notes) > NOTES_MAX:
+        yield Line(f"and so for {len(notes) - NOTES_MAX} more children", "note")
+
+
+def _requests(parent: History) -> list[tuple[History, h.ChildRequested]]:
+    """Return the requests for a run's children, first those that it still awaits."""
+    found = [(parent, e) for e in parent.trace.events if isinstance(e, h.ChildRequested)]
+    return sorted(found, key=lambda each: each[1].path not in parent.trace.waits)
+
+
+def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
+    """Add a child to its parent, or return why running its code would not repeat it."""
+    view, old = session.sources.cluster.history(request.id), parent.children.get(request.path)
+    if old is not None and old.trace.history == view.events:
+        return ""
+    child = session.build_child(parent, view, {})
+    events = child.trace.events
+    stops = {each.reason for each in events if isinstance(each, h.CancelRequested)}
+    if isinstance(end := events[-1], h.RunEnded) and end.status == "terminated":
+        stops.add(as_error(end.value).message)
+    if child.trace.problem:
+        return "its code diverges from its history"
+    if child.started.generation:
+        return "it was retried, or has continued as new"
+    if child.has_ended and stops - {CLOSED}:
+        return "it was cancelled or terminated on its own"
+    parent.children[request.path] = child
+    return ""
