@@ -88,7 +88,8 @@ class Controls:
         for intervals, is_on in ((self._stops, self.is_stopped), (self.operator_waits, waits)):
             was_on = bool(intervals) and intervals[-1].end == NEVER
             if is_on and not was_on:
-                intervals.append(Interval(position, time))
+                # A delay also stops the steps that the code has requested at its start.
+                intervals.append(Interval(0 if self.is_delayed else position, time))
             elif was_on and not is_on:
                 intervals[-1].end = time
 

@@ -121,7 +121,7 @@ class Program:
                     f"yield from b{n}.wait()",
                 )
             case "call":
-                return f"call c{n} = kid()", f"yield from CallWorkflow('c{n}', kid1)"
+                return "call kid()", f"yield from CallWorkflow('c{n}', kid1)"
             case "saga":
                 rwf, python = inner(in_saga=True)
                 return (
