@@ -22,9 +22,47 @@ if TYPE_CHECKING:
 DEFAULT_URL = "http://127.0.0.1:7480"
 
 
+START_WAIT_S = 5.0
+"""How long a command waits for a local node, which shows no sign of itself while it imports the application."""
+
+
+class _LocalUrl(str):
+    """The URL of a node that may still be starting: the default, or the socket of a data folder."""
+
+    __slots__ = ()
+
+
 def _resolve_node(context: typer.Context, param: typer.CallbackParam, url: str) -> str:
     source = context.get_parameter_source(param.name or "")
-    return node_url(url, is_default=source is not None and source.name == "DEFAULT")
+    is_default = source is not None and source.name == "DEFAULT"
+    resolved = node_url(url, is_default=is_default)
+    return _LocalUrl(resolved) if is_default or resolved != url else resolved
+
+
+def _await_node(url: str) -> str:
+    """Wait briefly until a local node listens, and return its URL. Return any other URL at once."""
+    if not isinstance(url, _LocalUrl):
+        return url
+    deadline = time.monotonic() + START_WAIT_S
+    while True:
+        is_up = _is_listening(url)  # Check this first: a node opens its socket before its port.
+        found = node_url(url, is_default=not url.startswith("unix:"))
+        if is_up or found != url or time.monotonic() >= deadline:
+            return str(found)
+        time.sleep(0.1)
+
+
+def _is_listening(url: str) -> bool:
+    import socket
+
+    from raftoral.transport.unix import UNIX, is_served
+
+    if url.startswith(UNIX):
+        return is_served(Path(url.removeprefix(UNIX)))
+    host, _, port = url.removeprefix("http://").partition(":")
+    with suppress(OSError), socket.create_connection((host, int(port)), timeout=1):
+        return True
+    return False
 
 
 def node_url(url: str, *, is_default: bool) -> str:
@@ -150,7 +188,7 @@ def client(url: str) -> Client:
 
     logs.set_up("warning")
     try:
-        http = _with_tagged_times(Client(url))
+        http = _with_tagged_times(Client(_await_node(url)))
     except UsageError as error:
         refuse(str(error))
     if all(
@@ -167,6 +205,7 @@ def failover_client(url: str) -> Client:
     from raftoral.cli.other_nodes import other_urls
     from raftoral.client.clients import Client
 
+    url = _await_node(url)
     with client(url) as http:
         others = other_urls(url, http.nodes())
     if url.startswith("unix:"):

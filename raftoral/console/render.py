@@ -23,6 +23,8 @@ from raftoral.values import instant_of
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from raftoral.runtime.views import SourceView, WorkflowView
+
 _HERE: Final = Path(__file__).parent
 _CSS_CLASSES: Final = {"keyword": "k", "string": "s", "number": "n", "comment": "c"}
 
@@ -73,6 +75,7 @@ def _environment() -> jinja2.Environment:
         actions=actions,
         pages=pages,
         highlight=highlight,
+        functions=functions,
         bars=bars,
         HOLDS_LISTED_MAX=HOLDS_LISTED_MAX,
         query_string=query_string,
@@ -106,6 +109,12 @@ def bars(columns: str) -> Iterator[tuple[int, int, str]]:
 
 
 @lru_cache(32)
+def functions(workflow: WorkflowView) -> list[WorkflowView | SourceView]:
+    """Return the sources to show. The whole function of a task, if the caller may see it, replaces its signature."""
+    sources: list[WorkflowView | SourceView] = [workflow, *workflow.helpers]
+    return [*{(each.file, each.first_line): each for each in sources}.values()]
+
+
 def highlight(source: str, kind: str) -> list[list[tuple[str, str]]]:
     """Return the lines of a source for syntax highlighting, each as a list of (CSS class, text)."""
     classes = [""] * len(source)

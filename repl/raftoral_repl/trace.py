@@ -106,6 +106,7 @@ class Trace:
         """The stop of each child's `ChildRequested` event, by path."""
         self.child_calls: dict[int, str] = {}
         """The path of the child that each statement requested."""
+        self._descriptions: dict[int, str] = {}
         self.diverges = False
         self.problem: list[str] = []
         """Lines that explain why the replay stopped before the end of the history."""
@@ -142,7 +143,9 @@ class Trace:
 
     def describe(self, position: int) -> str:
         """Return an event as one line, in the notation of the code."""
-        return describe(self.events[position], self.code.notation)
+        if position not in self._descriptions:  # The full screen needs it after every key.
+            self._descriptions[position] = describe(self.events[position], self.code.notation)
+        return self._descriptions[position]
 
     def awaited(self, wait: Wait) -> Awaited:
         """Return a step that the run waits for, with the line of its statement."""

@@ -468,6 +468,18 @@ def test_a_payment_in_doubt_is_not_attempted_with_harmless_ones(page: Page, day:
     day.client.resolve("t-2", "payment", "fail")
 
 
+def test_a_task_looks_like_its_function(page: Page, day: Shop) -> None:
+    """With its arguments as the values."""
+    day.client.wait(day.client.start("chat.tell", "boom", id="c-1").id, or_parked=True)
+    page.set_viewport_size({"width": 1280, "height": 950})
+    visit(page, "/runs/c-1")
+    expect(page.locator("#values")).to_contain_text("boom")
+    expect(page.locator("#source")).to_contain_text("def tell(text: str)")
+    expect(page.locator("body")).not_to_contain_text(re.compile("kwargs|partial|def task"))
+    look(page, "run-task")
+    day.client.terminate("c-1")
+
+
 def test_the_example_order_is_held_and_attempted_again(browser: Browser, tmp_path: Path) -> None:
     """The gateway rejects the shop's key. `run.png` and `runs.png` are the pictures of the docs."""
     (down := tmp_path / "down").touch()

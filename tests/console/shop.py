@@ -79,6 +79,12 @@ async def talk(text: str) -> None:
     emit({"tokens": 2**62 + 1})
 
 
+@activity("chat.tell", task=True)
+def tell(text: str) -> None:
+    """Have no channel."""
+    raise ValueError("no channel")
+
+
 @workflow("buggy", version=1)
 def buggy(key: str) -> Flow[int]:
     """Have a bug."""
@@ -120,6 +126,7 @@ registry = Registry(
         echo,
         take,
         talk,
+        tell,
         market.book,
         market.release,
     ],

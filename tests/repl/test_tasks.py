@@ -27,6 +27,9 @@ def test_a_task_is_played_and_recorded(start, tmp_path, monkeypatch):
     name = f"repl_jobs_{len(start)}.py"
     (tmp_path / name).write_text(JOBS)
     session = opened(name, f"new {start}")
+    if start != "parent()":
+        assert (typed(session, "vars"), typed(session, "p to")) == ("to = 'ann'", "'ann'")
+        assert "def send(to: str)" in typed(session, "where")
     assert "completed 'ok'" in typed(session, 'answer result = "ok"')
     assert "send.task" in typed(session, 'record-test "sent" test_sent.py')
     runpy.run_path("test_sent.py")["test_sent"]()

@@ -151,12 +151,21 @@ def test_a_delay_and_a_pause_stop_a_fork(node, session):
     assert "(+5d1h" in typed(session, "resume", "goto end", "timers")
 
 
+def test_the_list_marks_a_held_run(node, raftoral):
+    """Its status in JSON stays."""
+    start(node, "held")
+    assert "running (held)" in raftoral(f"list --node {node.node.url}")
+    assert "(held)" not in raftoral(f"list --json --node {node.node.url}")
+
+
 def test_a_refusal_names_the_first_difference(node, session):
     """A test cannot terminate its run."""
     start(node, "gated")
     node.terminate("r")
     until(lambda: all(each.ended for each in node.list()))
-    with pytest.raises(UsageError, match=r"in the history step `undo/.*drain` of the child 0/first"):
+    with pytest.raises(
+        UsageError, match=r"in the history step `undo/.*drain` of the child 0/first"
+    ):
         typed(session, "open r", 'record-test "it"')
 
 
