@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime  # noqa: TC003  # Typer reads the annotation.
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -42,15 +42,14 @@ def resend(
     from raftoral.registry.apps import load_app
     from raftoral.registry.pyproject import find_application
     from raftoral.runtime.explanations import plural
-    from raftoral.transactions.relay import Service
     from raftoral.values import millis_since_epoch
 
     if app is None and (application := find_application()):
         app = application.app
     if not app:
         refuse("name the application with --app, or in [tool.raftoral] of pyproject.toml")
-    services = [getattr(each, "_service", each) for each in load_app(app).attachments()]
-    outboxes = [each for each in services if isinstance(each, Service) and each.has_outbox]
+    services: list[Any] = [getattr(each, "_service", each) for each in load_app(app).attachments()]
+    outboxes = [each for each in services if getattr(each, "has_outbox", False)]
     if not outboxes:
         refuse(f"{app} has no outbox")
     with asyncio.Runner() as runner:

@@ -1,7 +1,10 @@
 """Fixed stories of the checker of restores, and the faults that it must find."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
+from raftoral.runtime import handlers
 from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
 from raftoral.transactions import sending
@@ -47,5 +50,7 @@ def test_the_checker_finds_a_removed_rule(law, tmp_path, monkeypatch):
     """Each breaks its own law."""
     seed, *replacement = FAULTS[law]
     monkeypatch.setattr(*replacement)
+    # The node's own comparison of inputs would make up for the relay's rule.
+    monkeypatch.setattr(handlers.conflicts, "is_repeated_start", AsyncMock(return_value=False))
     with pytest.raises(AssertionError, match=law):
         check(seed, tmp_path)
