@@ -9,16 +9,24 @@ from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
 from raftoral.transactions import sending
 from tests.harness.restores.checker import check, check_story
-from tests.harness.restores.stories import Order, Stage, Story
+from tests.harness.restores.stories import Order, Stage, Story, generate
 
 pytestmark = pytest.mark.long
 
+QUIET = Story(6, "restore", True, 0, 0, 0, 0, pauses_timers=False, restores=1)
+QUIET.orders = [Order(f"o{n}", 0, [Stage("signal")], delay=1.5) for n in range(8)]
+
 FAULTS = {
-    "an accepted row is refused": (2, sending, "is_same_run", lambda *_: False),
-    "a cancelled start ran": (7, Starts, "as_repeated", lambda _, start: start),
-    "a timer beat committed SQL": (7, RestoredPaths, "_check_timers", lambda *_: Verdict()),
+    "an accepted row is refused": (QUIET, sending, "is_same_run", lambda *_: False),
+    "a cancelled start ran": (generate(7), Starts, "as_repeated", lambda _, start: start),
+    "a timer beat committed SQL": (
+        generate(7),
+        RestoredPaths,
+        "_check_timers",
+        lambda *_: Verdict(),
+    ),
 }
-"""For each law, a seed that breaks it once an attribute is replaced."""
+"""For each law, a story that breaks it once an attribute is replaced."""
 
 
 @pytest.mark.in_ci(2)
@@ -48,9 +56,9 @@ def test_signals_keep_their_place_among_timers(pauses_timers, tmp_path):
 @pytest.mark.parametrize("law", FAULTS)
 def test_the_checker_finds_a_removed_rule(law, tmp_path, monkeypatch):
     """Each breaks its own law."""
-    seed, *replacement = FAULTS[law]
+    story, *replacement = FAULTS[law]
     monkeypatch.setattr(*replacement)
     # The node's own comparison of inputs would make up for the relay's rule.
     monkeypatch.setattr(handlers.conflicts, "is_repeated_start", AsyncMock(return_value=False))
     with pytest.raises(AssertionError, match=law):
-        check(seed, tmp_path)
+        check_story(story, tmp_path)
