@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import sys
 import weakref
+from collections import deque
+from enum import Enum
+from functools import cached_property
 from inspect import CO_GENERATOR
+from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral import slips
@@ -100,11 +104,38 @@ class Leftovers:
 
 
 def _fingerprint(value: object) -> int | None:
-    """Return a number that changes with a value. Encoding it instead would call the application's validators."""
+    """Return a number that changes with a value. It calls no `repr` or validator, which could change the value."""
     try:
-        return hash(repr(value))
-    except Exception:
+        return hash(_state_of(value))
+    except (
+        RecursionError,
+        TypeError,
+    ):  # The code has since put a cycle or a foreign object into it.
         return None
+
+
+def _state_of(value: Any) -> object:
+    kind = type(value)
+    if isinstance(value, dict):
+        return tuple(map(_state_of, dict.items(value)))
+    if isinstance(value, list | tuple | deque):
+        return tuple(map(_state_of, value))
+    if isinstance(value, set | frozenset):
+        return frozenset(map(_state_of, value))
+    if isinstance(value, Enum):
+        return id(value)
+    if isinstance(value, str | int | float | bytes):
+        return value, value == -1  # It has the hash of -2.
+    if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
+        return repr(value)
+    fields = {**getattr(value, "__dict__", {})}
+    for base in kind.__mro__:
+        for name, member in vars(base).items():
+            if type(member) is MemberDescriptorType:
+                fields[name] = getattr(value, name, None)
+            elif isinstance(member, cached_property):
+                fields.pop(name, None)
+    return _state_of({name: each for name, each in fields.items() if not name.startswith("_")})
 
 
 def note_used(effect: object) -> None:

@@ -43,6 +43,18 @@ def test_names_decide_unless_they_were_renamed(sent, now, bound):
 
 
 @in_virtual_time
+async def test_an_optional_parameter_may_take_the_name_of_a_renamed_one():
+    """By name, the renamed one would have no value."""
+
+    @activity("resize", task=2)
+    async def renamed(file: str, höhe: int = 1, image: bytes = b"") -> list[int]:
+        return [len(file), höhe]
+
+    async with virtual_node(Registry(activities=[renamed])) as node:
+        assert await node.run(old.task, "cat", 9) == [3, 9]
+
+
+@in_virtual_time
 async def test_a_newer_callers_value_reaches_no_other_parameter():
     """That is the other half of a rolling deploy."""
     async with virtual_node(Registry(activities=[old])) as node:
