@@ -108,13 +108,13 @@ def bars(columns: str) -> Iterator[tuple[int, int, str]]:
         start += length
 
 
-@lru_cache(32)
 def functions(workflow: WorkflowView) -> list[WorkflowView | SourceView]:
     """Return the sources to show. The whole function of a task, if the caller may see it, replaces its signature."""
     sources: list[WorkflowView | SourceView] = [workflow, *workflow.helpers]
     return [*{(each.file, each.first_line): each for each in sources}.values()]
 
 
+@lru_cache(32)
 def highlight(source: str, kind: str) -> list[list[tuple[str, str]]]:
     """Return the lines of a source for syntax highlighting, each as a list of (CSS class, text)."""
     classes = [""] * len(source)

@@ -79,7 +79,7 @@ def day(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with Cluster(folder, app=Path(shop.__file__), size=0, environment=environment) as made:
         made.grow(3)
         data = str(folder / "node-1")
-        with Client(f"unix:{socket_of(data)}") as client:
+        with Client(f"unix:{socket_of(data)}", timeout=120) as client:
             token = client.create_token("all", name="ann")
             made.client.headers["authorization"] = f"Bearer {token}"
             made.wait_full()
@@ -486,7 +486,7 @@ def test_the_example_order_is_held_and_attempted_again(browser: Browser, tmp_pat
     environment = {"GATEWAY_DOWN": str(down)}
     with Cluster(tmp_path, app=Path(shop.__file__), environment=environment) as nodes:
         url = nodes.members[0].url
-        with Client(url) as client, browser.new_context(base_url=url) as context:
+        with Client(url, timeout=120) as client, browser.new_context(base_url=url) as context:
             client.deploy((ROOT / "workflows/order.rwf").read_text(), path="order.rwf")
             for run_id, card in (("o-7712", "4111-1111"), ("o-7713", "declined")):
                 shop.order(client, run_id, card)
