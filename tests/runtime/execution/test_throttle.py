@@ -64,7 +64,9 @@ def queued(page: int) -> Flow[int]:
 @workflow("book", version=1, since=1, edition=2)
 def book(pages: int, in_threads: bool = False) -> Flow[int]:
     def step(page):
-        return Compute("scan", threaded_scan if in_threads else queued_scan, page).at_most_once()
+        if in_threads:
+            return Compute("scan", threaded_scan, page).at_most_once()
+        return Compute("scan", queued_scan, page)
 
     return len((yield from ForEach("pages", [*range(pages)], step, limit=pages)))
 
