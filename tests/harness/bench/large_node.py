@@ -11,11 +11,13 @@ import sys
 import threading
 import time
 from contextlib import suppress
+from datetime import UTC, date, datetime
+from decimal import Decimal
 from itertools import chain
 from pathlib import Path
 from random import Random
 from statistics import median
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 from pydantic import BaseModel
 
@@ -40,7 +42,7 @@ TOKEN = Path("../token")
 
 
 class Row(BaseModel):
-    """A record of five fields, which counts as nine items."""
+    """A record of five fields, which counts as six items."""
 
     id: int
     sku: str
@@ -49,7 +51,17 @@ class Row(BaseModel):
     price: float
 
 
-KINDS = {"text": str, "vectors": list[list[float]], "models": list[Row]}
+class ReportRow(Row):
+    """A record of ten fields, four of which need a conversion."""
+
+    customer: UUID
+    due: date
+    created: datetime
+    total: Decimal
+    paid: bool
+
+
+KINDS = {"text": str, "vectors": list[list[float]], "models": list[Row], "report": list[ReportRow]}
 
 
 def build(kind, size):
@@ -60,9 +72,22 @@ def build(kind, size):
     if kind == "vectors":
         vector = array.array("f", (random.gauss(0, 0.03) for _ in range(1536)))
         return [vector.tolist() for _ in range(size)]
-    return [
+    rows = [
         Row(id=n, sku=f"sku-{n:07}", name="a lamp of brass", count=n % 9, price=n + 0.25)
         for n in range(size)
+    ]
+    if kind == "models":
+        return rows
+    return [
+        ReportRow(
+            **dict(row),
+            customer=UUID(int=random.getrandbits(128)),
+            due=date(2026, 5, 1 + row.id % 28),
+            created=datetime.fromtimestamp(1_770_000_000 + row.id, UTC),
+            total=Decimal(row.id) / 100,
+            paid=row.id % 2 == 0,
+        )
+        for row in rows
     ]
 
 
