@@ -54,6 +54,8 @@ def _drop_repeated(form: Any, first: dict[tuple[Any, ...], list[Any]]) -> None:
             for item in form.values() if type(form) is dict else form:
                 if type(item) is list or type(item) is dict:
                     _drop_repeated(item, first)
+        case _:
+            pass
 
 
 def has_stored_name(value: Any) -> bool:

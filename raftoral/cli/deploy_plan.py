@@ -197,7 +197,7 @@ def conflict(http: Client, deployed: Deployed, new: Definition) -> str:
         unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
         changed = describe_changes(old, new) if new.kind == old.kind == "python" else ""
         verb = "have" if "` and `" in changed else "has"
-        details = unsafe or [f"{changed} {verb} changed"] * bool(changed)
+        details = unsafe or ([f"{changed} {verb} changed"] if changed else [])
         if new.kind == old.kind == "rwf":
             from raftoral.cli.deploy_imports import changed_imports
 

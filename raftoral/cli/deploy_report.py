@@ -89,7 +89,7 @@ def canary_hints(
         elif view.percent == 100:
             yield f"{version} takes all new runs, since no older version is active"
         else:
-            when = "once the nodes have its code, " * (view.state == "draft")
+            when = "once the nodes have its code, " if view.state == "draft" else ""
             others = {number: percent for number, percent in shares.items() if percent}
             rest = "".join(
                 f", and version {number} the rest"

@@ -38,7 +38,8 @@ def complete_run(session: Session) -> Iterator[Line]:
 
 def fetch_children(session: Session, top: History) -> Iterator[Line]:
     """Add the descendants of a cluster's run to ``top``, nearest first, and renew the live ones. Yield the progress."""
-    run, count, notes = session.run, 0, []
+    run, count = session.run, 0
+    notes: list[str] = []
     if not run.attached or top.parent:
         return
     entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
