@@ -75,6 +75,9 @@ class Story:
         """Return the events."""
         return events
 
+    def pace(self) -> None:
+        """Do nothing, since there is no time limit."""
+
     def guarded(self) -> AbstractContextManager[object]:
         """Return a context that guards nothing."""
         return pytest.MonkeyPatch.context()

@@ -1,0 +1,45 @@
+"""Each conversion of a message has the whole time limit, and so has its handler."""
+
+import asyncio
+from itertools import repeat
+
+from raftoral import Flow, ReceiveSignal, Update, workflow
+from raftoral.machines.records import runs
+from raftoral.owner import updates
+from tests.runtime.control.test_asks import virtual
+from tests.runtime.execution.slow_code import LIMIT_S, VirtualWatchdog, compute, watched_node
+
+
+def slowly(function):
+    """Return a function that computes whenever it has a result under the watchdog."""
+
+    def slow(*arguments):
+        result = function(*arguments)
+        if result is not None and not VirtualWatchdog.current.may_enter():
+            compute()
+        return result
+
+    return slow
+
+
+@workflow("report", version=1, edition=2)
+def report() -> Flow[list[int]]:
+    """Take rows by an update, and more by a signal."""
+    rows = yield from Update("rows", list[int], slowly(len))
+    return rows + (yield from ReceiveSignal("more", list[int]))
+
+
+@virtual
+async def test_conversions_do_not_add_up(monkeypatch):
+    """Any two of them together exceed the limit."""
+    for module, name in (runs, "oldest_mail"), (updates, "read_message"), (updates, "_storable"):
+        monkeypatch.setattr(module, name, slowly(getattr(module, name)))
+    async with watched_node(report) as (node, watchdog):
+        watchdog.seconds = repeat(0.7 * LIMIT_S)
+        run = await node.start(report, id="r")
+        await asyncio.sleep(1)
+        assert await node.update("r", "rows", [1, 2], timeout=30) == 2
+        await node.signal("r", "more", [3])
+        assert await run.result(30) == [1, 2, 3]
+        assert not watchdog.on_loop
+        assert watchdog.cpu_s > 4 * LIMIT_S
