@@ -76,7 +76,7 @@ def day(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with Cluster(folder, app=Path(shop.__file__), size=1, environment=environment) as made:
         (member,) = made.members
         with (
-            Client(member.url) as client,
+            Client(member.url, timeout=120) as client,
             httpx.Client(base_url=member.url, timeout=60, limits=httpx.Limits()) as web,
         ):
             shop.fill(client)
