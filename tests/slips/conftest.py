@@ -8,10 +8,11 @@ from raftoral.registry.apps import load_file
 
 HEAD = """\
 from datetime import UTC
+from decimal import Decimal
 from urllib.parse import urlencode
 from raftoral import (RESULT, TIMED_OUT, Callback, CallWorkflow, Checkpoint, Compute, ContinueAsNew, ForEach, Log,
     Now, Parallel, Race, ReceiveSignal, RunRef, Saga, Sleep, StartWorkflow, ThisRun, Update, Uuid, WorkflowFailed,
-    activity, run_version, scope, workflow)
+    SleepUntil, activity, run_version, scope, workflow)
 class Full(Exception): pass
 class Shelf:
     books = []
@@ -21,6 +22,8 @@ def lend(book="atlas"): return book
 def refuse(): raise Full
 @activity("books.stamp")
 def stamp(card): card["stamped"] = True
+@activity("books.fine")
+def fine(book: str, amount: Decimal, *, rebate: "Decimal | None" = None): pass
 @activity("books.nest")
 def nest(): Sleep("1s")
 def borrow(book="atlas"): return (yield from Compute(None, lend, book))

@@ -25,6 +25,25 @@ scope("a")  #!
 WorkflowFailed("Late")  #!
 return {"book": borrow()}  #!
 """,
+    "options": """
+step = Compute(None, lend)
+step.compensate(lend)  #!
+step = step.retry(2)
+step.retry(2).timeout("1s")  #!
+yield from step
+books = Compute(None, lend)
+books = yield from books
+books.sort()
+""",
+    "classes of errors": """
+try: yield from Compute(None, refuse)
+except Exception as error:
+    if not isinstance(error, Full): raise  #!
+try:
+    if (yield from borrow()): raise Full
+except Exception as error:
+    if not isinstance(error, Full): raise
+""",
     "yielded later": """
 loans, by_name, groups = [], {}, {"a": []}
 loans.append(borrow())

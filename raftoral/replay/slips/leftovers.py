@@ -90,7 +90,7 @@ class Leftovers:
             noun = _PUBLIC_NAMES.get(name, f"`{name}`")
             yield (
                 f"this {noun} was never yielded, so it did nothing; write `yield from` before it, or before the "
-                "helper that returns it. An option such as `.retry` returns a new effect",
+                "helper that returns it. An option such as `.retry` returns a new effect: `step = step.retry(...)`",
                 at,
             )
         for cell, recorded, at in [*self._cells.values()]:
