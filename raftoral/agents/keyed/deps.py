@@ -1,7 +1,8 @@
 """Stores and restores what a call changes in ``stored_deps``, and reports its other changes to ``deps``.
 
 A *change* is ``[JSON text, replaced]``: a field's new value, and the paths in it to which the call assigned another
-object. All other objects are restored in place, since the activity may hold them too.
+object. All other objects are restored in place, since the activity may hold them too. The text is empty if
+the change was refused: the call is then stored without it, and is not repeated unless the user says so.
 """
 
 from __future__ import annotations
@@ -80,15 +81,23 @@ class Deps:
         return {name: digest(each)[:8] for name, each in inputs.items()}
 
     def watch(self, actor: str) -> Callable[[], dict[str, list[Any]]]:
-        """Return a function that returns the changes to stored fields since now, and reports any others."""
+        """Return a function that returns the changes since now. Pass them to `check_stored` once the call is stored."""
         unstored = self._unstored()
         before = {path: (self._encode(path), self._containers(path)) for path in self._paths}
 
         def changes() -> dict[str, list[Any]]:
-            self._check_unchanged(unstored, actor)
-            found = {}
+            found: dict[str, list[Any]] = {}
+            now = self._unstored()
+            for path in unstored | now:
+                if unstored.get(path) == now.get(path):
+                    continue
+                if self._is_declared:
+                    warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
+                    break
+                found[path] = ["", []]
             for path, (old_text, old) in before.items():
-                text, new = self._encode(path), self._containers(path)
+                encoded, new = encode_output(read_path(self._ctx, path)), self._containers(path)
+                text = "" if encoded.obstacle else encoded.text
                 replaced = [each for each in new if old.get(each, new[each]) is not new[each]]
                 if replaced or text != old_text:
                     found[path] = [text, replaced]
@@ -98,7 +107,15 @@ class Deps:
 
     def restore(self, changes: Mapping[str, list[Any]], park: Callable[[str], NoReturn]) -> None:
         """Repeat the changes of a stored call."""
+        self.check_stored(changes, "a stored call")
         for path, (text, replaced) in changes.items():
+            if not text:
+                if any(_overlap(path, each) for each in self._paths):
+                    park(
+                        f"a finished call changed `{path}` before that could be stored. List its tool in "
+                        f"`Durable(repeated_tools=...)` to call it again with the same key, {RESTART}"
+                    )
+                continue
             try:
                 field = self._field(path)
                 value = _merge(field, decode_output(json.loads(text)), {*replaced})
@@ -109,16 +126,15 @@ class Deps:
                     f"the stored `{path}` no longer fits ({type(error).__name__}). Undo the change, {RESTART}"
                 )
 
-    def _check_unchanged(self, old: dict[str, object], actor: str) -> None:
-        new = self._unstored()
-        if path := next((each for each in old | new if old.get(each) != new.get(each)), ""):
-            text = (
-                f"`{path}` changed during {actor}, which a retry does not call again. "
-                "List it in `Durable(stored_deps=...)`"
-            )
-            if not self._is_declared:
-                raise UsageError(f"{text}. If it is only a cache, write `stored_deps=[]`")
-            warn_once(f"{text}, unless it is only a cache")
+    def check_stored(self, changes: Mapping[str, list[Any]], actor: str) -> None:
+        """Raise `UsageError` if a call has changed a field that is undeclared, or now cannot be stored."""
+        for path, (text, _) in changes.items():
+            if not text and not self._is_declared:
+                raise UsageError(
+                    f"{_undeclared(path, actor)}. If it is only a cache, write `stored_deps=[]`"
+                )
+            if not text and path in self._paths:
+                self._encode(path)
 
     def _field(self, path: str) -> Member:
         owner, _, name = path.rpartition(".")
@@ -161,6 +177,18 @@ class Deps:
             for field in fields
             if not skips(field)
         }
+
+
+def _undeclared(path: str, actor: str) -> str:
+    return (
+        f"`{path}` changed during {actor}, which a retry does not call again. "
+        "List it in `Durable(stored_deps=...)`"
+    )
+
+
+def _overlap(first: str, second: str) -> bool:
+    """Return whether one of two paths contains the other."""
+    return f"{first}.".startswith(f"{second}.") or f"{second}.".startswith(f"{first}.")
 
 
 def _plain(value: object) -> object:
