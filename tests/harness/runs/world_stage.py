@@ -52,9 +52,10 @@ class _Owner:
         self.cached, self.evicted = world._live, {}
 
     def problem(self, _run):
-        return ""
+        return None, ""
 
-    queue_of = problem
+    def queue_of(self, _run):
+        return ""
 
     def pending_steps(self, run, **_options):
         return pending_steps_of(self.cached[run].core.replay)
