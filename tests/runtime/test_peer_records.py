@@ -161,6 +161,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.migrate_as_new": _map(),
     "run.check_verdict": _row(),
     "run.occupants": _row(),
+    "run.existing": _row(),
     "run.count": _ROWS,
     "run.causes": _each(_row(_row(), None, _ROWS)),
     "run.waits": _each(_row(_row(), None, _ROWS)),
@@ -296,6 +297,7 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             await outsider.start("job", 1, id="failed")
             await outsider.start("job", 5, id="retrying")
             await outsider.start("echo", id="echo")
+            await outsider.start_run("echo", [], id="echo", policy="retry_failed")
             await outsider.pause("retrying", by="ann")
             await outsider.resume("retrying")
             assert await outsider.update("echo", "echo", "hello") == "hello"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from raftoral.registry import catalog
@@ -27,6 +26,8 @@ async def filter_warnings(routing: Routing, where: str, workflow: str | None = N
                 'this filter compares `id` with "", which no run has; check for an empty variable'
             )
         elif field == "workflow" and value not in (names := catalog.names(routing.topology)):
+            from difflib import get_close_matches  # Every node imports this module.
+
             advice = "".join(
                 f"; did you mean {each}?" for each in get_close_matches(value, names, 1)
             )
