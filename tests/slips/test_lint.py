@@ -44,6 +44,10 @@ try:
 except Exception as error:
     if not isinstance(error, Full): raise
 """,
+    "a token that no step sends": """
+signed = yield from Callback("signed")
+return len(signed.token)
+""",
     "yielded later": """
 loans, by_name, groups = [], {}, {"a": []}
 loans.append(borrow())
