@@ -114,7 +114,7 @@ def test_an_incident_guards_later_versions(node, session, name):
 
 @pytest.mark.parametrize("waves", ["good good offline", "good good bricked"])
 def test_children_beyond_the_limit_get_typed_stubs(node, session, waves, monkeypatch):
-    """The user is told."""
+    """The REPL prints a notice."""
     monkeypatch.setattr(incidents, "CHILDREN_MAX", 1)
     start(node, waves)
     session.open("r")
