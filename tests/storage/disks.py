@@ -28,6 +28,7 @@ def shrink_limits(patch):
     patch(blocks, "STEP_BLOCKS", 8)
     patch(blocks, "STEP_BYTES", 3000)
     patch(tables, "STEP_BOUNDS", 5)
+    patch(disk, "ISOLATED_BYTES", 300)
     patch(disk, "CHANGED_BLOCKS", 20)
     patch(disk, "JOURNAL_BYTES", 8000)
     patch(disk, "SPARE_PAGES", 20)

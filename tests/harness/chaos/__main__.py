@@ -45,7 +45,7 @@ def run(
     ids = mixed.MixedIds(seed) if mix else Ids(seed)
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
     if layer == "large":
-        environment["CHAOS_LARGE"] = "1"
+        environment["CHAOS_SIZE"] = "mixed"
     app = APP.with_name("mixed_app.py") if mix else APP
     # Stopped nodes lose their runs too, so that the fencing of an owner that wakes up is tested.
     options = ("--takeover-after", "0")

@@ -36,13 +36,22 @@ def inflated(token: str) -> str:
     return token * 9_400 * (1 + int(token[2], 16) // 2) if token < "04" else token
 
 
+def in_pieces(token: str) -> str:
+    """Return the token, repeated until it needs two log entries."""
+    return token * 9_400
+
+
+SIZES = {"small": str, "mixed": inflated, "large": in_pieces}
+"""What an activity makes of its token, by the value of ``CHAOS_SIZE``."""
+
+
 @activity("chaos.work")
 async def work(millis: int) -> str:
     """Take a while and return a token that nobody returned before."""
     await asyncio.sleep(millis / 1000)
     token = uuid4().hex
     note(token)
-    return inflated(token) if os.environ.get("CHAOS_LARGE") else token
+    return SIZES[os.environ.get("CHAOS_SIZE", "small")](token)
 
 
 @workflow("chaos.steps", version=1)

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from raftoral.convert import to_json
 from raftoral.replay.history import ActivityEnded, RunEnded, RunStarted, decode
-from tests.harness.chaos.app import inflated
+from tests.harness.chaos.app import SIZES
 from tests.harness.chaos.record import parted, run_model
 from tests.harness.sim.linearizability import Verdict, check
 
@@ -129,7 +129,7 @@ def _steps(run_id: str, data: list[bytes], tokens: dict[str, set[str]], found: F
             found.wrong.append(f"{run_id}/{path} is settled {count} times")
     for event in done:
         returned = tokens[f"{run_id}/{generation}/{event.path}"]
-        if event.value not in returned and event.value not in map(inflated, returned):
+        if event.value not in (resize(token) for resize in SIZES.values() for token in returned):
             found.wrong.append(f"{run_id}/{event.path} holds what no attempt returned")
 
 

@@ -219,18 +219,20 @@ def finish(cluster: Cluster, ids: MixedIds, record: Record) -> list[str]:
     url = cluster.members[0].url
     last = MixedCaller(LAST, [url], ids, record, threading.Event())
     for run_id in ids.ledgers:
-        if run_id not in record.started:
-            continue
+        # A start whose response was lost may have succeeded, and that ledger waits like the others.
+        until = time.monotonic() + END_SECONDS_MAX
+        while run_id not in record.started:
+            assert time.monotonic() < until, f"{run_id} cannot be started"
+            last.do_start(cluster.client, url, run_id)
         last.do_change(cluster.client, url, run_id, "resume", LAST)
         for number in range(TURNS):
             last.do_signal(cluster.client, url, run_id, number)
             last.do_update(cluster.client, url, run_id, number)
     _wait_for_ends(cluster, url, last)
     for run_id in ids.ledgers:
-        if run_id in record.started:
-            last.do_look(cluster.client, url, run_id, 0)
-            last.do_query(cluster.client, url, run_id)
-            last.do_history(cluster.client, url, run_id)
+        last.do_look(cluster.client, url, run_id, 0)
+        last.do_query(cluster.client, url, run_id)
+        last.do_history(cluster.client, url, run_id)
     found: list[str] = []
     page = cluster.client.get(f"{url}/v1/runs", params={"limit": 200}).json()
     while True:

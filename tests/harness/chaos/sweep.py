@@ -58,6 +58,10 @@ class Alone:
         """Start it; return whether it serves, and not whether it has died meanwhile."""
         self.node.under = under
         self.node.start()
+        return self.serves()
+
+    def serves(self) -> bool:
+        """Wait until it responds or has ended, and return whether it responds."""
         until = time.monotonic() + START_SECONDS_MAX
         while not self.is_dead:
             try:
@@ -107,7 +111,7 @@ def killed_at(call: str, k: int, folder: Path) -> tuple[bool, Findings]:
     try:
         if alone.start(under):
             alone.script()
-        came = alone.is_dead
+        came = not alone.serves()  # A killed process takes a moment to end.
         if not came:
             alone.node.kill()
         if not alone.start():

@@ -10,12 +10,14 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 import httpx
 import pytest
 
 from tests.harness.bench.processes import Cluster, Member
+from tests.harness.chaos import mixed
 from tests.harness.chaos.__main__ import APP, run
 from tests.harness.chaos.clients import SIGNALS
 from tests.harness.chaos.sweep import Alone, killed_at, tracer
@@ -48,6 +50,17 @@ def test_a_kill_at_any_write_or_sync_loses_nothing_acknowledged(
         came += was_killed
         assert findings.holds, (call, k, findings)
     assert came >= len(points) * 3 // 4
+
+
+@pytest.mark.skipif(tracer() is None, reason="needs strace to kill a node at a chosen call")
+@pytest.mark.parametrize(("call", "k"), [("pwrite64", 150), ("pwrite64", 400)])
+def test_a_kill_while_sqlite_stores_a_large_result(tmp_path, monkeypatch, call, k):
+    """Such a batch skips the journal."""
+    monkeypatch.setenv("RAFTORAL_STORAGE", "sqlite")
+    monkeypatch.setenv("CHAOS_SIZE", "large")
+    was_killed, findings = killed_at(call, k, tmp_path)
+    assert was_killed
+    assert findings.holds, findings
 
 
 def test_idle_connections_do_not_stop_a_node(tmp_path: Path) -> None:
@@ -300,6 +313,20 @@ def test_a_short_chaos_keeps_every_promise(tmp_path: Path) -> None:
     """Six seconds of kills and stops under eight clients lose nothing and stay linearizable."""
     findings = run(6, 7, tmp_path)
     assert findings.holds, findings
+
+
+def test_a_chaos_finishes_a_ledger_whose_start_had_no_response(tmp_path):
+    """It exists, although the record has no acknowledgement."""
+    alone, ids = Alone(tmp_path), mixed.MixedIds(0)
+    alone.node.app = APP.with_name("mixed_app.py")
+    try:
+        assert alone.start()
+        name, given = ids.inputs[run_id := ids.ledger(Random(0))]
+        body = {"name": name, "input": given, "id": run_id}
+        alone.client.post(f"{alone.node.url}/v1/runs", json=body).raise_for_status()
+        assert mixed.finish(alone, ids, alone.record) == [run_id]
+    finally:
+        alone.close()
 
 
 def test_a_short_chaos_over_workflows_keeps_every_promise(tmp_path: Path) -> None:
