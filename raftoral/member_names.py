@@ -30,6 +30,8 @@ def fit(data: bytes, limit: int = VALUE_BYTES_MAX) -> bytes:
     target = min(limit, VALUE_BYTES_MAX - SPARE_BYTES)  # An event or a codec adds some.
     if len(data) <= target and allows_large.get():
         return data
+    if _NAMED.pattern[0] not in data:  # Many times faster than the pattern.
+        return data
     limit, count = min(limit, VALUE_BYTES_MAX + SPARE_BYTES), len(_NAMED.findall(data))
     if not count or len(data) - count * _NAME_BYTES_MAX > limit:
         return data

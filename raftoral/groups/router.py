@@ -17,7 +17,7 @@ from raftoral.raft.messages import Message, MessageType, check
 from raftoral.transport.frame import Frame, Kind
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from raftoral.groups.group import Group
     from raftoral.raft.node import RawNode
@@ -83,6 +83,18 @@ class Router:
                 if not self._transport.send(to, frame):
                     lost += [(gid, to) for gid, _ in frame.body]
         return lost
+
+    def send_heartbeats(self, led: Iterable[Group]) -> None:
+        """Send only the deferred responses, and heartbeats without a commit index for the groups in ``led``."""
+        out, self._deferred = self._deferred, {}
+        for group in led:
+            if group.raw.is_leader:
+                for to in sorted(group.raw.conf.members() - {self._node}):
+                    heartbeat = Message(_HEARTBEAT, to, self._node, group.raw.term)
+                    out.setdefault(to, []).append((group.gid, heartbeat))
+        for to, body in out.items():
+            for frame in _split_into_frames(body):
+                self._transport.send(to, frame)
 
     def deliver(
         self,

@@ -172,6 +172,15 @@ class Watchdog:
             self._checks = 0
         return False
 
+    def call_unwatched(self, function: Callable[[], None]) -> None:
+        """Call the node's own code where no abort can hit it. Within a block, this restarts the limit."""
+        if self._checks is None:
+            function()
+        else:
+            self.end_block()
+            function()
+            self.__enter__()
+
     def each(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items inside one watched block, restarting the time limit for each."""
         for item in items:

@@ -1,0 +1,54 @@
+"""Pauses of a node's loop cause no election, as long as each one is shorter than the election timeout."""
+
+import asyncio
+
+import pytest
+
+from tests.groups.test_sleep import BEAT_S, asleep, frames_in_a_second
+from tests.groups.toy import G1, QUICK, run
+
+
+async def stay_busy(nodes, between_pauses):
+    """Keep the timers of some nodes from running for six election timeouts."""
+    for node in nodes:
+        node.host._timer.cancel()
+    for _ in range(10):
+        await asyncio.sleep(0.6 * QUICK.election_seconds)
+        for node in nodes:
+            between_pauses(node.host)
+    for node in nodes:
+        node.host.start()
+    await asyncio.sleep(2 * QUICK.election_seconds)
+
+
+@pytest.mark.parametrize("sleeps", [True, False])
+@pytest.mark.parametrize("keeps_alive", [True, False])
+def test_a_busy_leader_keeps_its_term(sleeps, keeps_alive):
+    """One that makes no progress is still replaced."""
+
+    async def test(cluster):
+        leader, follower, _ = await asleep(cluster, G1)
+        leader.host.sleep.with_peers = sleeps
+        await leader.host.propose(G1, b"before", 1)
+        await asyncio.sleep(10 * BEAT_S)
+        assert (G1 not in leader.host._awake) == sleeps
+        term = follower.host.view(G1).term
+        await stay_busy([leader], lambda host: keeps_alive and host.keep_alive())
+        assert (follower.host.view(G1).term == term) == keeps_alive
+        await follower.host.propose(G1, b"after", 1)
+        assert follower.commands() == [b"before", b"after"]
+
+    run(test)
+
+
+def test_a_stopped_host_sends_nothing():
+    """Its heartbeats would delay the election of another leader."""
+
+    async def test(cluster):
+        nodes = await asleep(cluster, G1)
+        for node in nodes:
+            node.host.stop()
+        asyncio.get_running_loop().call_later(0.5, nodes[0].host.keep_alive)
+        assert not await frames_in_a_second(cluster)
+
+    run(test)
