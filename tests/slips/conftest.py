@@ -24,6 +24,8 @@ def refuse(): raise Full
 def stamp(card): card["stamped"] = True
 @activity("books.fine")
 def fine(book: str, amount: Decimal, *, rebate: "Decimal | None" = None): pass
+@activity("books.prolong")
+def prolong(days: int, rate: float = 1, urgent: bool | None = None, shelf: int | str = 0): pass
 @activity("books.nest")
 def nest(): Sleep("1s")
 def borrow(book="atlas"): return (yield from Compute(None, lend, book))

@@ -1,9 +1,11 @@
 """Each conversion of a message has the whole time limit, and so has its handler."""
 
 import asyncio
+from functools import partial
 from itertools import repeat
 
 from raftoral import Flow, ReceiveSignal, Update, workflow
+from raftoral.groups.host import Host
 from raftoral.machines.records import runs
 from raftoral.owner import updates
 from tests.runtime.control.test_asks import virtual
@@ -43,3 +45,28 @@ async def test_conversions_do_not_add_up(monkeypatch):
         assert await run.result(30) == [1, 2, 3]
         assert not watchdog.on_loop
         assert watchdog.cpu_s > 4 * LIMIT_S
+
+
+@virtual
+async def test_heartbeats_are_sent_between_conversions(monkeypatch):
+    """Where no abort can hit them. Each message is validated once."""
+    calls = []
+
+    def keep_alive(_host):
+        calls.append("heartbeat" if VirtualWatchdog.current.may_enter() else "watched")
+
+    def noting(name, function, *arguments):
+        calls.append(name)
+        return function(*arguments)
+
+    monkeypatch.setattr(Host, "keep_alive", keep_alive)
+    monkeypatch.setattr(updates, "read_message", partial(noting, "read", updates.read_message))
+    monkeypatch.setattr(runs, "oldest_mail", partial(noting, "decode", runs.oldest_mail))
+    async with watched_node(report) as (node, watchdog):
+        watchdog.seconds = repeat(0)
+        run = await node.start(report, id="r")
+        await node.update("r", "rows", [1, 2], timeout=30)
+        await node.signal("r", "more", [3])
+        assert await run.result(30) == [1, 2, 3]
+    assert " ".join(calls).count("decode heartbeat read heartbeat") == calls.count("read") == 2
+    assert "watched" not in calls
