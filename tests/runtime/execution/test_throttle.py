@@ -56,6 +56,11 @@ def single(page: int, seconds: float = 0.01) -> Flow[int]:
     return len((yield from Compute("scan", scan, page, seconds).timeout(f"{int(seconds) + 1}s")))
 
 
+@workflow("urgent", version=1, since=1, edition=2)
+def urgent(page: int, deadline: str) -> Flow[int]:
+    return len((yield from Compute("scan", scan, page, 0.5).deadline(deadline)))
+
+
 @workflow("queued", version=1, since=1, edition=2)
 def queued(page: int) -> Flow[int]:
     return len((yield from Compute("scan", queued_scan, page)))
@@ -77,7 +82,8 @@ def small() -> Flow[int]:
 
 
 REGISTRY = Registry(
-    workflows=[single, queued, book, small], activities=[scan, queued_scan, threaded_scan, count]
+    workflows=[single, urgent, queued, book, small],
+    activities=[scan, queued_scan, threaded_scan, count],
 )
 
 
@@ -151,6 +157,32 @@ async def test_waiting_attempts_run_once_or_are_cancelled_and_others_pass():
         assert sorted(FINISHED) == [*range(12)]
         await asyncio.sleep(2)
         assert not node.engine._attempts.throttle.producers
+
+
+@in_virtual_time
+async def test_a_near_deadline_and_another_workflow_pass_the_waiting_attempts():
+    async with slow_node() as node:
+        for page in range(8):
+            await node.start(urgent, page, "1h")
+        await asyncio.sleep(1)
+        await node.start(urgent, 97, "1h", id="patient")
+        run = await node.start(urgent, 98, "2s")
+        await node.start(single, 99)
+        await asyncio.sleep(1)
+        assert FINISHED[8:] == [99, 98]
+        assert await whereabouts(node, "patient") == [WAITING]
+        assert await run.result() == SIZE
+        assert FINISHED.count(98) == 1
+
+
+@in_virtual_time
+async def test_a_stored_result_delays_nothing():
+    async with slow_node() as node:
+        await node.run(single, 99)
+        for page in range(10):
+            await node.start(single, page, 2)
+        await asyncio.sleep(2.2)
+        assert len(FINISHED) == 11
 
 
 @in_virtual_time

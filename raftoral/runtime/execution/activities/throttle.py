@@ -5,6 +5,8 @@ of them as its log has lately stored in one *period*, a fraction of ``stop_grace
 
 An attempt that starts reserves the size of its activity's recent results, so that those that wait do not all start at
 once. The reservation expires, so it limits the rate of starts, and never how many attempts run at a time.
+
+An attempt waits only if results or other attempts of the same activity and workflow do.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit, however fast the log is."""
 RESERVED_PERIODS: Final = 0.8
 """How long a reservation lasts. Below one period, so that the rate of starts rises until the log is busy."""
+DEADLINE_SHARE: Final = 0.1
+"""The longest wait, as a share of the time that is left until the step's deadline."""
 
 _POLL_S: Final = 0.02
 _DECAY: Final = 0.8
@@ -44,7 +48,7 @@ class LargeResult(NamedTuple):
 
 @dataclass(slots=True)
 class _Producer:
-    """An activity that has lately returned a large result."""
+    """An activity that has lately returned a large result to a workflow."""
 
     active_at: float
     result_size: float = 0
@@ -56,13 +60,18 @@ class _Producer:
     waiting: OrderedDict[Attempt, tuple[Runner, Any]] = field(default_factory=OrderedDict)
 
 
+def producer_of(attempt: Attempt) -> tuple[str, str]:
+    """Return the names of an attempt's workflow and activity."""
+    return attempt.context.pulse.workflow, attempt.effect.call.activity
+
+
 class Throttle(Runner):
     """Has the attempts of `producers` until the log has room for their results."""
 
     def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
         """``withdraw`` returns an unstarted attempt to its run, which decides again."""
         super().__init__(sink)
-        self.producers: dict[str, _Producer] = {}
+        self.producers: dict[tuple[str, str], _Producer] = {}
         self._return_to_run, self._loop = withdraw, sink.loop
         self._in_flight: Callable[[], Iterable[Attempt]] = tuple
         self._period_s = 1.0
@@ -73,25 +82,33 @@ class Throttle(Runner):
         """Fit the period to a node. ``in_flight`` returns the attempts of its runs."""
         self._period_s, self._in_flight = min(max(stop_grace_s / 4, 0.25), 1.0), in_flight
 
-    def add_result(self, activity: str, result: LargeResult) -> None:
+    def add_result(self, attempt: Attempt, result: LargeResult) -> None:
         """Count a result for as long as it is pending."""
         now = self._loop.time()
         if not self.producers:
             self._loop.call_later(_POLL_S, self._poll)
         if self._busy_since is None:
             self._busy_since = now
-        producer = self.producers.setdefault(activity, _Producer(now))
+        producer = self.producers.setdefault(producer_of(attempt), _Producer(now))
         producer.results.append(result)
         producer.load += result.size
         producer.result_size = max(result.size, producer.result_size * _DECAY)
 
-    def note_small_result(self, activity: str) -> None:
+    def note_small_result(self, attempt: Attempt) -> None:
         """Reserve less for the next attempts of a producer."""
-        self.producers[activity].result_size *= _DECAY
+        if producer := self.producers.get(producer_of(attempt)):
+            producer.result_size *= _DECAY
+
+    def note_deadline(self, attempt: Attempt, remaining_s: float) -> None:
+        """Limit the wait of an attempt whose step has a deadline."""
+        attempt.start_by = self._loop.time() + DEADLINE_SHARE * remaining_s
 
     def run(self, attempt: Attempt, prepared: Any) -> None:
         """Pass an attempt to the runner that it has, now or in its turn."""
-        producer = self.producers[attempt.effect.call.activity]
+        producer = self.producers[producer_of(attempt)]
+        if not (producer.waiting or any(each.is_pending() for each in producer.results)):
+            attempt.runner.run(attempt, prepared)
+            return
         if not producer.waiting and self._is_full(producer):
             self._recount()
         if producer.waiting or self._is_full(producer):
@@ -106,7 +123,7 @@ class Throttle(Runner):
 
     def withdraw(self, attempt: Attempt) -> bool:
         """See `Runner.withdraw`."""
-        producer = self.producers.get(attempt.effect.call.activity)
+        producer = self.producers.get(producer_of(attempt))
         if producer is None or producer.waiting.pop(attempt, None) is None:
             return False
         self._sink.report_exit(attempt)
@@ -154,23 +171,28 @@ class Throttle(Runner):
         started = self._loop.time()
         self._recount()
         pause_s = min(max(_POLL_S, 20 * (self._loop.time() - started)), self._period_s / 2)
-        for activity, producer in [*self.producers.items()]:
+        for key, producer in [*self.producers.items()]:
             if not producer.has_overflowed and self._is_full(producer):
                 producer.has_overflowed = True
-                self._recall_from_pools(activity)
+                self._recall_from_pools(key)
             while producer.waiting and not self._is_full(producer):
-                attempt = next(iter(producer.waiting))
-                if attempt.may_start() or not self._return_to_run(attempt):
-                    attempt.runner, prepared = producer.waiting.pop(attempt)
-                    self._start(producer, attempt, prepared)
+                self._end_wait(producer, next(iter(producer.waiting)))
+            for attempt in [each for each in producer.waiting if each.start_by <= started]:
+                if attempt in producer.waiting:
+                    self._end_wait(producer, attempt)
             if started > producer.active_at + self._period_s:
-                del self.producers[activity]
+                del self.producers[key]
         if self.producers:
             self._loop.call_later(pause_s, self._poll)
 
-    def _recall_from_pools(self, activity: str) -> None:
+    def _end_wait(self, producer: _Producer, attempt: Attempt) -> None:
+        if attempt.may_start() or not self._return_to_run(attempt):
+            attempt.runner, prepared = producer.waiting.pop(attempt)
+            self._start(producer, attempt, prepared)
+
+    def _recall_from_pools(self, key: tuple[str, str]) -> None:
         """Withdraw the attempts that already wait for a thread or a process, so that they come here instead."""
         for attempt in self._in_flight():
             is_pooled = isinstance(attempt.runner, ThreadRunner | ProcessRunner)
-            if is_pooled and attempt.effect.call.activity == activity and not attempt.is_withdrawn:
+            if is_pooled and producer_of(attempt) == key and not attempt.is_withdrawn:
                 self._return_to_run(attempt)
