@@ -84,14 +84,20 @@ class Router:
                     lost += [(gid, to) for gid, _ in frame.body]
         return lost
 
-    def send_heartbeats(self, led: Iterable[Group]) -> None:
-        """Send only the deferred responses, and heartbeats without a commit index for the groups in ``led``."""
+    def send_heartbeats(self, led: Iterable[Group], followed: Iterable[Group]) -> None:
+        """Send only heartbeats without a commit index for the groups in ``led``, and responses.
+
+        The leaders of ``followed`` get a response to heartbeats that may still be unread, or they would step down.
+        """
         out, self._deferred = self._deferred, {}
         for group in led:
             if group.raw.is_leader:
                 for to in sorted(group.raw.conf.members() - {self._node}):
                     heartbeat = Message(_HEARTBEAT, to, self._node, group.raw.term)
                     out.setdefault(to, []).append((group.gid, heartbeat))
+        for group in followed:
+            response = Message(_HEARTBEAT_RESPONSE, group.raw.leader, self._node, group.raw.term)
+            out.setdefault(response.to, []).append((group.gid, response))
         for to, body in out.items():
             for frame in _split_into_frames(body):
                 self._transport.send(to, frame)

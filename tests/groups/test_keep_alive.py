@@ -1,6 +1,8 @@
 """Pauses of a node's loop cause no election, as long as each one is shorter than the election timeout."""
 
 import asyncio
+from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 
@@ -18,7 +20,6 @@ async def stay_busy(nodes, between_pauses):
             between_pauses(node.host)
     for node in nodes:
         node.host.start()
-    await asyncio.sleep(2 * QUICK.election_seconds)
 
 
 @pytest.mark.parametrize("sleeps", [True, False])
@@ -34,6 +35,7 @@ def test_a_busy_leader_keeps_its_term(sleeps, keeps_alive):
         assert (G1 not in leader.host._awake) == sleeps
         term = follower.host.view(G1).term
         await stay_busy([leader], lambda host: keeps_alive and host.keep_alive())
+        await asyncio.sleep(2 * QUICK.election_seconds)
         assert (follower.host.view(G1).term == term) == keeps_alive
         await follower.host.propose(G1, b"after", 1)
         assert follower.commands() == [b"before", b"after"]
@@ -50,5 +52,26 @@ def test_a_stopped_host_sends_nothing():
             node.host.stop()
         asyncio.get_running_loop().call_later(0.5, nodes[0].host.keep_alive)
         assert not await frames_in_a_second(cluster)
+
+    run(test)
+
+
+@pytest.mark.parametrize("sleeps", [True, False])
+@pytest.mark.parametrize("keeps_alive", [True, False])
+def test_a_leader_of_busy_followers_keeps_its_term(sleeps, keeps_alive):
+    """They apply a large entry after it has, and read no heartbeat meanwhile."""
+
+    async def test(cluster):
+        leader, *followers = await asleep(cluster, G1)
+        leader.host.sleep.with_peers = sleeps
+        await leader.host.propose(G1, b"before", 1)
+        await asyncio.sleep(10 * BEAT_S)
+        term = leader.host.view(G1).term
+        with ExitStack() as stack:
+            for node in followers:
+                stack.enter_context(patch.object(node.host.router, "deliver", return_value=[]))
+            await stay_busy(followers, lambda host: keeps_alive and host.keep_alive())
+        await asyncio.sleep(4 * QUICK.election_seconds)
+        assert (leader.host.view(G1).term == term) == keeps_alive
 
     run(test)
