@@ -22,13 +22,25 @@ SPARE_BYTES: Final = 4096
 LARGE_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit of a large value. Runs record no number, so changing it needs new rules."""
 
-LARGE_ITEMS_MAX: Final = 40_000
-ARGUMENT_ITEMS_MAX: Final = 100_000
+LARGE_ITEMS_MAX: Final = 120_000
+ARGUMENT_ITEMS_MAX: Final = 250_000
 """The most items in a large value, and in large arguments of a step. A conversion's time follows items, not bytes."""
+ENCODED_ITEMS_MAX: Final = 40_000
+ENCODED_ARGUMENT_ITEMS_MAX: Final = 100_000
+"""The same in a run whose rules have ``counts_tags``."""
 FLOATS_PER_ITEM: Final = 10
 
 allows_large: Final = ContextVar("allows_large", default=True)
 """Set only in the context of workflow code, or by `without_large`. A task or a callback would inherit it."""
+
+conversion_hooks: Final[list[Callable[[], None]]] = []
+"""What `after_conversion` calls, in whichever thread converts. A hook must not raise."""
+
+
+def after_conversion() -> None:
+    """Note the end of a pass over a large value. A node sends its heartbeats there, so that passes do not add up."""
+    for hook in conversion_hooks:
+        hook()
 
 
 def limit_of(usual: int) -> int:

@@ -41,7 +41,7 @@ async def read_body(
     data = await _read(request, admit)
     is_binary = is_exact(request, "content-type")
     if len(data) > SMALL_BODY_BYTES_MAX and is_binary:
-        check_items(data, ARGUMENT_ITEMS_MAX)
+        check_items(data, are_arguments=True)
     try:
         body = unpack_message(data) if is_binary else from_json(check_json_items(data))
     except CorruptionError as error:

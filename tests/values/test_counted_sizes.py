@@ -137,8 +137,8 @@ SHAPES = {
     "dataclasses": lambda items: [Record(**FIELDS)] * (items // 4),
     "dicts": lambda items: [FIELDS] * (items // 4),
     "tuples": lambda items: [(*FIELDS.values(),)] * (items // 4),
-    "integer keys": lambda items: dict.fromkeys(range(items), "some text"),
-    "a set": lambda items: {f"number {each}" for each in range(items)},
+    "integer keys": lambda items: [dict.fromkeys(range(items // 2 - 1), "some text")] * 2,
+    "sets": lambda items: [{f"number {each}" for each in range(items // 2 - 1)}] * 2,
 }
 
 
@@ -156,6 +156,64 @@ def test_a_run_of_release_0_8_keeps_its_limit():
     """Its code may have caught the refusal."""
     with pytest.raises(WorkflowFailed, match="more than 40,000 items"):
         result_bytes("load", None, SHAPES["dicts"](20_000), RELEASE_0_8)
+
+
+@workflow("measure", version=1, edition=2)
+def measure(rows: list[Model]) -> Flow[int]:
+    """Count the rows of the input and of a signal."""
+    return len(rows) + len((yield from ReceiveSignal("rows", list[Model])))
+
+
+@virtual
+async def test_a_run_of_release_0_8_is_sent_no_value_that_it_cannot_pass_on(monkeypatch):
+    """What that release accepted still fits, and a newer run takes more."""
+    monkeypatch.setattr(registration, "NEWEST", 7)
+    fitting, many = SHAPES["models"](8_000), SHAPES["models"](20_000)
+    async with virtual_node(Registry(workflows=[measure])) as node:
+        with pytest.raises(LimitExceeded, match=r"40,000 items.*upgrade --finish"):
+            await node.start(measure, many)
+        old = await node.start(measure, fitting, id="old")
+        monkeypatch.undo()
+        await node.finish_upgrade()
+        with pytest.raises(LimitExceeded, match=r"40,000 items.*continues as new"):
+            await node.signal("old", "rows", many)
+        await node.signal("old", "rows", fitting)
+        new = await node.start(measure, many, id="new")
+        await node.signal("new", "rows", many)
+        assert (await old.result(), await new.result()) == (4_000, 10_000)
+
+
+@activity("rows")
+async def rows(count: int) -> list[dict]:
+    """Return a report of ten fields."""
+    return [{f"field{each}": f"{number}" for each in range(10)} for number in range(count)]
+
+
+@activity("length")
+async def length(report: list[dict]) -> int:
+    """Count the rows."""
+    return len(report)
+
+
+@virtual
+async def test_rwf_passes_a_report_of_10_000_rows_on():
+    """As a result, a checkpoint, an argument, and a child's input and result."""
+    fields = "  ".join(f"field{each}: string" for each in range(10))
+    async with virtual_node(Registry(activities=[rows, length])) as node:
+        await node.deploy(
+            f"""record Row {{ {fields} }}
+            activity rows(count: int) -> list<Row> timeout 60s idempotent
+            activity length(report: list<Row>) -> int timeout 60s idempotent
+            workflow same version 1 (report: list<Row>) -> list<Row> {{ return report }}
+            workflow w version 1 () -> int {{
+                compute report = rows(10000)
+                checkpoint kept = report
+                call back = same(report: kept)
+                compute count = length(back)
+                return count
+            }}"""
+        )
+        assert await node.run("w") == 10_000
 
 
 def test_tags_cannot_hide_any_number_of_items():

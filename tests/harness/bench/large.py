@@ -17,7 +17,7 @@ from tests.harness.bench.ten.load import addresses
 
 SUSTAINED = {"250kb": (400, 250_000), "3mb": (100, 3_000_000)}
 """The number of results and their size."""
-AT_LIMITS = {"text": 8_388_000, "vectors": 258, "models": 6_666, "report": 3_636}
+AT_LIMITS = {"text": 8_388_000, "vectors": 600, "models": 20_000, "report": 10_909}
 PATHS = ("result", "input", "signal", "update", "callback", "checkpoint", "child")
 REPEATS = 5
 SETTLED_S = 6

@@ -5,14 +5,23 @@ from __future__ import annotations
 import logging
 import subprocess
 import sys
+import threading
 import time
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.runtime.execution.replays.watchdog import CHECKS_PER_LIMIT, StepTooLong, Watchdog
+from raftoral.codec import pack, unpack_trusted
+from raftoral.runtime.execution.replays.watchdog import (
+    CHECKS_PER_LIMIT,
+    CONVERSION_LIMITS,
+    StepTooLong,
+    Watchdog,
+)
+from raftoral.value_limits import VALUE_BYTES_MAX
 from tests.runtime.execution import aborts
 from tests.runtime.executors import ByHand
 
@@ -60,6 +69,52 @@ def test_a_step_is_stopped_by_one_look_too_many(by_hand: ByHand) -> None:
         seen(by_hand, 2 * CHECKS_PER_LIMIT)  # between steps nothing is counted
         with pytest.raises(StepTooLong), by_hand:
             seen(by_hand, CHECKS_PER_LIMIT + 1)
+
+
+LARGE = pack([bytes(VALUE_BYTES_MAX)])
+
+
+def test_each_conversion_of_a_large_value_restarts_the_limit(by_hand):
+    """Each also sends the heartbeats. A small value does neither."""
+    heartbeats = []
+    by_hand.keep_alive = partial(heartbeats.append, None)
+    with by_hand:
+        for _ in range(CONVERSION_LIMITS):
+            seen(by_hand, CHECKS_PER_LIMIT)
+            unpack_trusted(LARGE)
+    assert len(heartbeats) == CONVERSION_LIMITS
+    with pytest.raises(StepTooLong), by_hand:
+        convert_forever(by_hand, pack([0]))
+    assert len(heartbeats) == CONVERSION_LIMITS
+
+
+def convert_forever(watchdog, data):
+    """Convert a value after each check."""
+    while True:
+        seen(watchdog, 1)
+        unpack_trusted(data)
+
+
+@pytest.mark.parametrize(
+    ("checks_allowed", "checks"), [(0, (CONVERSION_LIMITS + 1) * CHECKS_PER_LIMIT), (2, 2)]
+)
+def test_an_endless_loop_of_conversions_is_aborted(by_hand, checks_allowed, checks):
+    """A call that can be repeated in a thread gets no more time."""
+    heartbeats = []
+    by_hand.keep_alive, by_hand.checks_allowed = partial(heartbeats.append, None), checks_allowed
+    with pytest.raises(StepTooLong), by_hand:
+        convert_forever(by_hand, LARGE)
+    assert len(heartbeats) == checks
+
+
+def test_a_conversion_in_another_thread_sends_no_heartbeat(by_hand):
+    """Only the node's loop may use its connections."""
+    threads = []
+    by_hand.keep_alive = lambda: threads.append(threading.get_ident())
+    with ThreadPoolExecutor() as pool:
+        pool.submit(unpack_trusted, LARGE).result()
+    unpack_trusted(LARGE)
+    assert threads == [threading.get_ident()]
 
 
 def test_each_item_has_the_limit_for_itself(by_hand: ByHand) -> None:

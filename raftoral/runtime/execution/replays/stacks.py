@@ -20,8 +20,10 @@ _LOCK_METHODS: Final = frozenset(
 
 IMPORT: Final = "_find_and_load"
 LOG_HANDLERS: Final = "Logger.handle"
-BOUNDARIES: Final = frozenset({"Watchdog.__enter__", "Watchdog.__exit__"})
-"""An exception in these would leave the block open, and a later abort would hit the node's own code."""
+BOUNDARIES: Final = frozenset(
+    {"Watchdog.__enter__", "Watchdog.__exit__", "Watchdog.after_conversion"}
+)
+"""An exception in these would hit the node's own code, or leave the block open, so that a later abort would."""
 
 
 def frames_of(thread: int) -> list[FrameType]:

@@ -18,11 +18,13 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
+from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftoral.replay.muting import mute_replays, record_hooks
 from raftoral.runtime.execution.replays import stacks, traps
+from raftoral.value_limits import conversion_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -43,6 +45,12 @@ ABORT_TRIES: Final = 20
 
 CAREFUL_ABORTS: Final = 10
 """After so many aborts of one block, a method such as ``__enter__`` is taken to be the slow code itself."""
+
+CONVERSION_LIMITS: Final = 4
+"""How many further time limits a step may use while it converts large values."""
+
+_local: Final = threading.local()
+"""Has the ``watchdog`` of a watched thread."""
 
 
 class StepTooLong(BaseException):
@@ -79,9 +87,14 @@ class Watchdog:
         """The total time between checks that have seen the same step."""
         self.crashes: ReplayCrashes | None = None
         """Where to note the code that is running. Set only if the node's last process crashed."""
+        self.keep_alive: Callable[[], None] = lambda: None
+        """Called after long work in the watched thread, to send the node's overdue heartbeats."""
+        self._context = copy_context()
         self._lock = threading.Lock()
         self._checks: int | None = None
         """The number of checks that have seen the current step. None between steps."""
+        self._uncounted_checks = 0
+        """The checks of the current step that `after_conversion` has subtracted."""
         self._cpu_time: Callable[[], float] = time.process_time
         self._cpu_at_first_check = self._cpu_at_last_check = 0.0
         self._has_seen_record = False
@@ -95,7 +108,7 @@ class Watchdog:
 
     def start(self) -> None:
         """Start watching the calling thread."""
-        self._watched = threading.get_ident()
+        self._watched, _local.watchdog = threading.get_ident(), self
         if hasattr(time, "pthread_getcpuclockid"):
             self._cpu_time = partial(time.clock_gettime, time.pthread_getcpuclockid(self._watched))
         mute_replays()
@@ -110,6 +123,8 @@ class Watchdog:
             self._thread.join()
         if self._before_record in record_hooks:
             record_hooks.remove(self._before_record)
+        if getattr(_local, "watchdog", None) is self:
+            del _local.watchdog
 
     def may_enter(self) -> bool:
         """Return whether the caller is the watched thread, outside of any block."""
@@ -118,7 +133,7 @@ class Watchdog:
     def __enter__(self) -> None:
         """Start timing the block. `StepTooLong` is raised in it if it exceeds the limit."""
         with self._lock:
-            self._checks, self.line = 0, ""
+            self._checks, self._uncounted_checks, self.line = 0, 0, ""
         if not self._step_started.is_set():
             self._step_started.set()
 
@@ -170,7 +185,24 @@ class Watchdog:
         """Restart the limit within a block. This is a `Scheduler.pause` that never pauses."""
         if self._checks:
             self._checks = 0
+        self._uncounted_checks = 0
         return False
+
+    def after_conversion(self) -> None:
+        """Send the overdue heartbeats, and restart the limit, since the size of a value is not the code's fault.
+
+        A call that can be repeated as a job is still aborted early. No abort is raised in this method.
+        """
+        if self.aborts:
+            return
+        with self._lock:
+            if self._checks and not self.checks_allowed:
+                self._uncounted_checks += self._checks
+                if self._uncounted_checks * self.interval_s <= CONVERSION_LIMITS * self.limit_s:
+                    self._checks = 0
+        self._context.copy().run(
+            self.keep_alive
+        )  # A callback must not inherit a workflow's context.
 
     def call_unwatched(self, function: Callable[[], None]) -> None:
         """Call the node's own code where no abort can hit it. Within a block, this restarts the limit."""
@@ -184,7 +216,7 @@ class Watchdog:
     def each(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items inside one watched block, restarting the time limit for each."""
         for item in items:
-            self._checks = 0
+            self._checks = self._uncounted_checks = 0
             yield item
 
     def _watch(self) -> None:
@@ -281,3 +313,11 @@ class Watchdog:
 
     def _has_used_limit(self) -> bool:
         return self._cpu_time() - self._cpu_at_first_check >= self.limit_s
+
+
+def _after_conversion() -> None:
+    if (watchdog := getattr(_local, "watchdog", None)) is not None:
+        watchdog.after_conversion()
+
+
+conversion_hooks.append(_after_conversion)
