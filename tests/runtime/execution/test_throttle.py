@@ -9,7 +9,19 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftoral import Compute, Flow, ForEach, Node, Queue, Registry, activity, workflow
+from raftoral import (
+    Compute,
+    Flow,
+    ForEach,
+    Node,
+    Queue,
+    Race,
+    ReceiveSignal,
+    Registry,
+    Sleep,
+    activity,
+    workflow,
+)
 from raftoral.groups.host import Host
 from raftoral.runtime import explanations
 from raftoral.runtime.execution.activities import runners
@@ -24,6 +36,7 @@ SIZE = 300_000
 WAITING = "waiting for a write of earlier results"
 FINISHED = []
 MAY_CONTINUE = threading.Event()
+WIDE = Queue("wide", concurrency=100)
 
 
 @activity("scan")
@@ -61,6 +74,16 @@ def urgent(page: int, deadline: str) -> Flow[int]:
     return len((yield from Compute("scan", scan, page, 0.5).deadline(deadline)))
 
 
+@workflow("limited", version=1, since=1, edition=2)
+def limited(page: int, limit: str = "") -> Flow[str]:
+    step = Compute("scan", scan, page, 0.5).best_effort()
+    if limit in ("sleep", "signal"):
+        timer = Sleep("3s") if limit == "sleep" else ReceiveSignal("stop").timeout("3s")
+        return (yield from Race("race", scanned=step, late=timer)).name
+    yield from step.queue(WIDE, priority=1 if limit == "priority" else 5)
+    return "scanned"
+
+
 @workflow("queued", version=1, since=1, edition=2)
 def queued(page: int) -> Flow[int]:
     return len((yield from Compute("scan", queued_scan, page)))
@@ -82,8 +105,9 @@ def small() -> Flow[int]:
 
 
 REGISTRY = Registry(
-    workflows=[single, urgent, queued, book, small],
+    workflows=[single, urgent, limited, queued, book, small],
     activities=[scan, queued_scan, threaded_scan, count],
+    queues=[WIDE],
 )
 
 
@@ -155,7 +179,7 @@ async def test_waiting_attempts_run_once_or_are_cancelled_and_others_pass():
         async with asyncio.timeout(40):
             assert [await each.result() for each in runs] == [SIZE] * 12
         assert sorted(FINISHED) == [*range(12)]
-        await asyncio.sleep(2)
+        await asyncio.sleep(3)
         assert not node.engine._attempts.throttle.producers
 
 
@@ -173,6 +197,38 @@ async def test_a_near_deadline_and_another_workflow_pass_the_waiting_attempts():
         assert await whereabouts(node, "patient") == [WAITING]
         assert await run.result() == SIZE
         assert FINISHED.count(98) == 1
+
+
+@pytest.mark.parametrize("limit", ["cancel_after", "sleep", "signal", "priority", "run's priority"])
+@in_virtual_time
+async def test_an_urgent_attempt_passes_the_waiting_ones(limit):
+    options = {
+        "cancel_after": {"cancel_after": "3s"},
+        "run's priority": {"queue": "wide", "priority": 1},
+    }
+    async with slow_node() as node:
+        for page in range(6):
+            await node.start(limited, page)
+        await asyncio.sleep(1)
+        for page in range(6, 20):
+            await node.start(limited, page)
+        await asyncio.sleep(0.2)
+        run = await node.start_run(limited, [99, limit], **options.get(limit, {}))
+        assert await run.result() == "scanned"
+        assert FINISHED.index(99) < 9
+
+
+@in_virtual_time
+async def test_a_burst_during_one_write_waits_only_for_a_moment():
+    """Its attempts take long, so their results would show their size too late."""
+    async with slow_node() as node:
+        await node.start(single, 99)
+        await asyncio.sleep(0.1)
+        for page in range(40):
+            await node.start(single, page, 20, id=f"r{page}")
+        assert await whereabouts(node, "r39") == [WAITING]
+        await asyncio.sleep(24)
+        assert len(FINISHED) == 41
 
 
 @in_virtual_time

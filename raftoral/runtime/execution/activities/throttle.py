@@ -6,13 +6,13 @@ of them as its log has lately stored in one *period*, a fraction of ``stop_grace
 An attempt that starts reserves the size of its activity's recent results, so that those that wait do not all start at
 once. The reservation expires, so it limits the rate of starts, and never how many attempts run at a time.
 
-An attempt waits only if results or other attempts of the same activity and workflow do.
+An attempt waits only while results of the same activity and workflow do, and for `IDLE_PERIODS` after the last one.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.runtime.execution.activities.attempt import failure_outcome
@@ -28,8 +28,10 @@ PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit, however fast the log is."""
 RESERVED_PERIODS: Final = 0.8
 """How long a reservation lasts. Below one period, so that the rate of starts rises until the log is busy."""
+IDLE_PERIODS: Final = 2
+"""How long an activity is throttled after its last large result is stored."""
 DEADLINE_SHARE: Final = 0.1
-"""The longest wait, as a share of the time that is left until the step's deadline."""
+"""The longest wait, as a share of the time that the step has left."""
 
 _POLL_S: Final = 0.02
 _DECAY: Final = 0.8
@@ -57,7 +59,7 @@ class _Producer:
     has_overflowed: bool = False
     results: list[LargeResult] = field(default_factory=list)
     reserved_until: dict[Attempt, float] = field(default_factory=dict)
-    waiting: OrderedDict[Attempt, tuple[Runner, Any]] = field(default_factory=OrderedDict)
+    waiting: dict[Attempt, tuple[Runner, Any]] = field(default_factory=dict)
 
 
 def producer_of(attempt: Attempt) -> tuple[str, str]:
@@ -99,8 +101,9 @@ class Throttle(Runner):
         if producer := self.producers.get(producer_of(attempt)):
             producer.result_size *= _DECAY
 
-    def note_deadline(self, attempt: Attempt, remaining_s: float) -> None:
-        """Limit the wait of an attempt whose step has a deadline."""
+    def note_urgency(self, attempt: Attempt, priority: tuple[int, ...], remaining_s: float) -> None:
+        """Rank a waiting attempt, and limit its wait."""
+        attempt.priority = priority
         attempt.start_by = self._loop.time() + DEADLINE_SHARE * remaining_s
 
     def run(self, attempt: Attempt, prepared: Any) -> None:
@@ -148,7 +151,7 @@ class Throttle(Runner):
         """Drop the stored results and the expired reservations, and measure the speed of the log."""
         now, stored, is_busy = self._loop.time(), 0, False
         for producer in self.producers.values():
-            if producer.results or producer.waiting:
+            if producer.results:
                 producer.active_at = now
             stored += sum(each.size for each in producer.results)
             producer.results = [each for each in producer.results if each.is_pending()]
@@ -175,12 +178,14 @@ class Throttle(Runner):
             if not producer.has_overflowed and self._is_full(producer):
                 producer.has_overflowed = True
                 self._recall_from_pools(key)
-            while producer.waiting and not self._is_full(producer):
-                self._end_wait(producer, next(iter(producer.waiting)))
-            for attempt in [each for each in producer.waiting if each.start_by <= started]:
-                if attempt in producer.waiting:
+            is_idle = started > producer.active_at + IDLE_PERIODS * self._period_s
+            has_room = not self._is_full(producer)
+            for attempt in sorted(producer.waiting, key=attrgetter("priority")):
+                is_due = has_room or is_idle or attempt.start_by <= started
+                if is_due and attempt in producer.waiting:
                     self._end_wait(producer, attempt)
-            if started > producer.active_at + self._period_s:
+                    has_room = not self._is_full(producer)
+            if is_idle and not producer.waiting:
                 del self.producers[key]
         if self.producers:
             self._loop.call_later(pause_s, self._poll)
