@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftoral import (
+    CallWorkflow,
     Compute,
     Flow,
     ForEach,
@@ -84,6 +85,11 @@ def limited(page: int, limit: str = "") -> Flow[str]:
     return "scanned"
 
 
+@workflow("parent", version=1, since=1, edition=2)
+def parent(page: int, _limit: str) -> Flow[str]:
+    return (yield from CallWorkflow("child", limited, page))
+
+
 @workflow("queued", version=1, since=1, edition=2)
 def queued(page: int) -> Flow[int]:
     return len((yield from Compute("scan", queued_scan, page)))
@@ -105,7 +111,7 @@ def small() -> Flow[int]:
 
 
 REGISTRY = Registry(
-    workflows=[single, urgent, limited, queued, book, small],
+    workflows=[single, urgent, limited, parent, queued, book, small],
     activities=[scan, queued_scan, threaded_scan, count],
     queues=[WIDE],
 )
@@ -199,11 +205,14 @@ async def test_a_near_deadline_and_another_workflow_pass_the_waiting_attempts():
         assert FINISHED.count(98) == 1
 
 
-@pytest.mark.parametrize("limit", ["cancel_after", "sleep", "signal", "priority", "run's priority"])
+@pytest.mark.parametrize(
+    "limit", ["cancel_after", "sleep", "signal", "priority", "run's priority", "parent"]
+)
 @in_virtual_time
 async def test_an_urgent_attempt_passes_the_waiting_ones(limit):
     options = {
         "cancel_after": {"cancel_after": "3s"},
+        "parent": {"cancel_after": "1m"},
         "run's priority": {"queue": "wide", "priority": 1},
     }
     async with slow_node() as node:
@@ -213,7 +222,8 @@ async def test_an_urgent_attempt_passes_the_waiting_ones(limit):
         for page in range(6, 20):
             await node.start(limited, page)
         await asyncio.sleep(0.2)
-        run = await node.start_run(limited, [99, limit], **options.get(limit, {}))
+        flow = parent if limit == "parent" else limited
+        run = await node.start_run(flow, [99, limit], **options.get(limit, {}))
         assert await run.result() == "scanned"
         assert FINISHED.index(99) < 9
 

@@ -1,4 +1,4 @@
-"""What a run says about how long an attempt may wait in the throttle, and whom it may pass there."""
+"""The longest wait and the priority of an attempt that the throttle delays."""
 
 from __future__ import annotations
 
@@ -27,6 +27,11 @@ def remaining_s(owner: RunOwner, wait: ComputeWait) -> float:
     return min(((due - now) / 1_000 for due in dues if due is not None), default=inf)
 
 
-def priority(run: Run, place: Place | None) -> tuple[int, int]:
-    """Return the priorities of a step and of its run in their queues. Lower ones go first."""
-    return PRIORITY if place is None else place.priority, run.queue[3] if run.queue else PRIORITY
+def priority(run: Run, place: Place | None) -> tuple[int, int, bool]:
+    """Rank an attempt by the priorities of its step and its run, and then by whether an ancestor has a time limit.
+
+    Lower ones go first. A run does not know when its ancestor's limit ends.
+    """
+    of_step = PRIORITY if place is None else place.priority
+    of_run = run.queue[3] if run.queue else PRIORITY
+    return of_step, of_run, not run.reports_waits

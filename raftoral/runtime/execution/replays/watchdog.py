@@ -200,9 +200,8 @@ class Watchdog:
                 self._uncounted_checks += self._checks
                 if self._uncounted_checks * self.interval_s <= CONVERSION_LIMITS * self.limit_s:
                     self._checks = 0
-        self._context.copy().run(
-            self.keep_alive
-        )  # A callback must not inherit a workflow's context.
+        # A callback of the transport must not inherit a workflow's context.
+        self._context.copy().run(self.keep_alive)
 
     def call_unwatched(self, function: Callable[[], None]) -> None:
         """Call the node's own code where no abort can hit it. Within a block, this restarts the limit."""
