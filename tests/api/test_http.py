@@ -16,6 +16,7 @@ from raftoral import errors
 from raftoral.api.app import ENDPOINTS
 from raftoral.api.guard import BODY_BYTES_MAX
 from raftoral.replay.history import CellSet, decode
+from raftoral.value_limits import LARGE_ITEMS_MAX
 from tests.api.fakes import FakeNode
 from tests.api.requests import Ask, asker, problem
 
@@ -329,10 +330,10 @@ def test_bodies_that_a_page_can_send_are_refused(
 @pytest.mark.long
 def test_a_body_with_far_too_many_items_is_refused_before_it_is_parsed(ask: Ask) -> None:
     """Commas inside a string are no items."""
-    crowded = ask("POST", "/v1/runs", json={"name": "order", "input": [[0] * 600_000]})
+    crowded = ask("POST", "/v1/runs", json={"name": "order", "input": [[0] * 15 * LARGE_ITEMS_MAX]})
     assert problem(crowded)[:2] == (413, "limit_exceeded")
     assert "the body takes" in crowded.text
-    text = ask("POST", "/v1/runs", json={"name": "order", "input": ['",' * 600_000]})
+    text = ask("POST", "/v1/runs", json={"name": "order", "input": ['",' * 15 * LARGE_ITEMS_MAX]})
     assert text.status_code == 200
 
 
