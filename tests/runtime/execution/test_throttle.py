@@ -6,26 +6,32 @@ import asyncio
 import re
 import threading
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import pytest
 
 from raftoral import (
+    Callback,
     CallWorkflow,
     Compute,
     Flow,
     ForEach,
     Node,
+    Now,
+    Parallel,
     Queue,
     Race,
     ReceiveSignal,
     Registry,
     Sleep,
+    SleepUntil,
     activity,
     workflow,
 )
 from raftoral.groups.host import Host
 from raftoral.runtime import explanations
 from raftoral.runtime.execution.activities import runners
+from raftoral.runtime.execution.driver import urgency
 from raftoral.runtime.execution.threads import Threads
 from raftoral.storage.disk_space import MIB, DiskSpace
 from tests.runtime.remote.rig import in_virtual_time
@@ -61,7 +67,8 @@ def threaded_scan(page: int) -> bytes:
 
 
 @activity("count")
-async def count() -> int:
+async def count(seconds: float = 0) -> int:
+    await asyncio.sleep(seconds)
     return 1
 
 
@@ -83,6 +90,50 @@ def limited(page: int, limit: str = "") -> Flow[str]:
         return (yield from Race("race", scanned=step, late=timer)).name
     yield from step.queue(WIDE, priority=1 if limit == "priority" else 5)
     return "scanned"
+
+
+def await_callback(callback):
+    return (yield from (yield from callback).wait())
+
+
+def sleep_until_soon():
+    yield from SleepUntil((yield from Now()) + timedelta(seconds=3))
+
+
+def sleep_after_signal():
+    yield from ReceiveSignal("go")
+    yield from Sleep("3s")
+
+
+RIVALS = {
+    "callback": lambda: await_callback(Callback().timeout("3s")),
+    "heartbeat": lambda: await_callback(Callback().heartbeat("3s")),
+    "nested race": lambda: Race("inner", stop=ReceiveSignal("stop"), late=Sleep("3s")),
+    "nested group": lambda: Parallel("inner", first=Sleep("3s"), second=Sleep("3s")),
+    "deadline": lambda: Compute("count", count, 60).deadline("3s").best_effort(),
+    "date": sleep_until_soon,
+    "later sleep": sleep_after_signal,
+}
+
+
+@workflow("contested", version=1, since=1, edition=2)
+def contested(page: int, limit: str = "") -> Flow[str]:
+    step = Compute("scan", scan, page, 0.5).best_effort()
+    if limit in RIVALS:
+        return (yield from Race("race", scanned=step, late=RIVALS[limit]())).name
+    if limit == "open callback":
+        yield from Callback().timeout("3s")
+    if limit == "enough":
+        yield from ForEach("any", [0, 1], lambda n: Sleep("3s") if n else step).enough(1)
+    else:
+        yield from step
+    return "scanned"
+
+
+@workflow("crowd", version=1, since=1, edition=2)
+def crowd(pages: int) -> Flow[str]:
+    steps = {f"p{page}": Compute("scan", scan, page, 60).best_effort() for page in range(pages)}
+    return (yield from Race("race", **steps)).name
 
 
 @workflow("parent", version=1, since=1, edition=2)
@@ -111,7 +162,7 @@ def small() -> Flow[int]:
 
 
 REGISTRY = Registry(
-    workflows=[single, urgent, limited, parent, queued, book, small],
+    workflows=[single, urgent, limited, contested, crowd, parent, queued, book, small],
     activities=[scan, queued_scan, threaded_scan, count],
     queues=[WIDE],
 )
@@ -226,6 +277,47 @@ async def test_an_urgent_attempt_passes_the_waiting_ones(limit):
         run = await node.start_run(flow, [99, limit], **options.get(limit, {}))
         assert await run.result() == "scanned"
         assert FINISHED.index(99) < 9
+
+
+@pytest.mark.parametrize("limit", [*RIVALS, "open callback", "enough"])
+@in_virtual_time
+async def test_any_timer_of_its_run_limits_the_wait_of_an_attempt(limit):
+    async with slow_node() as node:
+        for page in range(6):
+            await node.start(contested, page)
+        await asyncio.sleep(1)
+        for page in range(6, 20):
+            await node.start(contested, page)
+        await node.start(contested, 98, id="patient")
+        run = await node.start(contested, 99, limit)
+        await asyncio.sleep(0.1)
+        if limit == "later sleep":
+            assert await whereabouts(node, run.id) == [WAITING]
+            await node.signal(run.id, "go")
+        await asyncio.sleep(0.8)
+        assert 99 in FINISHED
+        assert await whereabouts(node, "patient") == [WAITING]
+        assert await run.result() == "scanned"
+
+
+@in_virtual_time
+async def test_the_timers_of_a_run_are_read_once_for_all_its_waiting_attempts(monkeypatch):
+    read, due_of = [], urgency._due_of
+
+    def counting(wait, now):
+        read.append(wait)
+        return due_of(wait, now)
+
+    monkeypatch.setattr(urgency, "_due_of", counting)
+    async with slow_node() as node:
+        for _ in range(6):
+            await node.start(crowd, 1)
+        await asyncio.sleep(60.5)
+        assert not read
+        run = await node.start(crowd, 500)
+        await asyncio.sleep(1)
+        assert WAITING in await whereabouts(node, run.id)
+        assert 500 <= len(read) <= 1_000
 
 
 @in_virtual_time

@@ -12,6 +12,7 @@ An attempt waits only while results of the same activity and workflow do, and fo
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -21,6 +22,7 @@ from raftoral.runtime.execution.activities.runners import ProcessRunner, Runner,
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from raftoral.ids import RunId
     from raftoral.runtime.execution.activities.attempt import Attempt
     from raftoral.runtime.execution.activities.runners import Sink
 
@@ -31,7 +33,7 @@ RESERVED_PERIODS: Final = 0.8
 IDLE_PERIODS: Final = 2
 """How long an activity is throttled after its last large result is stored."""
 DEADLINE_SHARE: Final = 0.1
-"""The longest wait, as a share of the time that the step has left."""
+"""The longest wait, as a share of the time until the first timer of the step's run."""
 
 _POLL_S: Final = 0.02
 _DECAY: Final = 0.8
@@ -74,6 +76,9 @@ class Throttle(Runner):
         """``withdraw`` returns an unstarted attempt to its run, which decides again."""
         super().__init__(sink)
         self.producers: dict[tuple[str, str], _Producer] = {}
+        self.remaining_s: Callable[[Attempt], float] = lambda _attempt: inf
+        """Returns the time until the first timer of an attempt's run. The driver sets it."""
+        self._changed_runs: set[RunId] = set()
         self._return_to_run, self._loop = withdraw, sink.loop
         self._in_flight: Callable[[], Iterable[Attempt]] = tuple
         self._period_s = 1.0
@@ -88,7 +93,7 @@ class Throttle(Runner):
         """Count a result for as long as it is pending."""
         now = self._loop.time()
         if not self.producers:
-            self._loop.call_later(_POLL_S, self._poll)
+            self._loop.call_later(_POLL_S, self._poll, now)
         if self._busy_since is None:
             self._busy_since = now
         producer = self.producers.setdefault(producer_of(attempt), _Producer(now))
@@ -101,10 +106,9 @@ class Throttle(Runner):
         if producer := self.producers.get(producer_of(attempt)):
             producer.result_size *= _DECAY
 
-    def note_urgency(self, attempt: Attempt, priority: tuple[int, ...], remaining_s: float) -> None:
-        """Rank a waiting attempt, and limit its wait."""
-        attempt.priority = priority
-        attempt.start_by = self._loop.time() + DEADLINE_SHARE * remaining_s
+    def note_change(self, run_id: RunId) -> None:
+        """Read a run's timers at the next poll, if it then has waiting attempts."""
+        self._changed_runs.add(run_id)
 
     def run(self, attempt: Attempt, prepared: Any) -> None:
         """Pass an attempt to the runner that it has, now or in its turn."""
@@ -117,6 +121,7 @@ class Throttle(Runner):
         if producer.waiting or self._is_full(producer):
             producer.waiting[attempt] = attempt.runner, prepared
             attempt.runner = self
+            self.note_change(attempt.context.run_id)
         else:
             self._start(producer, attempt, prepared)
 
@@ -169,10 +174,24 @@ class Throttle(Runner):
         if stored or not is_busy:
             self._busy_since = now if is_busy else None
 
-    def _poll(self) -> None:
+    def _limit_waits(self, since: float) -> None:
+        """Limit the waits in the runs that have changed after ``since``. Each run's timers are read only once."""
+        changed, self._changed_runs = self._changed_runs, set()
+        start_by: dict[RunId, float] = {}
+        for producer in self.producers.values():
+            for attempt in producer.waiting:
+                run_id = attempt.context.run_id
+                if run_id not in changed:
+                    continue
+                if run_id not in start_by:
+                    start_by[run_id] = since + DEADLINE_SHARE * self.remaining_s(attempt)
+                attempt.start_by = min(attempt.start_by, start_by[run_id])
+
+    def _poll(self, previous_at: float) -> None:
         """Start the attempts that have room. Polling notices every way in which a run can drop a result."""
         started = self._loop.time()
         self._recount()
+        self._limit_waits(since=previous_at)
         pause_s = min(max(_POLL_S, 20 * (self._loop.time() - started)), self._period_s / 2)
         for key, producer in [*self.producers.items()]:
             if not producer.has_overflowed and self._is_full(producer):
@@ -188,7 +207,7 @@ class Throttle(Runner):
             if is_idle and not producer.waiting:
                 del self.producers[key]
         if self.producers:
-            self._loop.call_later(pause_s, self._poll)
+            self._loop.call_later(pause_s, self._poll, started)
 
     def _end_wait(self, producer: _Producer, attempt: Attempt) -> None:
         if attempt.may_start() or not self._return_to_run(attempt):
