@@ -93,6 +93,7 @@ def _table(totals):
 def _report(place, totals, seconds):
     """Print how far a place agreed with one node, and a small story for each law that broke there."""
     say(f"{place}: {totals.stories:,} stories")
+    say(f"{totals.delayed_attempts:9,} attempts delayed by the throttle")
     for end, count in totals.comparisons.most_common():
         say(f"{count:9,} comparisons with one node: {end}")
     for law, seeds in sorted(totals.broken.items()):

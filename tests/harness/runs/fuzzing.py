@@ -30,6 +30,7 @@ class Totals:
     """The number of requests, by action and outcome."""
     comparisons: Counter[str] = field(default_factory=Counter)
     """How the comparisons of runs with those of one node have ended."""
+    delayed_attempts: int = 0
     tally: Tally = field(default_factory=Tally)
 
     def add(self, other):
@@ -38,6 +39,7 @@ class Totals:
         self.used += other.used
         self.outcomes += other.outcomes
         self.comparisons += other.comparisons
+        self.delayed_attempts += other.delayed_attempts
         self.tally += other.tally
         for law, seeds in other.broken.items():
             self.broken[law] += seeds
@@ -78,6 +80,7 @@ def play_seeds(seeds, deadline=None, say=None, place="node"):
             totals.used.update(usage.take(record))
             totals.outcomes.update((each.do, each.outcome) for each in record.requests)
             totals.comparisons += record.comparisons
+            totals.delayed_attempts += record.delayed_attempts
             totals.tally += record.tally
             for law in record.laws:
                 if say and law not in totals.broken:

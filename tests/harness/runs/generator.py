@@ -169,6 +169,8 @@ def generate(seed, without=()):
         add_bugs(story, Random(f"bugs {seed}"))
     if seed >= WITH_BUGS and seed % 5 in (2, 3):
         add_times(story, Random(f"times {seed}"))
+    if Random(f"throttle {seed}").random() < 0.25:
+        story["throttled"] = True
     return story
 
 

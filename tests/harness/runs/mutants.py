@@ -51,6 +51,7 @@ from raftoral.runtime.control.retry.retry_and_fork import ForkService
 from raftoral.runtime.definitions.canaries import Canaries
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.activities.streams import StreamWriter
+from raftoral.runtime.execution.activities.throttle import Throttle
 from raftoral.runtime.facade import RunCalls
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.history import histories
@@ -618,6 +619,9 @@ MUTANTS = (
             "limit /0/call", WITH_BUGS),
     Planted("limits/a time limit is late",
             Mutant("time limit: watch no alarm", AlarmRunner, "on_alarm_set", _returning(None)), "limit", WITH_BUGS),
+
+    _bug("liveness/a run stays running at compute", "throttle: release no attempt",
+         Throttle, "_end_wait", _returning(None), "throttled"),
 
     DEFAULTS_AS_INPUT,
 

@@ -127,6 +127,7 @@ def as_rwf(story):
 def on_real_node(story):
     """Play a story on a real node, which restarts where the story has a crash."""
     story = copy.deepcopy(story)
+    story.pop("throttled", None)
     for action in story.get("actions", ()):
         if action["do"] == "crash":
             action["do"] = "restart"

@@ -36,6 +36,7 @@ from tests.harness.runs.reading import first_generation
 from tests.harness.runs.record import EXPIRED, NEVER, History, Record, Request, Violation
 from tests.harness.runs.services import Services
 from tests.harness.runs.story import dumps
+from tests.harness.runs.throttling import throttling
 from tests.harness.runs.virtual_stage import VirtualStage
 
 STORY_MAX_S = 2000
@@ -54,6 +55,7 @@ def play(story, stage=None, player_class=None):
     with (
         errors.logged(player.report),
         times.recording_limits(player.record),
+        throttling(player.record, stage.now),
         skipped_replays.audited(lambda why: player.report(skipped_replays.LAW, why)) as skipped,
         patch.object(capacity, "FAILURE_EVENTS_MAX", failures),
         patch.object(capacity, "is_short", lambda length, _size: length <= long_after),

@@ -133,6 +133,8 @@ class Record:
     """How the comparisons of its runs with another place have ended; see `tests.harness.runs.comparison`."""
     skipped_replays: Counter[str] = field(default_factory=Counter)
     """The checked skips, by the kinds of their runs' steps; see `tests.harness.skipped_replays`."""
+    delayed_attempts: int = 0
+    """How many attempts have waited in the throttle."""
     tally: Tally = field(default_factory=Tally)
 
     @property

@@ -25,6 +25,8 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     How many failed attempts a history records, in place of the hundreds that no story reaches.
 ``long_after``
     The number of events after which a history is long, in place of thousands.
+``throttled``
+    Every result counts as large, and a node delays attempts while one waits to be stored.
 
 A tree is ``[kind, name, options, *parts]``, where the parts are trees. `tests.harness.runs.flows` executes it.
 """

@@ -126,6 +126,12 @@ def test_every_law_judges_something(totals):
     assert empty == []
 
 
+@on_fixed_seeds
+def test_the_throttle_delays_attempts(totals):
+    """The stories that are ``throttled`` really reach it."""
+    assert totals.delayed_attempts > 200
+
+
 def test_a_failed_compensation_excuses_only_its_own_booking():
     """The other booking of the run is still judged."""
     steps = [
