@@ -102,8 +102,8 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
         )
     except RuntimeError:
         raise Unavailable(f"cannot listen for gRPC on {config.grpc}; is the port in use?") from None
-    await server.start()
     try:
+        await server.start()
         yield f"{config.grpc.rpartition(':')[0]}:{port}"
     finally:
         await server.stop(1)
