@@ -172,12 +172,17 @@ async def test_a_run_of_release_0_8_is_sent_no_value_that_it_cannot_pass_on(monk
     async with virtual_node(Registry(workflows=[measure])) as node:
         with pytest.raises(LimitExceeded, match=r"40,000 items.*upgrade --finish"):
             await node.start(measure, many)
+        for given, payload in (many, fitting), (fitting, many):
+            with pytest.raises(LimitExceeded, match=r"40,000 items.*upgrade --finish"):
+                await node.signal("old", "rows", payload, start=measure, input=[given])
         old = await node.start(measure, fitting, id="old")
         monkeypatch.undo()
         await node.finish_upgrade()
         with pytest.raises(LimitExceeded, match=r"40,000 items.*continues as new"):
             await node.signal("old", "rows", many)
-        await node.signal("old", "rows", fitting)
+        with pytest.raises(LimitExceeded, match=r"40,000 items.*continues as new"):
+            await node.signal("old", "rows", many, start=measure, input=[[]])
+        await node.signal("old", "rows", fitting, start=measure, input=[many])
         new = await node.start(measure, many, id="new")
         await node.signal("new", "rows", many)
         assert (await old.result(), await new.result()) == (4_000, 10_000)
