@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.owner.layouts import is_global_class, is_immutable_class, native_base, slot_names
 from raftoral.replay.effects import Cell
+from raftoral.value_limits import after_conversion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -70,6 +71,9 @@ _OPAQUE_PACKAGES: Final = frozenset(
 
 _VALUE_MODULES: Final = ("raftoral.replay.effects", "raftoral.values")
 """The exceptions: what these define belongs to one run."""
+
+_WATCHES_PER_PASS: Final = 5_000
+"""After so many, the node may send its heartbeats."""
 
 _UNSET: Final = object()
 """The content of an empty closure cell or slot."""
@@ -123,12 +127,16 @@ class Snapshot:
         self._seen = {id(each): each for each in _preexisting_objects(workflow)}
         self._seen.pop(id(handler), None)
         self._queue: deque[tuple[str, Any]] = deque([("self", handler)])
+        next_pass = _WATCHES_PER_PASS
         while self._queue:
             variable, item = self._queue.popleft()
             if id(item) not in self._seen:
                 self._seen[id(item)] = item
                 self._spend(object_cost + (len(item) if isinstance(item, _CONTAINERS) else 0))
                 self._visit(variable, item)
+                if len(self._watches) >= next_pass:
+                    next_pass += _WATCHES_PER_PASS
+                    after_conversion()
 
     def _spend(self, items: int) -> None:
         self._room -= items
@@ -140,13 +148,19 @@ class Snapshot:
         if not self.is_complete:
             return True
         return any(repr(counter) != text for _, counter, text in self._counters) or not all(
-            _is_same(watch.before, watch.read()) for watch in self._watches
+            _is_same(watch.before, watch.read()) for watch in self._in_passes()
         )
+
+    def _in_passes(self) -> Iterator[_Watch]:
+        for start in range(0, len(self._watches), _WATCHES_PER_PASS):
+            if start:
+                after_conversion()
+            yield from self._watches[start : start + _WATCHES_PER_PASS]
 
     def revert(self) -> Change | None:
         """Restore the recorded state. Return the first change, or None if none was seen."""
         changed, reverted = [], True
-        for watch in self._watches:
+        for watch in self._in_passes():
             now = watch.read()
             if _is_same(watch.before, now):
                 continue

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import subprocess
 import sys
@@ -10,11 +11,14 @@ import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
 
+import raftoral
 from raftoral.codec import pack, unpack_trusted
+from raftoral.owner.snapshot import Snapshot
 from raftoral.runtime.execution.replays.watchdog import (
     CHECKS_PER_LIMIT,
     CONVERSION_LIMITS,
@@ -104,7 +108,51 @@ def test_an_endless_loop_of_conversions_is_aborted(by_hand, checks_allowed, chec
     by_hand.keep_alive, by_hand.checks_allowed = partial(heartbeats.append, None), checks_allowed
     with pytest.raises(StepTooLong), by_hand:
         convert_forever(by_hand, LARGE)
-    assert len(heartbeats) == checks
+    assert len(heartbeats) == pytest.approx(checks, rel=0.03)  # A sum of floats decides.
+
+
+def in_file(name, source):
+    """Return the function ``call`` of a source, as if it were in a file of the library."""
+    file, names = Path(raftoral.__file__).parent / name, {}
+    exec(compile(source, file, "exec"), names)
+    return names["call"]
+
+
+LOOK = "def call(watchdog, count):\n    while count := count - 1: watchdog.check()"
+
+
+@pytest.mark.parametrize("name", ["convert/tagged_decode.py", "codec.py", "owner/snapshot.py"])
+def test_one_long_conversion_does_not_count_against_the_code(by_hand, name):
+    """But it is not endless, and the code gets no new limit by it."""
+    convert = in_file(name, LOOK)
+    by_hand._cpu_time = partial(next, itertools.count(0, by_hand.interval_s))
+    with by_hand:
+        seen(by_hand, 1)
+        convert(by_hand, 3 * CHECKS_PER_LIMIT)
+        assert by_hand.line == ""
+        seen(by_hand, CHECKS_PER_LIMIT - 1)
+        with pytest.raises(StepTooLong):
+            seen(by_hand, 1)
+        by_hand.reset()
+    with pytest.raises(StepTooLong), by_hand:
+        convert(by_hand, (CONVERSION_LIMITS + 2) * CHECKS_PER_LIMIT)
+
+
+def test_a_validator_in_a_conversion_is_the_applications_code(by_hand):
+    """It has only the usual limit."""
+    convert = in_file("codec.py", "def call(validator): validator()")
+    with pytest.raises(StepTooLong), by_hand:
+        convert(partial(seen, by_hand, CHECKS_PER_LIMIT + 1))
+
+
+def test_comparing_large_state_sends_heartbeats(by_hand):
+    """A handler runs on the node's loop, and has no second try in a thread."""
+    heartbeats, rows = [], [{"id": each} for each in range(20_000)]
+    by_hand.keep_alive = partial(heartbeats.append, None)
+    snapshot = Snapshot(lambda: len(rows), None)
+    assert len(heartbeats) == 4
+    assert not snapshot.differs()
+    assert len(heartbeats) == 8
 
 
 def test_a_conversion_in_another_thread_sends_no_heartbeat(by_hand):

@@ -39,6 +39,7 @@ class JobWatchdog(Watchdog):
     """Limits each step of one job. The whole job is watched, so a ``with`` block in it only restarts the limit."""
 
     blocked_s = 10.0
+    min_conversion_s = 10.0
 
     def __enter__(self) -> None:
         self.pace()

@@ -14,6 +14,11 @@ if TYPE_CHECKING:
 
 _PACKAGE: Final = f"{Path(__file__).parents[3]}{os.sep}"
 _STANDARD_LIBRARY: Final = f"{Path(os.__file__).parent}{os.sep}"
+_CONVERTERS: Final = tuple(
+    _PACKAGE + each.replace("/", os.sep)
+    for each in ("convert/", "codec.py", "tagged.py", "owner/snapshot.py")
+)
+"""The library's code whose time depends on the size of a value."""
 _LOCK_METHODS: Final = frozenset(
     {"__enter__", "__exit__", "acquire", "release", "_acquireLock", "_releaseLock"}
 )
@@ -63,6 +68,22 @@ def _locking_lines(code: CodeType) -> set[int | None]:
         if each.positions
         and (each.opname in ("BEFORE_WITH", "LOAD_SPECIAL") or "acquire" in each.argrepr)
     }
+
+
+def is_converting(frames: list[FrameType]) -> bool:
+    """Return whether the library is converting or comparing a value, and has called no application code for it."""
+    for frame in frames:
+        if frame.f_code.co_filename.startswith(_CONVERTERS):
+            return True
+        if _is_application(frame):
+            return False
+    return False
+
+
+def _is_application(frame: FrameType) -> bool:
+    """Return whether a frame may be the application's, which may be installed like any package."""
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    return _distance(frame) < 2 and package not in ("pydantic", "pydantic_core", "msgspec")
 
 
 def application_line(frames: list[FrameType]) -> str:

@@ -47,7 +47,7 @@ CAREFUL_ABORTS: Final = 10
 """After so many aborts of one block, a method such as ``__enter__`` is taken to be the slow code itself."""
 
 CONVERSION_LIMITS: Final = 4
-"""How many further time limits a step may use while it converts large values."""
+"""How many further time limits a step may use while it converts values."""
 
 _local: Final = threading.local()
 """Has the ``watchdog`` of a watched thread."""
@@ -66,6 +66,8 @@ class Watchdog:
 
     blocked_s = 1.5
     """The extra time for a step that has not used its CPU time, because it is blocked or starved."""
+    min_conversion_s = 0.0
+    """The time that a step may use for conversions, however short its limit is."""
 
     def __init__(
         self, limit_s: float, interval_s: float | None = None, *, uses_threads: bool = False
@@ -93,8 +95,8 @@ class Watchdog:
         self._lock = threading.Lock()
         self._checks: int | None = None
         """The number of checks that have seen the current step. None between steps."""
-        self._uncounted_checks = 0
-        """The checks of the current step that `after_conversion` has subtracted."""
+        self._conversions_s = 0.0
+        """The time of the current step that was put down to conversions."""
         self._cpu_time: Callable[[], float] = time.process_time
         self._cpu_at_first_check = self._cpu_at_last_check = 0.0
         self._has_seen_record = False
@@ -133,7 +135,7 @@ class Watchdog:
     def __enter__(self) -> None:
         """Start timing the block. `StepTooLong` is raised in it if it exceeds the limit."""
         with self._lock:
-            self._checks, self._uncounted_checks, self.line = 0, 0, ""
+            self._checks, self._conversions_s, self.line = 0, 0.0, ""
         if not self._step_started.is_set():
             self._step_started.set()
 
@@ -185,7 +187,7 @@ class Watchdog:
         """Restart the limit within a block. This is a `Scheduler.pause` that never pauses."""
         if self._checks:
             self._checks = 0
-        self._uncounted_checks = 0
+        self._conversions_s = 0.0
         return False
 
     def after_conversion(self) -> None:
@@ -197,11 +199,15 @@ class Watchdog:
             return
         with self._lock:
             if self._checks and not self.checks_allowed:
-                self._uncounted_checks += self._checks
-                if self._uncounted_checks * self.interval_s <= CONVERSION_LIMITS * self.limit_s:
+                self._conversions_s += self._checks * self.interval_s
+                if self._has_conversion_time():
                     self._checks = 0
         # A callback of the transport must not inherit a workflow's context.
         self._context.copy().run(self.keep_alive)
+
+    def _has_conversion_time(self) -> bool:
+        allowed_s = max(CONVERSION_LIMITS * self.limit_s, self.min_conversion_s)
+        return self._conversions_s <= allowed_s
 
     def call_unwatched(self, function: Callable[[], None]) -> None:
         """Call the node's own code where no abort can hit it. Within a block, this restarts the limit."""
@@ -215,7 +221,7 @@ class Watchdog:
     def each(self, items: Iterable[T]) -> Iterator[T]:
         """Yield the items inside one watched block, restarting the time limit for each."""
         for item in items:
-            self._checks = self._uncounted_checks = 0
+            self._checks, self._conversions_s = 0, 0.0
             yield item
 
     def _watch(self) -> None:
@@ -239,19 +245,31 @@ class Watchdog:
             calls = stacks.protected_calls(frames)
             is_logging = stacks.LOG_HANDLERS in calls
             is_same_record, self._has_seen_record = is_logging and self._has_seen_record, is_logging
-            if is_same_record and self._cpu_at_last_check - earlier_cpu < self.interval_s / 10:
+            used_s = self._cpu_at_last_check - earlier_cpu
+            if is_same_record and used_s < self.interval_s / 10:
                 return True  # A handler waits for its reader, which is not the step's fault.
+            is_converting = self._is_converting(frames)
+            if is_converting and not self.checks_allowed:
+                self._conversions_s += max(used_s, self.interval_s / 10)  # It may be blocked.
+                self._cpu_at_first_check += used_s
+                return True
             checks = self._checks = self._checks + 1
             if checks == 1:
                 self._cpu_at_first_check = self._cpu_at_last_check
             else:
                 self.long_s += self.interval_s
-            if frames and not self.aborts:
+            if frames and not self.aborts and not is_converting:
                 self.line = stacks.application_line(frames)
             if frames and self._must_abort(checks, calls):
                 is_new_record = is_logging and not is_same_record
                 self._aborts_at_record = is_new_record or not self._abort(calls)
             return True
+
+    def _is_converting(self, frames: list[FrameType]) -> bool:
+        """Return whether a check finds the step in a conversion that is not counted against its code."""
+        if self.aborts or self.is_cancelled or not self._has_conversion_time():
+            return False
+        return stacks.is_converting(frames)
 
     def _before_record(self) -> None:
         if self._watched == threading.get_ident():
