@@ -16,6 +16,7 @@ import pytest
 from raftoral.api.server import open_listener
 from raftoral.client.clients import Client
 from tests.cli.processes import free_address, started
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -97,6 +98,67 @@ def works(name: str, told: str) -> Flow[str]:
     first = yield from Compute("first", name, told)
     return first
 """
+
+
+UNSTORED = """
+from raftoral.owner.core import RunOwner
+
+RunOwner.pending_outcomes = lambda self: ["unstored"]
+"""
+
+
+def test_a_node_that_is_cut_off_names_the_outcomes_that_it_drops(tmp_path):
+    """A thread keeps the stop from ending, so the process exits by itself."""
+    (tmp_path / "app.py").write_text(AT_WORK + UNSTORED)
+    http, told = free_address(), tmp_path / "told"
+    args = ["start", "--data", str(tmp_path / "d"), "--app", f"{tmp_path / 'app.py'}:registry"]
+    with started(*args, "--http", http, "--listen", free_address(), "--stop-grace", "0.1") as node:
+        with Client(f"http://{http}") as client:
+            client.start_run("works", {"name": "stubborn", "told": str(told)}, id="r")
+        until(told.exists)
+        _, _, err = node.stop()
+    assert "are cut off" in err
+    assert "run r, step unstored has finished, but this node stops before" in err
+
+
+GATED = """
+import pathlib, time
+from raftoral import Compute, Flow, Registry, activity, workflow
+
+@activity("gated", remote=True)
+def gated(folder: str) -> None:
+    pathlib.Path(folder, "started").touch()
+    while not pathlib.Path(folder, "go").exists():
+        time.sleep(0.005)
+    pathlib.Path(folder, "done").touch()
+
+@workflow("waits", version=1)
+def waits(folder: str) -> Flow[None]:
+    yield from Compute("first", gated, folder)
+
+workflows, activities = Registry(workflows=[waits]), Registry(activities=[gated])
+"""
+
+
+def test_a_worker_that_is_cut_off_names_the_outcomes_that_it_drops(tmp_path):
+    """Its node is frozen, and acknowledges nothing."""
+    (app := tmp_path / "app.py").write_text(GATED)
+    http, data = free_address(), str(tmp_path / "d")
+    where = "--data", data, "--http", http, "--listen", free_address()
+    with (
+        started("start", "--app", f"{app}:workflows", *where) as node,
+        started(
+            "worker", "--app", f"{app}:activities", "--node", f"http://{http}", "--stop-grace", "1"
+        ) as worker,
+        Client(f"http://{http}") as client,
+    ):
+        client.start_run("waits", {"folder": str(tmp_path)}, id="r")
+        until((tmp_path / "started").exists)
+        node.process.send_signal(signal.SIGSTOP)
+        (tmp_path / "go").touch()
+        until((tmp_path / "done").exists)
+        _, _, err = worker.stop()
+    assert "run r, step first: its attempt has finished, but the session ended" in err
 
 
 def test_a_node_that_stops_lets_activities_end(tmp_path: Path) -> None:
