@@ -154,7 +154,7 @@ def test_the_documented_items_fit(shape):
 
 def test_a_run_of_release_0_8_keeps_its_limit():
     """Its code may have caught the refusal."""
-    with pytest.raises(WorkflowFailed, match="more than 40,000 items"):
+    with pytest.raises(WorkflowFailed, match=r"more than 40,000 items.*continues as new"):
         result_bytes("load", None, SHAPES["dicts"](20_000), RELEASE_0_8)
 
 
