@@ -110,12 +110,12 @@ RunOwner.pending_outcomes = lambda self: ["unstored"]
 def test_a_node_that_is_cut_off_names_the_outcomes_that_it_drops(tmp_path):
     """A thread keeps the stop from ending, so the process exits by itself."""
     (tmp_path / "app.py").write_text(AT_WORK + UNSTORED)
-    http, told = free_address(), tmp_path / "told"
+    http, marker = free_address(), tmp_path / "marker"
     args = ["start", "--data", str(tmp_path / "d"), "--app", f"{tmp_path / 'app.py'}:registry"]
     with started(*args, "--http", http, "--listen", free_address(), "--stop-grace", "0.1") as node:
         with Client(f"http://{http}") as client:
-            client.start_run("works", {"name": "stubborn", "told": str(told)}, id="r")
-        until(told.exists)
+            client.start_run("works", {"name": "stubborn", "told": str(marker)}, id="r")
+        until(marker.exists)
         _, _, err = node.stop()
     assert "are cut off" in err
     assert "run r, step unstored has finished, but this node stops before" in err

@@ -104,11 +104,12 @@ def convert_forever(watchdog, data):
 )
 def test_an_endless_loop_of_conversions_is_aborted(by_hand, checks_allowed, checks):
     """A call that can be repeated in a thread gets no more time."""
+    by_hand.limit_s, by_hand.interval_s = 1.0, 1 / CHECKS_PER_LIMIT  # Their sums are exact.
     heartbeats = []
     by_hand.keep_alive, by_hand.checks_allowed = partial(heartbeats.append, None), checks_allowed
     with pytest.raises(StepTooLong), by_hand:
         convert_forever(by_hand, LARGE)
-    assert len(heartbeats) == pytest.approx(checks, rel=0.03)  # A sum of floats decides.
+    assert len(heartbeats) == checks
 
 
 def in_file(name, source):
