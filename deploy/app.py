@@ -1,18 +1,19 @@
 """The application of these examples: one workflow with one activity."""
 
-from raftoral import Compute, Flow, Registry
-
-registry = Registry()
+from raftoral import Compute, Flow, Registry, activity, durable
 
 
-@registry.activity("greet")
+@activity
 async def greet(name: str) -> str:
     """Return a greeting."""
     return f"hello {name}"
 
 
-@registry.workflow("hello", version=2, since=1, edition=2)
+@durable(version=2)
 def hello(name: str) -> Flow[str]:
     """Greet somebody."""
     text = yield from Compute("text", greet, name)
     return text
+
+
+registry = Registry.of(__name__)

@@ -14,7 +14,7 @@ from pydantic_ai import Agent, RunContext
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.models.function import FunctionModel
 
-from raftoral import Compute, Flow, Registry, activity, current_attempt, workflow
+from raftoral import Compute, Flow, Registry, activity, current_attempt, durable
 from raftoral.agents import Durable
 
 
@@ -69,9 +69,9 @@ async def ask(question: str) -> str:
     return (await desk.run(question, deps=current_attempt().run_id)).output
 
 
-@workflow("research", version=2, since=1, edition=2)
+@durable(version=2)
 def research(question: str) -> Flow[str]:
     return (yield from Compute("answer", ask, question))
 
 
-registry = Registry(workflows=[research], activities=[ask])
+registry = Registry.of(__name__)

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, WorkflowFailed, activity, workflow
+from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, WorkflowFailed, activity, durable
 
 
 @dataclass
@@ -29,13 +29,13 @@ def with_fee(total: int) -> int:
     return round(total * 1.3)
 
 
-@workflow("ship", version=1, since=1, edition=2)
+@durable
 def ship(id: str) -> Flow[str]:
     """Send a parcel."""
     return (yield from Compute("label", label, id))
 
 
-@workflow("order", version=1, since=1, edition=2)
+@durable
 def order(id: str, total: int) -> Flow[str]:
     """Charge and ship an order once it is approved."""
     if (yield from ReceiveSignal("approved", Approval).timeout("2d")) is None:

@@ -1,4 +1,4 @@
-"""The examples teach edition 2, and a cluster that has their earlier texts, in `examples/`, takes them."""
+"""The examples teach `@durable` and edition 2, and a cluster with their earlier texts, in `examples/`, takes them."""
 
 import json
 import os
@@ -16,7 +16,7 @@ OLD = Path(__file__).with_name("examples")
 EDITION_1_PAGES = {"python-code.md"}
 """The pages whose subject is a workflow that does not have the edition."""
 DECLARATION = re.compile(
-    r"^(?:@(?:registry\.)?workflow\(.*?\)\n(?:async )?def "
+    r"^(?:@(?:registry\.)?workflow\(.*?\)\n(?:async )?def |@durable"
     r"|workflow [\w.]+ version \d+ (?:edition \d )?\((?:(?!takes|\n\n|\n\w).)*?\{)",
     re.MULTILINE | re.DOTALL,
 )
@@ -41,7 +41,7 @@ def test_every_example_has_edition_2():
         for each in DECLARATION.findall(file.read_text())
     ]
     assert len(found) > 100
-    assert [name for name, each in found if not re.search("edition[ =]2", each)] == [
+    assert [name for name, each in found if not re.search("edition 2|@durable", each)] == [
         "16_saga.py",
         "25_versions.py",
         "25_versions.rwf",

@@ -152,7 +152,7 @@ def test_the_guides_workflow_keeps_what_its_task_declares(tmp_path):
     guide = (Path(__file__).parents[2] / "docs/write/tasks.md").read_text()
     jobs, *_, recipe = re.findall(r"```python.*?\n(.*?)```", guide, re.DOTALL)
     (tmp_path / "grown_jobs.py").write_text(
-        "from raftoral import Compute, Flow, workflow\n"
+        "from raftoral import Compute, Flow, durable\n"
         + jobs.replace("task=True, ", "")
         + recipe.replace("from jobs import Bounced", "")
     )

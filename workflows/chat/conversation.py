@@ -30,8 +30,8 @@ from raftoral import (
     Registry,
     WorkflowFailed,
     activity,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.agents import Durable
 
@@ -92,7 +92,7 @@ async def respond(number: int, question: str, recent: list[Turn]) -> str:
     return result.output
 
 
-@workflow("chat", version=2, since=1, edition=2)
+@durable(version=2)
 def chat(recent: list[Turn]) -> Flow[None]:
     while True:
         question = yield from ReceiveSignal("question", str, unattended=True)
@@ -108,4 +108,4 @@ def chat(recent: list[Turn]) -> Flow[None]:
             return (yield from ContinueAsNew(recent))
 
 
-registry = Registry(workflows=[chat], activities=[respond])
+registry = Registry.of(__name__)

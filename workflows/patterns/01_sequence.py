@@ -1,9 +1,9 @@
 """One step after the other (WCP 1)."""
 
-from raftoral import Compute, Flow, workflow
+from raftoral import Compute, Flow, durable
 
 
-@workflow("patterns.sequence", version=2, since=1, edition=2)
+@durable("patterns.sequence", version=2)
 def sequence(page: str) -> Flow[str]:
     words = yield from Compute("words", "docs.scan", page)
     english = yield from Compute("english", "docs.translate", words)

@@ -1,9 +1,9 @@
 """Two things side by side; go on when both are done (WCP 2, 3)."""
 
-from raftoral import Compute, Flow, Parallel, workflow
+from raftoral import Compute, Flow, Parallel, durable
 
 
-@workflow("patterns.parallel", version=2, since=1, edition=2)
+@durable("patterns.parallel", version=2)
 def parallel(id: str) -> Flow[str]:
     address, balance = yield from Parallel(
         "got",

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import Enum
 
-from raftoral import Compute, Flow, Parallel, workflow
+from raftoral import Compute, Flow, Parallel, durable
 
 
 class Channel(Enum):
@@ -19,7 +19,7 @@ class Wishes:
     gift: bool
 
 
-@workflow("patterns.choice", version=2, since=1, edition=2)
+@durable("patterns.choice", version=2)
 def choice(to: str, wishes: Wishes) -> Flow[list[str]]:
     match wishes.first:
         case Channel.MAIL:

@@ -1,9 +1,9 @@
 """Enough is enough: continue with two quotes of three, and cancel the rest (WCP 9, 29, 30, 32)."""
 
-from raftoral import Compute, Flow, ForEach, Money, workflow
+from raftoral import Compute, Flow, ForEach, Money, durable
 
 
-@workflow("patterns.first_of_many", version=2, since=1, edition=2)
+@durable("patterns.first_of_many", version=2)
 def first_of_many(item: str, houses: list[str]) -> Flow[Money]:
     def ask(house: str) -> Compute[Money]:
         return Compute("price", "quotes.ask", house, item).best_effort()

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal
 
-from raftoral import Flow, Race, ReceiveSignal, Sleep, workflow
+from raftoral import Flow, Race, ReceiveSignal, Sleep, durable
 
 
 @dataclass(frozen=True)
@@ -18,7 +18,7 @@ class Outcome:
     by: str | None = None
 
 
-@workflow("patterns.deferred_choice", version=2, since=1, edition=2)
+@durable("patterns.deferred_choice", version=2)
 def deferred_choice(patience: timedelta = timedelta(days=30)) -> Flow[Outcome]:
     first = yield from Race(
         "outcome",

@@ -2,14 +2,14 @@
 
 from typing import Any
 
-from raftoral import Compute, Flow, ForEach, workflow
+from raftoral import Compute, Flow, ForEach, durable
 
 
 def load(name: str) -> Compute[Any]:
     return Compute("part", "data.load", name)
 
 
-@workflow("patterns.fan_out", version=2, since=1, edition=2)
+@durable("patterns.fan_out", version=2)
 def fan_out(set: str) -> Flow[int]:
     names = yield from Compute("names", "data.parts", set)
     parts = yield from ForEach("parts", names, load, by=str)

@@ -5,7 +5,7 @@ Each worker takes the next signal when it is free; the mailbox is the queue.
 
 from dataclasses import dataclass
 
-from raftoral import Compute, Flow, ForEach, Log, ReceiveSignal, workflow
+from raftoral import Compute, Flow, ForEach, Log, ReceiveSignal, durable
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ def pack(worker: int) -> Flow[int]:
     return mine
 
 
-@workflow("patterns.sliding_window", version=2, since=1, edition=2)
+@durable("patterns.sliding_window", version=2)
 def sliding_window(workers: int = 3) -> Flow[int]:
     packed = yield from ForEach("packed", range(workers), pack)
     return sum(packed)

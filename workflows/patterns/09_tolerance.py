@@ -1,13 +1,13 @@
 """A share of failures is tolerated; more of them stop the rest (WCP 34, 35, 36)."""
 
-from raftoral import Compute, Flow, ForEach, workflow
+from raftoral import Compute, Flow, ForEach, durable
 
 
 def send(person: str) -> Compute[str]:
     return Compute("id", "mail.send", person).raises("Bounced")
 
 
-@workflow("patterns.tolerance", version=2, since=1, edition=2)
+@durable("patterns.tolerance", version=2)
 def tolerance(people: list[str]) -> Flow[int]:
     sent = yield from ForEach("sent", people, send, by=str, limit=10).tolerate(percent=40)
     if sent.reason == "too many failures":
@@ -15,7 +15,7 @@ def tolerance(people: list[str]) -> Flow[int]:
     return len(sent.values())
 
 
-@workflow("patterns.missing", version=2, since=1, edition=2)
+@durable("patterns.missing", version=2)
 def missing(people: list[str]) -> Flow[list[str]]:
     """All are waited for, and whoever could not be reached is named."""
     sent = yield from ForEach("sent", people, send, by=str, limit=10).tolerate()

@@ -1,9 +1,9 @@
 """Until it is good enough, and a cycle with two ways in (WCP 10, 21)."""
 
-from raftoral import Checkpoint, Compute, Flow, WorkflowFailed, scope, workflow
+from raftoral import Checkpoint, Compute, Flow, WorkflowFailed, durable, scope
 
 
-@workflow("patterns.loops", version=2, since=1, edition=2)
+@durable("patterns.loops", version=2)
 def loops(wanted: int = 7, ready: str | None = None) -> Flow[int]:
     state = yield from Checkpoint("state", "draft" if ready is None else "review")
     draft, rounds = ready, 0

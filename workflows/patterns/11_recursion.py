@@ -1,9 +1,9 @@
 """A workflow that is its own child: one run a folder (WCP 22)."""
 
-from raftoral import CallWorkflow, Compute, Flow, ForEach, WorkflowFailed, workflow
+from raftoral import CallWorkflow, Compute, Flow, ForEach, WorkflowFailed, durable
 
 
-@workflow("patterns.recursion", version=2, since=1, edition=2)
+@durable("patterns.recursion", version=2)
 def recursion(folder: str, depth: int = 8) -> Flow[int]:
     if depth == 0:
         raise WorkflowFailed("Failed", "folders are nested deeper than expected")

@@ -2,10 +2,10 @@
 
 from datetime import timedelta
 
-from raftoral import Compute, Flow, Sleep, WorkflowFailed, workflow
+from raftoral import Compute, Flow, Sleep, WorkflowFailed, durable
 
 
-@workflow("patterns.polling", version=2, since=1, edition=2)
+@durable("patterns.polling", version=2)
 def polling(id: str, patience: timedelta = timedelta(hours=1)) -> Flow[timedelta]:
     pause, waited = timedelta(seconds=5), timedelta(0)
     while waited < patience:

@@ -5,7 +5,7 @@ An outage needs no policy. Without one, the step is retried for a day.
 
 from datetime import timedelta
 
-from raftoral import Compute, Flow, Money, RetryPolicy, workflow
+from raftoral import Compute, Flow, Money, RetryPolicy, durable
 
 PATIENT = RetryPolicy(
     attempts=20,
@@ -17,7 +17,7 @@ PATIENT = RetryPolicy(
 )
 
 
-@workflow("patterns.retry", version=2, since=1, edition=2)
+@durable("patterns.retry", version=2)
 def retry(amount: Money) -> Flow[str]:
     charge = Compute("payment", "payments.charge", amount).raises("CardDeclined", "AccountLocked")
     payment: str = yield from charge.with_policy(PATIENT)

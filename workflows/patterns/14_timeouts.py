@@ -6,7 +6,7 @@ queue, start it with `cancel_after="6h"`.
 
 from datetime import timedelta
 
-from raftoral import Compute, Flow, Race, Sleep, WorkflowFailed, workflow
+from raftoral import Compute, Flow, Race, Sleep, WorkflowFailed, durable
 
 
 def encoded(name: str) -> Flow[str]:
@@ -23,7 +23,7 @@ def encoded(name: str) -> Flow[str]:
     return address
 
 
-@workflow("patterns.timeouts", version=2, since=1, edition=2)
+@durable("patterns.timeouts", version=2)
 def timeouts(name: str, whole: timedelta = timedelta(hours=6)) -> Flow[str]:
     first = yield from Race("video", work=encoded(name), late=Sleep(whole))
     if first.name == "late":

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from raftoral import Compute, Flow, WorkflowFailed, workflow
+from raftoral import Compute, Flow, WorkflowFailed, durable
 
 
 @dataclass(frozen=True)
@@ -13,7 +13,7 @@ class Result:
     why: str | None = None
 
 
-@workflow("patterns.attempt", version=2, since=1, edition=2)
+@durable("patterns.attempt", version=2)
 def attempt(name: str) -> Flow[Result]:
     handle = yield from Compute("handle", "files.open", name)
     try:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from raftoral import Callback, Compute, Flow, WorkflowFailed, workflow
+from raftoral import Callback, Compute, Flow, WorkflowFailed, durable
 
 
 @dataclass(frozen=True)
@@ -11,7 +11,7 @@ class Scan:
     note: str
 
 
-@workflow("patterns.callback", version=2, since=1, edition=2)
+@durable("patterns.callback", version=2)
 def callback(file: str) -> Flow[str]:
     scanned = yield from Callback("scanned", Scan).timeout("2d").heartbeat("1h")
     yield from Compute(None, "scanner.order", file, scanned.token)

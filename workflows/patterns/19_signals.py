@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from raftoral import Flow, Log, ReceiveSignal, Sleep, workflow
+from raftoral import Flow, Log, ReceiveSignal, Sleep, durable
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,7 @@ class Seen:
     fresh: str | None
 
 
-@workflow("patterns.signals", version=2, since=1, edition=2)
+@durable("patterns.signals", version=2)
 def signals() -> Flow[Seen]:
     yield from Sleep("1h")
     kept = []

@@ -18,7 +18,7 @@ from raftoral import (
     ReceiveSignal,
     Sleep,
     Update,
-    workflow,
+    durable,
 )
 
 
@@ -38,7 +38,7 @@ def left(who: str, turn: int) -> Flow[None]:
         pass
 
 
-@workflow("patterns.mutex", version=3, since=2, edition=2, queries={"holder": holder})
+@durable("patterns.mutex", version=3, since=2, queries={"holder": holder})
 def mutex(lease: timedelta = timedelta(hours=1), served: int = 0) -> Flow[None]:
     inside = yield from Checkpoint[str | None]("inside", None, str | None)
     turns = yield from Checkpoint("turns", served)

@@ -1,6 +1,6 @@
 """Stopping a step, a part, or the whole; each can clean up after itself (WCP 19, 20, 25)."""
 
-from raftoral import Cancelled, Compute, Flow, Race, ReceiveSignal, workflow
+from raftoral import Cancelled, Compute, Flow, Race, ReceiveSignal, durable
 
 
 def search(activity: str, words: str) -> Compute[str]:
@@ -16,7 +16,7 @@ def wide(words: str) -> Flow[str]:
         raise
 
 
-@workflow("patterns.cancel", version=2, since=1, edition=2)
+@durable("patterns.cancel", version=2)
 def cancel(words: str) -> Flow[str]:
     first = yield from Race(
         "found",

@@ -1,9 +1,9 @@
 """Other workflows as children: waited for, left alone, or ended with their parent."""
 
-from raftoral import CallWorkflow, Flow, StartWorkflow, WorkflowFailed, workflow
+from raftoral import CallWorkflow, Flow, StartWorkflow, WorkflowFailed, durable
 
 
-@workflow("patterns.children", version=2, since=1, edition=2)
+@durable("patterns.children", version=2)
 def children(month: str) -> Flow[list[str]]:
     campaign = yield from StartWorkflow("campaign", "mail.campaign", "customers").at(3)
     watcher = yield from StartWorkflow("watcher", "watch.prices").on_close("cancel")

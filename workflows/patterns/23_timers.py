@@ -7,7 +7,7 @@ happens when the run before still goes on.
 from dataclasses import dataclass
 from datetime import datetime
 
-from raftoral import Checkpoint, Compute, Flow, Race, ReceiveSignal, SleepUntil, workflow
+from raftoral import Checkpoint, Compute, Flow, Race, ReceiveSignal, SleepUntil, durable
 
 
 @dataclass(frozen=True)
@@ -15,7 +15,7 @@ class Move:
     due: datetime
 
 
-@workflow("patterns.timers", version=2, since=1, edition=2)
+@durable("patterns.timers", version=2)
 def timers(who: str, text: str, due: datetime) -> Flow[datetime]:
     planned = yield from Checkpoint("planned", due)
     while True:

@@ -16,7 +16,7 @@ from raftoral import (
     ReceiveSignal,
     Update,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 
 
@@ -43,7 +43,7 @@ def size(cells: Mapping[str, Any]) -> int:
     return sum(cells["now"]["items"].values())
 
 
-@workflow("patterns.entity", version=2, since=1, edition=2, queries={"size": size})
+@durable("patterns.entity", version=2, queries={"size": size})
 def entity(customer: str, cart: Cart | None = None) -> Flow[dict[str, int]]:
     now = yield from Checkpoint("now", cart or Cart())
     last = now.value.changes + 500

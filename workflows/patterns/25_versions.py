@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal
 
-from raftoral import Compute, Flow, Log, Sleep, workflow
+from raftoral import Compute, Flow, Log, Sleep, durable, workflow
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ def one_question(who: str) -> Flow[bool]:
     return answer
 
 
-@workflow("patterns.versions", version=3, since=2, edition=2)
+@durable("patterns.versions", version=3, since=2)
 def many_steps(steps: list[Step]) -> Flow[int]:
     yes = 0
     for step in steps:

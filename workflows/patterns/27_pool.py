@@ -24,7 +24,7 @@ from raftoral import (
     Saga,
     ThisRun,
     Update,
-    workflow,
+    durable,
 )
 
 
@@ -49,7 +49,7 @@ def holders(cells: Mapping[str, Any]) -> Any:
     return cells["held"]
 
 
-@workflow("patterns.pool", version=2, since=1, edition=2, queries={"holders": holders})
+@durable("patterns.pool", version=2, queries={"holders": holders})
 def seat_pool(seats: int = 3, grants: list[Grant] | None = None, issued: int = 0) -> Flow[None]:
     held = yield from Checkpoint("held", grants or [], list[Grant])
 
@@ -84,11 +84,11 @@ def measure(sample: str, pool: RunRef) -> Flow[str]:
     return reading
 
 
-@workflow("patterns.pool_holder", version=2, since=1, edition=2)
+@durable("patterns.pool_holder", version=2)
 def holder(sample: str, pool: str) -> Flow[str]:
     return (yield from Saga(measure(sample, RunRef(pool))))
 
 
-@workflow("patterns.pool_job", version=2, since=1, edition=2)
+@durable("patterns.pool_job", version=2)
 def job(sample: str, pool: str = "lab") -> Flow[str]:
     return (yield from CallWorkflow("reading", holder, sample, pool))
