@@ -89,6 +89,7 @@ class AiohttpWire:
                         allow_redirects=False,
                         proxy=None if to.proxy is None else to.proxy.url,
                         proxy_headers=tunnel_headers,
+                        ssl=to.context or True,
                         timeout=aiohttp.ClientTimeout(
                             connect=request.timeout, sock_read=request.read_timeout
                         ),
@@ -140,7 +141,7 @@ def _create_session(to: Address) -> aiohttp.ClientSession:
         connector = aiohttp.UnixConnector(to.path, limit=0, keepalive_timeout=KEEP_ALIVE_S)
     else:
         connector = aiohttp.TCPConnector(
-            ssl=to.tls or True, limit=0, keepalive_timeout=KEEP_ALIVE_S, use_dns_cache=False
+            limit=0, keepalive_timeout=KEEP_ALIVE_S, use_dns_cache=False
         )
     return aiohttp.ClientSession(
         connector=connector,

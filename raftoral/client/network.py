@@ -10,12 +10,14 @@ import os
 import re
 from base64 import b64encode
 from collections.abc import Mapping
-from functools import cache
+from functools import cache, partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import httpx
 
 from raftoral import __version__, slips
+from raftoral.client.certificates import ClientTls
 from raftoral.client.wire import DEFAULT_URL, Proxy, TransportWire, parse_address, without_password
 from raftoral.errors import UsageError
 from raftoral.runtime.unused_settings import unknown_variables
@@ -23,7 +25,6 @@ from raftoral.system import IS_PYODIDE, require_sockets
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
     from ssl import SSLContext
 
     from raftoral.client.wire import Address, Wire
@@ -146,21 +147,29 @@ def _resolve_proxy(explicit: str | None, headers: dict[str, str]) -> Proxy | Non
     return Proxy(f"http://{url.netloc.decode()}", authorization)
 
 
-def _resolve_tls(folder: str | Path | None, nodes: Sequence[Address]) -> SSLContext | None:
+def _resolve_tls(folder: str | Path | None, nodes: Sequence[Address]) -> ClientTls | None:
     """Return the TLS context from ``folder``, or else ``RAFTORAL_CLIENT_TLS``; None if no node needs one."""
     if folder := folder or os.environ.get("RAFTORAL_CLIENT_TLS"):
         require_sockets("`tls`")
-        from raftoral.security.tls import client_context
+        from raftoral.security.tls import TlsFiles, client_context
 
-        return client_context(folder)
+        path = Path(folder).absolute()  # The application may change its working folder.
+        files = TlsFiles.of_folder(path)
+        return ClientTls(partial(client_context, path), files.ca, files.cert, files.key)
     if IS_PYODIDE or not any(each.base.startswith("https:") for each in nodes):
         return None  # Loading certificates takes 20 ms.
     file, directory = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
     if not (file or directory):
-        return _public_context()
+        return ClientTls(_public_context)
+    files = [str(Path(file).absolute())] if file else []
+    return ClientTls(partial(_context_with, directory, *files), *files)
+
+
+def _context_with(directory: str | None, file: str | None = None) -> SSLContext:
+    """Return a context that trusts the public CAs, and those in ``SSL_CERT_DIR`` and ``SSL_CERT_FILE``."""
     context = httpx.create_ssl_context(trust_env=False)
     try:
-        context.load_verify_locations(file or None, directory or None)
+        context.load_verify_locations(file, directory or None)
     except OSError as error:
         raise UsageError(
             f"the certificates in SSL_CERT_FILE, {file}, cannot be used: {error.strerror or error}; "

@@ -1,7 +1,9 @@
 """Clients with extra headers, a forward proxy and a private certificate authority."""
 
 import asyncio
+import errno
 import select
+import shutil
 import socket
 import socketserver
 import ssl
@@ -177,3 +179,67 @@ def test_bad_options_are_refused_without_quoting_secrets(options, text):
     with pytest.raises(UsageError, match=text) as raised:
         Client(**{"transport": denying, **options}).schedules()
     assert SECRET not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.fixture(params=["blocking", "async"])
+def connect(request):
+    """A function that makes a lasting client of either kind, and returns a function that calls it."""
+    with ExitStack() as stack:
+        run = stack.enter_context(asyncio.Runner()).run
+
+        def lasting(url, **options):
+            if request.param == "blocking":
+                return stack.enter_context(Client(url, **options)).schedules
+            client = AsyncClient(url, **options)
+            stack.callback(lambda: run(client.close()))
+            return lambda: run(client.schedules())
+
+        yield lasting
+
+
+def issued(folder, name="n1"):
+    """Create a CA, and return the folder of a certificate from it."""
+    certificates.create_authority(folder, "shop", datetime.now(UTC))
+    return certificates.issue(folder, name, ["127.0.0.1"], datetime.now(UTC))
+
+
+@pytest.mark.parametrize("source", ["tls", "SSL_CERT_FILE"])
+def test_a_client_reads_its_authority_again(net, connect, source, tmp_path, monkeypatch):
+    """It keeps the old one while the file is unusable, and its error names the file."""
+    folder = issued(tmp_path / "other")
+    monkeypatch.setenv("SSL_CERT_FILE", str(folder / "ca.crt"))
+    call = connect(f"https://{net.tls.at}", tls=folder if source == "tls" else None, patience=0)
+    (folder / "ca.crt").write_text("half of a file")
+    with pytest.raises(Unavailable, match=r"TLS to .* failed.*other.*ca\.crt has its CA"):
+        call()
+    shutil.copy(net.ca, folder / "ca.crt")
+    assert call() == []
+    shutil.rmtree(folder)
+    assert call() == []
+
+
+def test_a_client_presents_its_renewed_certificate(connect, tmp_path):
+    """The server refuses the first one only after the client has finished its handshake."""
+    good, own = issued(tmp_path / "good"), issued(tmp_path / "own")
+    shutil.copy(good / "ca.crt", own / "ca.crt")
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=good / "ca.crt")
+    context.load_cert_chain(good / "node.crt", good / "node.key")
+    context.verify_mode = ssl.CERT_REQUIRED
+    with serving(context) as server:
+        call = connect(f"https://{server.at}", tls=own, patience=30)
+        shutil.copytree(good, own, dirs_exist_ok=True)
+        assert call() == []
+
+
+def test_only_a_refused_connection_advises_to_start_a_node(net, connect, monkeypatch):
+    """Any other failure names its cause."""
+    with pytest.raises(Unavailable, match="Start one with"):
+        connect(f"http://127.0.0.1:{free_port()}")()
+    call = connect(f"http://{net.plain.at}")
+
+    def fail(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(socket.socket, "connect", fail)
+    with pytest.raises(Unavailable, match=r"^cannot connect to .*Too many open files"):
+        call()

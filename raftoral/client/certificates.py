@@ -1,0 +1,37 @@
+"""A client's TLS context, which is rebuilt if a connection fails and its files have changed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftoral.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from ssl import SSLContext
+
+
+class ClientTls:
+    """Holds the current ``context``. Any thread may use it."""
+
+    def __init__(self, load: Callable[[], SSLContext], *files: str) -> None:
+        """``load`` builds a context from the ``files``, of which some may be missing, or raises `UsageError`."""
+        self.files = files
+        self._load = load
+        self._contents = self._read()
+        self.context = load()
+
+    def reload(self) -> None:
+        """Rebuild the context if the files have changed. Keep it while they are unusable, as during a renewal."""
+        if (contents := self._read()) != self._contents:
+            with suppress(UsageError):
+                self.context, self._contents = self._load(), contents
+
+    def _read(self) -> dict[str, bytes]:
+        contents = {}
+        for file in self.files:
+            with suppress(OSError):
+                contents[file] = Path(file).read_bytes()
+        return contents
