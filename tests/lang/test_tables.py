@@ -158,3 +158,10 @@ def test_a_folder_keeps_bytes(tmp_path: Path) -> None:
     nowhere = FolderCache(tmp_path / "file" / "b")
     nowhere.write("x", b"1")
     assert nowhere.read("x") is None
+
+
+def test_every_process_builds_the_same_tables():
+    """So two builds of one commit give the same wheel."""
+    code = "import sys; from raftoral.lang import grammar; sys.stdout.buffer.write(grammar.encoded_tables())"
+    other = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)
+    assert other.stdout == grammar.encoded_tables()
