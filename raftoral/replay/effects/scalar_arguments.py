@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import inspect
 import re
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from decimal import Decimal
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Union
 
 from raftoral.convert import signature_of
 from raftoral.replay.slips.reporting import report
@@ -24,7 +26,8 @@ _FIXES: Final = {
 _ANNOTATION: Final = re.compile(
     rf"""['"]?(?:Optional\[)?(?:decimal\.)?({"|".join(_FIXES)})(?:]| \| None)?['"]?"""
 )
-"""Annotations are matched as text, since they may not be evaluable yet."""
+"""Matches an annotation that is a string, which may not be evaluable yet."""
+_UNIONS: Final = (UnionType, type(Union[int, None]))  # noqa: UP007 - its class differs before Python 3.14
 
 
 class Scalar(NamedTuple):
@@ -41,10 +44,21 @@ def scalar_parameters(function: Callable[..., Any]) -> list[Scalar]:
     if not is_plain or hasattr(function, "__wrapped__"):
         return []  # A decorator may supply or convert arguments.
     return [
-        Scalar(each.name, position if each.kind < each.KEYWORD_ONLY else None, match[1])
+        Scalar(each.name, position if each.kind < each.KEYWORD_ONLY else None, declared)
         for position, each in enumerate(signature_of(function).parameters.values())
-        if (match := _ANNOTATION.fullmatch(inspect.formatannotation(each.annotation)))
+        if (declared := _scalar_name(each.annotation))
     ]
+
+
+def _scalar_name(annotation: Any) -> str:
+    """Return the name of a scalar type, also an optional one, or an empty string. It calls no application code."""
+    if type(annotation) is str:
+        match = _ANNOTATION.fullmatch(annotation)
+        return match[1] if match else ""
+    if issubclass(type(annotation), _UNIONS):
+        members = [each for each in annotation.__args__ if each is not NoneType]
+        annotation = members[0] if len(members) == 1 else None
+    return next((each.__name__ for each in (Decimal, int, float, bool) if annotation is each), "")
 
 
 def check_scalars(
