@@ -14,6 +14,7 @@ from raftoral.errors import UsageError
 from raftoral.machines import commands, outbox
 from raftoral.machines.asks import waiters
 from raftoral.machines.asks.waiters import Waiter
+from raftoral.machines.base import is_refused
 from raftoral.machines.context import Refused, check_slot, unpack_value
 from raftoral.machines.records import purged_runs, runs
 from raftoral.machines.runs import mail
@@ -108,7 +109,7 @@ def _follow_earlier(context: CommandContext, waiter: Waiter, apply: Apply) -> bo
 
 def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
     """Reply to an ask or store its waiter, given the result of the command that delivered it."""
-    if result[0] == "refused":
+    if is_refused(result):
         _, code, message = result
         if code in _TEMPORARY or message.endswith(mail.MAILBOX_FULL):
             raise Refused("unavailable", message)

@@ -22,6 +22,27 @@ PACED_BYTES: Final = 64 * 1024
 Result: TypeAlias = list[Any]
 """The result of one command, as a plain record: ``["ok", ...]`` or ``["refused", code, message]``."""
 
+
+def is_refused(result: Result) -> bool:
+    """Return whether a command was refused."""
+    return bool(result[0] == "refused")
+
+
+def value_of(result: Result) -> Any:
+    """Return the first value of an accepted command. That of `Many` is the list of its commands' results."""
+    return result[1]
+
+
+def refusal_code(result: Result) -> str:
+    """Return the code of a refused command, such as ``unknown_run``."""
+    return str(result[1])
+
+
+def refusal_message(result: Result) -> str:
+    """Return the message of a refused command."""
+    return str(result[2])
+
+
 STAGED: Final = ["ok", "staged"]
 """The result of a piece whose writes a later entry will soon delete, so that they are best left in memory."""
 

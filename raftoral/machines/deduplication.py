@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
 from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.errors import UsageError
+from raftoral.machines.base import is_refused, value_of
 from raftoral.machines.context import Refused
 from raftoral.machines.records.runs import START_DIGEST_LENGTH
 
@@ -104,7 +105,9 @@ def apply_once(
 
 def _is_possible_result(command: Request, result: Result) -> bool:
     """Return whether a stored result can be that of this kind of command."""
-    return result[0] != "ok" or command.tag not in _RESULTS or result[1] in _RESULTS[command.tag]
+    if is_refused(result) or command.tag not in _RESULTS:
+        return True
+    return value_of(result) in _RESULTS[command.tag]
 
 
 def reused_id_message(request: str) -> str:

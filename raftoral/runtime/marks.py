@@ -10,6 +10,8 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Annotated, TypeAlias, TypeVar
 
+from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
+
 T = TypeVar("T")
 
 
@@ -32,3 +34,13 @@ Public: TypeAlias = Annotated[T, Mark.PUBLIC]
 
 Secret: TypeAlias = Annotated[T, Mark.SECRET]
 """Anything that can hold a run's data: inputs, results, checkpoints, reasons, error messages, tracebacks."""
+
+
+def without_values(error: RaftoralError, placeholder: str) -> RaftoralError:
+    """Return an error with its class and explanation, and ``placeholder`` for whatever it quotes from a run."""
+    if isinstance(error, WorkflowFailed):
+        return from_fields({"code": error.code, "name": error.name, "quoted": placeholder})
+    if not error.quoted:
+        return error
+    fields = {"code": error.code, "message": error.explanation, "temporary": error.temporary}
+    return from_fields(fields).quoting(placeholder)

@@ -12,13 +12,13 @@ from dataclasses import MISSING, Field, fields, is_dataclass, replace
 from functools import cache, singledispatch
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_origin, get_type_hints
 
-from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
+from raftoral.errors import RaftoralError
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records.runs import NOBODY_YET
 from raftoral.machines.runs import held_runs
 from raftoral.runtime.execution.driver.step_counts import PENDING_STEPS_MAX
 from raftoral.runtime.explanations import ask_text
-from raftoral.runtime.marks import Mark, PublicKeys
+from raftoral.runtime.marks import Mark, PublicKeys, without_values
 from raftoral.runtime.views import (
     AttemptView,
     DefinitionView,
@@ -50,12 +50,7 @@ def redact(result: T) -> T:
 
 def redact_error(error: Exception) -> Exception:
     """Return an error with its explanation, but without any text that it quotes from a run."""
-    if isinstance(error, WorkflowFailed):
-        return from_fields({"code": error.code, "name": error.name, "quoted": HIDDEN})
-    if isinstance(error, RaftoralError) and error.quoted:
-        fields = {"code": error.code, "message": error.explanation, "temporary": error.temporary}
-        return from_fields(fields).quoting(HIDDEN)
-    return error
+    return without_values(error, HIDDEN) if isinstance(error, RaftoralError) else error
 
 
 def marks_of(kind: type) -> dict[str, Mark | PublicKeys | None]:

@@ -32,6 +32,7 @@ from raftoral.replay.history import (
     decode,
     encode,
 )
+from raftoral.replay.stored_failures import without_origin
 from raftoral.testing.blocks import run_trial
 from raftoral.testing.histories import begin_of
 from raftoral.testing.running import DEFAULT_RUN_ID, Options, Plan, Tested, build_plan
@@ -225,7 +226,7 @@ def strip_lost_attempts(event: Event) -> Event:
 
 def _strip_origin(failure: Any) -> list[Value]:
     """Return a failure without its source line and traceback, which grows when a mock raises it again."""
-    return [*failure[:3]]
+    return without_origin(failure)
 
 
 def _strip_unknown_marks(part: Value) -> Value:

@@ -106,7 +106,7 @@ class WorldQueues:
         """Return a child's start with its queue. Raises `UsageError` if a run that waits for it is in that queue."""
         run_id = children.awaiting_run(begin.parent)
         while run_id is not None and (run := runs.find(self._reader, run_id)) and run.live:
-            if run.queue[1:2] == (begin.queue,):
+            if run.queue and run.queue_name == begin.queue:
                 raise children.held_queue_error(begin, run_id)
             run_id = children.awaiting_run(run.parent)
         limits = Limits.parse(begin.limits) if begin.limits else None

@@ -57,7 +57,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
@@ -332,13 +332,20 @@ def _members_of(reader: Reader, prefix: bytes, group: GroupId) -> list[NodeId]:
     return [] if data is None else [NodeId(each) for each in unpack_record(data)]
 
 
-def last_placement(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
-    """Return the log index and the members of a group's last report; None before its first."""
+class Placement(NamedTuple):
+    """The members that a group has reported, at an index of its own log."""
+
+    log_index: Index
+    members: list[NodeId]
+
+
+def last_placement(reader: Reader, group: GroupId) -> Placement | None:
+    """Return a group's last report; None before its first."""
     data = reader.get(b"a/" + group.to_bytes(4, "big"))
     if data is None:
         return None
     index, members = unpack_record(data)
-    return Index(index), [NodeId(each) for each in members]
+    return Placement(Index(index), [NodeId(each) for each in members])
 
 
 def unstarted_groups(reader: Reader) -> list[GroupId]:
@@ -356,7 +363,7 @@ def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
         return _members_of(reader, b"g/", group)
     learner_ids = [each.id for each in nodes(reader) if each.learns]
     learner_ids += [*_members_of(reader, b"l/", group), *_members_of(reader, b"w/", group)]
-    return [each for each in reported[1] if each not in learner_ids]
+    return [each for each in reported.members if each not in learner_ids]
 
 
 def stable_groups(reader: Reader) -> list[GroupId]:
@@ -365,7 +372,7 @@ def stable_groups(reader: Reader) -> list[GroupId]:
         group
         for group, members in target_members(reader).items()
         if (reported := last_placement(reader, group)) is not None
-        and reported[1] == sorted(members)
+        and reported.members == sorted(members)
     ]
 
 
@@ -383,7 +390,7 @@ def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
     if node_id not in moved_out_nodes(reader, group):
         return True
     reported = last_placement(reader, group)
-    return reported is not None and node_id in reported[1]
+    return reported is not None and node_id in reported.members
 
 
 def is_placed(reader: Reader, node_id: NodeId) -> bool:
@@ -391,7 +398,7 @@ def is_placed(reader: Reader, node_id: NodeId) -> bool:
     return any(
         node_id in members
         or (reported := last_placement(reader, group)) is None
-        or node_id in reported[1]
+        or node_id in reported.members
         for group, members in target_members(reader).items()
     )
 
@@ -891,7 +898,7 @@ def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
 def _record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
     """Record that a moved-out node has deleted its data of a group, so that it may rejoin."""
     reported = last_placement(txn, command.group)
-    if reported is None or reported[0] != command.index or command.node in reported[1]:
+    if reported is None or reported.log_index != command.index or command.node in reported.members:
         return [
             "refused",
             "stale",
@@ -948,7 +955,7 @@ def _record_placement(txn: Transaction, command: commands.Placed) -> tuple[Resul
     if command.group not in groups(txn):
         raise UsageError(f"no execution group {command.group} is in the cluster")
     reported = last_placement(txn, command.group)
-    if reported is not None and command.index <= reported[0]:
+    if reported is not None and command.index <= reported.log_index:
         return ["refused", "stale", "a newer report of the members is stored"], ()
     record = pack_record([command.index, sorted(set(command.members))])
     txn.put(b"a/" + command.group.to_bytes(4, "big"), record)

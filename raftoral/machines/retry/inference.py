@@ -26,6 +26,7 @@ from raftoral.machines.retry.steps import (
     path_of,
 )
 from raftoral.machines.retry.truncation import Blame, Cut, Options
+from raftoral.replay import stored_failures
 from raftoral.replay.effects.sagas import UNDO
 from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import (
@@ -354,7 +355,9 @@ def _matches_encrypted(failure: Value, end: Value) -> bool:
     """Return whether an unencrypted failure, which a group wrote, has the same name as the encrypted ``end``."""
     if not (isinstance(failure, list) and isinstance(end, list)):
         return False
-    return bool(sealed_in(end)) and not sealed_in(failure) and failure[0] == end[0]
+    if not sealed_in(end) or sealed_in(failure):
+        return False
+    return stored_failures.failure_name(failure) == stored_failures.failure_name(end)
 
 
 def _comparable_bytes(value: Value) -> bytes:

@@ -209,9 +209,10 @@ def update(context: CommandContext, command: commands.Update) -> Result:
         raise Refused("run_ended", outlived_message(run.id, command.update_id))
     response = _stored_response(context.txn, run, command.update_id)
     if response is not None:
+        is_accepted, data = response
         # A result must fit into one frame, so the caller reads a large response from the state.
-        is_large = len(response[1]) > EVENT_BYTES_MAX
-        return ["ok", "seen"] if is_large else ["ok", "answered", *response]
+        is_large = len(data) > EVENT_BYTES_MAX
+        return ["ok", "seen"] if is_large else ["ok", "answered", is_accepted, data]
     if seen.unanswered:
         return ["ok", "unanswered", unanswered_message(run.id, command.update_id, seen)]
     if not run.live:
@@ -701,7 +702,10 @@ def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Valu
     """
     run = runs.find(reader, run_id)
     response = None if run is None else _stored_response(reader, run, update_id)
-    return None if response is None else (response[0], unpack(response[1]))
+    if response is None:
+        return None
+    is_accepted, data = response
+    return is_accepted, unpack(data)
 
 
 def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, get_args
 
 from raftoral.errors import UsageError
 from raftoral.machines import deduplication, keyspace
+from raftoral.machines.base import is_refused, refusal_code, refusal_message
 from raftoral.machines.context import Refused, check_size_for, get_run, unpack_canonical
 from raftoral.machines.events import Parked
 from raftoral.machines.records import held_steps, runs
@@ -36,8 +37,8 @@ def resolve(context: CommandContext, command: ResolveStep) -> Result:
         (command.step, command.verdict, command.digest, reason),
         lambda: _resolve(context, run, command),
     )
-    if result[0] != "ok":
-        raise Refused(result[1], result[2])  # Store nothing, so that the request can be repeated.
+    if is_refused(result):  # Store nothing, so that the request can be repeated.
+        raise Refused(refusal_code(result), refusal_message(result))
     return result
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import UsageError
 from raftoral.formats import MIGRATED, NEWEST
 from raftoral.ids import MANAGEMENT
+from raftoral.machines.base import is_refused, refusal_message
 from raftoral.machines.cluster import management
 from raftoral.machines.commands import REPLICAS, AddNode, FormCluster, MoveNode
 from raftoral.runtime.base.routing import retry_unavailable
@@ -115,5 +116,5 @@ async def _propose_with_retry(host: Host, timeout_s: float, command: Command) ->
     """Propose a command in group 0, retrying while it is unavailable. Raises `UsageError` if it is refused."""
     request = partial(host.propose, MANAGEMENT, command.encode(), timeout=timeout_s)
     result = await retry_unavailable(request)
-    if result[0] == "refused":
-        raise UsageError(result[2])
+    if is_refused(result):
+        raise UsageError(refusal_message(result))

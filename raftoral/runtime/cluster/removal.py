@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.errors import Unavailable, UnknownNode, UsageError
 from raftoral.ids import MANAGEMENT, NodeId
+from raftoral.machines.base import value_of
 from raftoral.machines.cluster import management
 from raftoral.machines.commands import RemoveNode
 from raftoral.values import millis_of
@@ -56,7 +57,7 @@ class Removal:
             node, sorted(reachable), 0 if grace is None else max(1, millis_of(grace))
         ).encode()
         result = await self._routing.propose(MANAGEMENT, command)
-        return None if result[1] == "gone" else node
+        return None if value_of(result) == "gone" else node
 
     def _reachable(self) -> set[NodeId]:
         routing = self._routing
@@ -100,7 +101,7 @@ def check_quorums(
     for group, voters in current_voters.items():
         placement = management.last_placement(topology, group)
         silent = sorted(set(voters) - set(reachable))
-        if placement is not None and node in placement[1] and 2 * len(silent) >= len(voters):
+        if placement is not None and node in placement.members and 2 * len(silent) >= len(voters):
             raise UsageError(
                 f"node {node} cannot leave group {group} now, because the group has no majority: of its "
                 f"voters {_join_ids(voters)}, {_join_ids(silent)} do not respond. Start enough of them to "

@@ -6,9 +6,10 @@ import asyncio
 import logging
 from contextlib import suppress
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import Unavailable
+from raftoral.machines.base import is_refused, value_of
 from raftoral.machines.commands import Many, RingAlarm
 from raftoral.machines.runs import alarms
 from raftoral.runtime.schedules.firing import BATCH_MAX, PAUSE_S, POLL_S
@@ -89,9 +90,12 @@ class AlarmRunner:
         due = takewhile(lambda each: each[0] <= now, alarms.by_due(state))
         run_ids = [run_id for _, run_id in islice(due, BATCH_MAX)]
         batch = [RingAlarm(each, self._pauses_timers).encode() for each in run_ids]
-        response: Any = await self._routing.propose(group, Many(batch).encode())
-        for run_id, result in zip(run_ids, response[1], strict=True):
-            if result[:2] == ["ok", "overdue"]:
-                log.error("the cancellation of run %s is requested: %s", run_id, result[2])
-        if any(result[0] != "ok" for result in response[1]):
+        results = value_of(await self._routing.propose(group, Many(batch).encode()))
+        for run_id, result in zip(run_ids, results, strict=True):
+            match result:
+                case ["ok", "overdue", reason, *_]:
+                    log.error("the cancellation of run %s is requested: %s", run_id, reason)
+                case _:
+                    pass
+        if any(map(is_refused, results)):
             await asyncio.sleep(PAUSE_S)

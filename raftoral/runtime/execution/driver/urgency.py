@@ -74,5 +74,5 @@ def priority(run: Run, place: Place | None) -> tuple[int, int, bool]:
     Lower ones go first. A run does not know when its ancestor's limit ends.
     """
     of_step = PRIORITY if place is None else place.priority
-    of_run = run.queue[3] if run.queue else PRIORITY
+    of_run = run.queue_priority if run.queue else PRIORITY
     return of_step, of_run, not run.reports_waits

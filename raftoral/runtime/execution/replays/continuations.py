@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, RunConflict, Unavailable
+from raftoral.machines.base import is_refused
 from raftoral.machines.children import children
 from raftoral.machines.commands import MarkRun
 from raftoral.machines.queues import queued_runs
@@ -151,5 +152,5 @@ async def make_continue(port: Port, run: runs.Run) -> None:
     port.submit(command.encode(), lambda each: None if done.done() else done.set_result(each))
     if isinstance(response := await done, RaftoralError):
         raise response
-    if response[0] != "ok":
+    if is_refused(response):
         raise Unavailable(f"run {run.id} has just changed; try again")

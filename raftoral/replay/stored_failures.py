@@ -1,0 +1,52 @@
+"""Names for the positions of a stored failure: ``[name, message, details, where, origin]``.
+
+The last two are optional; see `raftoral.replay.history.Failure`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def failure_name(failure: Any) -> str:
+    """Return the name of the error."""
+    return str(failure[0])
+
+
+def failure_message(failure: Any) -> str:
+    """Return the message of the error."""
+    return str(failure[1])
+
+
+def failure_details(failure: Any) -> dict[str, Any]:
+    """Return the error's fields and the library's notes on the attempt. It is the failure's own map, not a copy."""
+    details = failure[2]
+    return details if isinstance(details, dict) else {}
+
+
+def failure_origin(failure: Any) -> dict[str, Any]:
+    """Return the failure's own map with ``classes`` and ``traceback``; an empty one if it has none."""
+    return failure[4] if failure[4:] else {}
+
+
+def failure_classes(failure: Any) -> list[str]:
+    """Return the names of the exception's class and its bases; none if they are not stored."""
+    return [*failure_origin(failure).get("classes", ())]
+
+
+def without_origin(failure: Any) -> list[Any]:
+    """Return the name, the message and the details."""
+    return [*failure[:3]]
+
+
+def with_message(failure: Any, message: str) -> list[Any]:
+    """Return a failure with another message."""
+    name, _, *rest = failure
+    return [name, message, *rest]
+
+
+def without_traceback(failure: Any) -> list[Any]:
+    """Return a failure whose traceback is empty."""
+    if origin := failure_origin(failure):
+        return [*failure[:4], {**origin, "traceback": ""}]
+    return [*failure]
