@@ -178,6 +178,7 @@ def conflict(http: Client, deployed: Deployed, new: Definition) -> str:
     from raftoral.registry.definition import (
         changed_children,
         changed_models,
+        changed_parts,
         describe_changes,
         is_same_program,
     )
@@ -196,7 +197,7 @@ def conflict(http: Client, deployed: Deployed, new: Definition) -> str:
             )
         unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
         changed = describe_changes(old, new) if new.kind == old.kind == "python" else ""
-        verb = "have" if "` and `" in changed else "has"
+        verb = "have" if changed and len(changed_parts(old, new)) > 1 else "has"
         details = unsafe or ([f"{changed} {verb} changed"] if changed else [])
         if new.kind == old.kind == "rwf":
             from raftoral.cli.deploy_imports import changed_imports

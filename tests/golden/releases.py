@@ -17,10 +17,14 @@ from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from raftoral.formats import release_order
+
 ROOT = Path(__file__).parents[2]
 GIT = ["git", "-C", ROOT]
 FOLDER = Path(__file__).with_name("released")
-RELEASES = sorted(path for path in FOLDER.glob("*") if path.is_dir())
+RELEASES = sorted(
+    (path for path in FOLDER.glob("*") if path.is_dir()), key=lambda path: release_order(path.name)
+)
 SUMS = "SHA256SUMS"
 STORIES = "stories"
 
@@ -38,7 +42,7 @@ def sums(release: Path) -> str:
 
 def has_stories(version: str) -> bool:
     """Return whether a release has the checker of runs."""
-    return [*map(int, version.split(".")[:2])] >= [0, 5]
+    return release_order(version) >= [0, 5]
 
 
 @contextmanager

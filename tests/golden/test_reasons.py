@@ -9,7 +9,7 @@ import pytest
 
 from raftoral import codec
 from raftoral.formats import upgrade_required_message
-from raftoral.machines import outbox
+from raftoral.machines import deduplication, outbox
 from raftoral.machines.asks import asks
 from raftoral.machines.legacy import state
 from raftoral.machines.queues import queued_runs
@@ -17,17 +17,18 @@ from raftoral.machines.records import runs
 from raftoral.machines.retry import effectless
 from raftoral.machines.runs import held_runs, mail, restored_runs
 from raftoral.owner import decisions, interruptions, obstacles, stalls
-from raftoral.registry import calls, loader, unread
-from raftoral.replay.checking import code_changes
+from raftoral.registry import calls, loader
 from raftoral.replay.errors import failures
 from raftoral.runtime import park_codes
 from raftoral.runtime.base import long_requests
-from raftoral.runtime.definitions.checking import remedies
 from raftoral.runtime.execution.replays import replay_errors
 from raftoral.runtime.operations import lanes
 from raftoral.runtime.redaction import redact
 from raftoral.runtime.views import RunView, run_of
+from raftoral.security import tls
 from raftoral.transport import base, handshake
+
+ROOT = Path(__file__).parents[2] / "raftoral"
 
 TIMER = (
     "the cluster was restored, and a timer is due that a lost message or change of version may have preceded. "
@@ -53,7 +54,7 @@ WAIT = SimpleNamespace(
     effect=SimpleNamespace(call=SimpleNamespace(activity="pay")),
 )
 
-TEXTS = [
+STORED = [
     (runs.NOBODY_YET, "no member of the group is up yet"),
     (state._NOBODY_UP, "no member of the group is up"),
     (restored_runs.ANY_REASON, "the cluster was restored, and "),
@@ -69,7 +70,6 @@ TEXTS = [
     (queued_runs.REASON, "it waits in queue "),
     (held_runs.TURN_REASON, "it waits for its turn after a hold"),
     (outbox.CLOSED, "its parent ended, or waits for it no longer"),
-    (mail.MAILBOX_FULL, "which is the limit; try again when the run has received some"),
     (effectless.REFUSAL, "in edition 2, a retry never goes back past work"),
     (stalls.REASON, "it has stalled: "),
     (stalls.SLOW_REASON, "a step computes for "),
@@ -85,12 +85,26 @@ TEXTS = [
     ),
     (loader.NOT_REGISTERED, "is a Python workflow that this application does not register"),
     (loader.AWAITS_AMENDED_CODE, "was amended, and this process still has the old code"),
+    (
+        deduplication.reused_id_message("a"),
+        "the request id a was already used for another operation or other arguments; use a new id for a new request",
+    ),
+    (interruptions.PERMIT_LOST, "its node could not renew its permit"),
+    (interruptions.TASK_CANCELLED, "something in the application cancelled its task"),
+    (interruptions.WORKER_LOST, "its worker was lost"),
+    (interruptions.WORKER_STOPPED, "its worker was stopped"),
+    (interruptions.WORKER_REFUSED, "its worker could not continue it"),
     (replay_errors._COMMANDS, "to investigate: "),
     (failures.UNSTARTED_AT_DEADLINE, "no result within the deadline: attempt"),
-    (code_changes.FAILS_AT_ONCE, "it would fail at once"),
-    (code_changes.PARKS_AT_ONCE, "it would be parked at once"),
-    (unread.NEVER_RECEIVED, "the code would never receive its unread"),
-    (remedies.LACKS_ATTRIBUTE, "a stored object lacks"),
+]
+"""Runs, histories and outbox rows hold these, so later releases read what earlier ones wrote."""
+
+SENT = [
+    (mail.MAILBOX_FULL, "which is the limit; try again when the run has received some"),
+    (
+        tls.LISTENER_SPEAKS_TLS,
+        "the listening node speaks TLS, the dialling one does not; start both with --tls, or both without",
+    ),
     (lanes.WAITS_FULL, "too many requests are waiting at this node"),
     (long_requests.STILL_RUNNING, "the run's history is still being checked; try again"),
     (base.REMOVED, "it was removed from the cluster"),
@@ -101,6 +115,33 @@ TEXTS = [
         "every node, followed by `raftoral upgrade --finish`; `raftoral upgrade` shows what is missing",
     ),
 ]
+"""Nodes, workers and clients of earlier releases match these in what they receive, and send them."""
+
+PHRASES = [
+    # Stored in a run's reason or in its history.
+    ("raftoral resume", "transactions/steps.py", "transactions/lost_runs.py", "registry/calls.py"),
+    (" needs the activity ", "registry/loader.py", "registry/calls.py"),
+    ("has already run", "replay/display/text.py", "machines/records/park_kinds.py"),
+    (", and {more} more", "owner/core.py"),  # Read by `runtime.explanations`.
+    ("it has not ended within its time limit of ", "machines/runs/alarms.py"),  # Read by the REPL.
+    ("no {what} within ", "owner/decisions.py"),  # Read by the REPL.
+    (
+        " cannot be stored",
+        "owner/decisions.py",
+        "replay/calls/packing.py",
+        "runtime/explanations.py",
+    ),
+    ("def task(", "replay/effects/tasks.py"),
+    # A conversion's error, which workflow code can read and a history can store.
+    ("; declare `", "convert/exact.py", "convert/tagged_decode.py", "runtime/remembering.py"),
+    ("has no member with the value", "convert/tagged_decode.py", "convert/messages.py"),
+    (" is no `", "convert/tagged_decode.py", "convert/messages.py"),
+    # Sent to workers and clients.
+    ("this path does not exist", "api/app.py", "client/work_calls.py"),
+    ("an unknown field", "registry/screening.py"),
+    ("the result of", "registry/loader.py", "registry/screening.py"),
+]
+"""The parts of other such texts, each with the modules that write and read it."""
 
 PARKS = [
     ("bug", 1, "KeyError: 'pay (a) lost 5 owners in a row'"),
@@ -127,7 +168,10 @@ PARKS = [
 
 def test_no_text_that_code_reads_has_changed():
     """To reword one for people, translate it in `raftoral.replay.display.rewording`."""
-    assert [(now, pinned) for now, pinned in TEXTS if now != pinned] == []
+    assert [(now, pinned) for now, pinned in (*STORED, *SENT) if now != pinned] == []
+    for phrase, *modules in PHRASES:
+        for module in modules:
+            assert phrase in (ROOT / module).read_text(), (phrase, module)
 
 
 def test_a_step_that_keeps_being_interrupted_has_its_code(monkeypatch):

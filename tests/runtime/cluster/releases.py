@@ -24,8 +24,9 @@ EARLIER = {
     5: "e5d50e91b293e5112523d8fbff66dcd893a2f427",
     6: "7089956b3fc17e955ce220692e721a6715fb37fc",
     7: "1ed2372b018f3dbb16f62e31f2dd7ab70d9e803f",
+    8: "d09777d8d6d89a8b2dc3b290e8cfbb60d9468117",
 }
-"""The released commit of each earlier format."""
+"""The commit of each earlier release, by its format."""
 ROOT = Path(__file__).parents[3]
 
 

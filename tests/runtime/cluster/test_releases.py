@@ -17,7 +17,7 @@ import pytest
 from raftoral import Node
 from raftoral.codec import pack_record
 from raftoral.errors import DefinitionRefused, NodeStopped, NotLeader, ReleaseTooOld, UsageError
-from raftoral.formats import NEWEST, OLDEST, RELEASES
+from raftoral.formats import NEWEST, OLDEST, RELEASES, release_order
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.lang.verify import decode as decode_program
 from raftoral.machines.cluster import management
@@ -148,7 +148,7 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
                 cluster.get(reader, f"/v1/{path}")
 
 
-@pytest.mark.in_ci("0.8")
+@pytest.mark.in_ci("0.9")
 @pytest.mark.long
 @pytest.mark.parametrize("old_format", EARLIER, ids=lambda number: RELEASES[number])
 def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_finished(
@@ -168,8 +168,9 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
         restart_with(cluster, second, new, "--zone", "b", kill=True)
         cluster.wait_full()
         _use_mixed_cluster(cluster, old_format)  # Each group has members of both releases.
-        refused = run_upgrade(second, "--finish")
-        assert (refused.returncode, "node 1 (node-1) runs" in refused.stderr) == (2, True), refused
+        if old_format < NEWEST:
+            refused = run_upgrade(second, "--finish")
+            assert (refused.returncode, "node 1 (node-1) runs" in refused.stderr) == (2, True)
         release = "before 0.3" if old_format == OLDEST else f"{RELEASES[old_format]}.0"
         shown = run_upgrade(second)
         assert f"node 1 (node-1) runs release {release}: stop it, install" in shown.stdout, shown
@@ -185,12 +186,13 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
         shown = run_upgrade(third, "--finish")
         assert (shown.returncode, "the upgrade is finished" in shown.stdout) == (0, True), shown
         until(lambda: _zones(cluster) == "abcd")
-        third.stop()
-        third.environment, third.arguments = old, ()
-        third.start()
-        assert third.process is not None
-        assert third.process.wait(20) == 2
-        assert f"has format {NEWEST}, " in third.log.read_text()
+        if old_format < NEWEST:
+            third.stop()
+            third.environment, third.arguments = old, ()
+            third.start()
+            assert third.process is not None
+            assert third.process.wait(20) == 2
+            assert f"has format {NEWEST}, " in third.log.read_text()
         load.wait(5)
     assert load.results == [45 + number for number in range(len(load.results))]
     asyncio.run(_compare_replicas(cluster))
@@ -261,6 +263,13 @@ def test_a_node_that_cannot_read_a_command_stops_and_names_the_release_that_can(
         await node.stop()
 
     asyncio.run(main())
+
+
+def test_releases_with_one_format_are_compared_by_their_numbers() -> None:
+    """As text, 0.10 would come before 0.9."""
+    names = ["0.10.0", "1.0.0", "before 0.3", "0.9.1", "0.9.0"]
+    assert sorted(names, key=release_order) == ["before 0.3", "0.9.0", "0.9.1", "0.10.0", "1.0.0"]
+    assert Release("0.9.0", 8).order < Release("0.10.0", 8).order
 
 
 def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:

@@ -1,0 +1,51 @@
+"""The application of a cluster whose nodes run two releases. It uses only what the earlier one has."""
+
+from pathlib import Path
+
+from raftoral import (
+    Compute,
+    ReceiveSignal,
+    Registry,
+    Update,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
+
+
+@activity("charge")
+def charge(card: str, paid: str) -> str:
+    """Fail with a message that quotes the argument, until the file ``paid`` exists."""
+    if not Path(paid).exists():
+        raise WorkflowFailed("Declined", f"{card} is declined")
+    return card
+
+
+@workflow("pay", version=1)
+def pay(card: str, paid: str):
+    """Fail once."""
+    return (yield from Compute("charge", charge, card, paid))
+
+
+def refuse(card: str) -> str:
+    """Refuse an update with a message that quotes it."""
+    if card:
+        raise WorkflowFailed("Unknown", f"{card} is unknown")
+    return card
+
+
+@workflow("account", version=1)
+def account(card: str):
+    """Refuse updates until an empty one arrives."""
+    yield from Update("card", str, refuse)
+    return card + (yield from ReceiveSignal("end", str))
+
+
+@workflow("account", version=2)
+def account_2(card: str):
+    """The same, with another result."""
+    yield from Update("card", str, refuse)
+    return card + " on version 2"
+
+
+registry = Registry(workflows=[pay, account, account_2], activities=[charge])
