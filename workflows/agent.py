@@ -1,7 +1,7 @@
 """A research desk: an agent that searches side by side, asks a colleague, and outlives its process.
 
 `raftoral demo --agent` runs this on three nodes and kills the one that does the work. For an agent of your own,
-put a real model in place of `FunctionModel`: `Agent("openai:gpt-5", ...)`.
+put a real model in place of `FunctionModel`: `Agent("openai:gpt-5.5", ...)`.
 """
 
 from __future__ import annotations

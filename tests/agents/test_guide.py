@@ -1,7 +1,10 @@
 """The code of the guide to agents runs as it is printed, except for its model."""
 
+import re
 import runpy
+from pathlib import Path
 
+import openai
 import pytest
 
 from tests.docs.check import ROOT, blocks_of
@@ -15,7 +18,7 @@ def load(tmp_path):
 
     def load(*changes):
         text = "\n".join(each.text for each in blocks_of(ROOT / "docs/integrate/agents.md"))
-        for old, new in (('"openai:gpt-5"', '"test"'), *changes):
+        for old, new in (('"openai:gpt-5.5"', '"test"'), *changes):
             assert old in text
             text = text.replace(old, new)
         (tmp_path / "guide.py").write_text(text)
@@ -38,3 +41,14 @@ def test_its_crash_test_accepts_a_varying_prompt_only_with_by(load):
     load(varying, ticks)["test_no_crash_books_twice"]()
     with pytest.raises(UserWarning, match="stored more parts"):
         load(varying, ticks, ('by="deps"', ""))["test_no_crash_books_twice"]()
+
+
+@pytest.mark.release
+def test_the_guides_name_a_model_without_a_shutdown_date():
+    """OpenAI's SDK lists its models, and after that list those that are deprecated."""
+    source = Path(openai.__file__).with_name("types").joinpath("shared/chat_model.py").read_text()
+    listed, _, deprecated = source.partition("Deprecated values")
+    pages = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("workflows/*.py")]
+    names = {name for each in pages for name in re.findall(r'(gpt-[\w.-]+)"', each.read_text())}
+    assert names
+    assert [each for each in names if f'"{each}"' not in listed or f'"{each}"' in deprecated] == []
