@@ -159,7 +159,7 @@ BAD = [
     ("input", lambda api: api.start_run("mirror", [object()])),
     ("input", lambda api: api.start_run("mirror", circular())),
     ("priority", lambda api: api.start_run("idle", queue="q", priority=0)),
-    ("timeout", lambda api: api.run("idle", timeout="1m")),
+    ("timeout", lambda api: api.run("idle", timeout="soon")),
     ("timeout", lambda api: api.wait("r", math.nan)),
     ("run_id", lambda api: api.query("..", "q")),
     ("signal", lambda api: api.signal("r", "a/b")),

@@ -35,6 +35,9 @@ _WORDING: Final = {
             r"the upper bound of `Random` must be 1 to 2**63, not \1"
         ),
     },
+    "InvalidInput": {
+        r"(.{0,500}?no type is declared here; declare `(\w+)`)(?!,)": r"\1, as in `-> Flow[\2]` for a workflow's result"
+    },
     "OutOfRange": {rf"{_NOUN} is longer than nothing": r"\1 must be greater than zero"},
     "FuelExhausted": {
         rf"{_NUMBER} pure steps without an effect, in line of no end": OUT_OF_FUEL.format(r"\1"),

@@ -70,6 +70,7 @@ EXEMPT = {
     "ClusterCalls.grow_groups": "the places `grown` and `growing` call it in every story",
     "ClusterCalls.set_time_back": "needs wrong clocks; see `make soak LAYER=health`",
     "RunCalls.list(checkpoints)": "an alias of `attributes`",
+    "RunCalls.handle": "sends no request, and returns what `start` does",
     "ClusterCalls.workers": "reads no run",
     "ClusterCalls.check_workers": "reads no run",
     "ClusterCalls.forget_activity": "parks runs on purpose; see tests/runtime/remote/test_visibility.py",
