@@ -187,7 +187,30 @@ _BUILTINS: Final[dict[str, Rule]] = {
 GUARDED_BUILTINS: Final = ("open", "input", "print", "id", "hash")
 """The builtins that the guard also refuses at run time."""
 
-TYPES: Final = frozenset({"pathlib.Path", "zoneinfo.ZoneInfo"})
+PATH: Final = "pathlib.Path"
+PATH_IO: Final = frozenset(
+    {
+        *("absolute", "chmod", "copy", "copy_into", "cwd", "exists", "expanduser", "glob", "group"),
+        *("hardlink_to", "home", "info", "is_block_device", "is_char_device", "is_dir", "is_fifo"),
+        *("is_file", "is_junction", "is_mount", "is_socket", "is_symlink", "iterdir", "lchmod"),
+        *(
+            "link_to",
+            "lstat",
+            "mkdir",
+            "move",
+            "move_into",
+            "open",
+            "owner",
+            "read_bytes",
+            "read_text",
+        ),
+        *("readlink", "rename", "replace", "resolve", "rglob", "rmdir", "samefile", "stat"),
+        *("symlink_to", "touch", "unlink", "walk", "write_bytes", "write_text"),
+    }
+)
+"""What a `Path` has beyond a `PurePath`, in any supported Python. Its constructor is pure."""
+
+TYPES: Final = frozenset({PATH, "zoneinfo.ZoneInfo"})
 """Refused classes that a workflow may name as the type of a value: ``ReceiveSignal("file", Path)``."""
 
 NEEDS_ZONE: Final = frozenset({"datetime.datetime.fromtimestamp"})

@@ -95,8 +95,9 @@ class RefusedName:
         return self._real if isinstance(self._real, type) else self
 
     def __call__(self, *args: object, **kwargs: object) -> Any:
-        """Refuse the call, unless a comment allows it."""
-        _pass_or_refuse(self._dotted, self._rule)
+        """Refuse the call, unless a comment allows it. Creating a path is pure."""
+        if self._dotted != rules.PATH:
+            _pass_or_refuse(self._dotted, self._rule)
         return self._real(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
@@ -156,7 +157,7 @@ class RefusedModule(ModuleType):
         if name.startswith("__") or (isinstance(value, type) and issubclass(value, BaseException)):
             return value
         rule = rules.rule_of(full)
-        if rule is None or rule is rules.UNKNOWN:
+        if rule is None or rule is rules.UNKNOWN or full == rules.PATH:
             return value
         _pass_or_refuse(full, rule)
         return value

@@ -94,7 +94,7 @@ def uses(what: str) -> Flow[Any]:
         case "threading.Thread":
             return threading.Thread()
         case "pathlib.Path":
-            return Path("/")
+            return Path("/") / Path.cwd()
         case "open":
             return open("/")
         case "print":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import io
+import pathlib
 import pdb
 import pickle
 import random
@@ -18,7 +19,7 @@ from raftoral.errors import NotRepeatable
 from raftoral.ids import Millis
 from raftoral.lint import rules
 from raftoral.registry import refusals
-from raftoral.registry.guard import guard_function
+from raftoral.registry.guard import guard_function, guard_module
 from raftoral.registry.python import start_python
 from raftoral.replay.effects import Compute
 from raftoral.replay.history import RunStarted
@@ -161,3 +162,9 @@ def test_the_run_time_wording_is_frozen() -> None:
     assert refusals._REASONS.keys() == applied - {rules.UNKNOWN}
     digest = sha256("\n".join(sorted({*refusals._REASONS.values()})).encode()).hexdigest()
     assert digest[:16] == "02c24690f0f8cd90"
+
+
+def test_a_workflow_may_create_a_path() -> None:
+    """That reads nothing."""
+    names = guard_function(sample.uses.function).__globals__
+    assert names["Path"]("a/b.pdf") == guard_module(pathlib, "pathlib").Path("a/b.pdf")

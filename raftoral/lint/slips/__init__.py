@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.lint.slips import conditions, dropped, environment, writes
+from raftoral.lint.slips import conditions, dropped, environment, inlined, writes
 from raftoral.lint.slips.code import Code
+from raftoral.lint.slips.paths import check_paths
 from raftoral.slips import CODE
 
 if TYPE_CHECKING:
@@ -16,7 +17,8 @@ if TYPE_CHECKING:
 def check_slips(names: Names, findings: Findings) -> None:
     """Report the slips of one function, except where another rule has applied."""
     code = Code.of(names.project, names.function)
-    for check in (dropped.check, conditions.check, writes.check, environment.check):
+    for check in (dropped.check, conditions.check, writes.check, environment.check, inlined.check):
         for node, message, fix in check(code):
             if node not in findings.reported:
                 findings.report(CODE, message, node, help=(fix,))
+    check_paths(code, findings)

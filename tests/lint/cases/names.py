@@ -59,7 +59,7 @@ def world(name: str) -> Flow[object]:
     system.getpid()  ### RPY12: `system.getpid` depends
     path.exists(name)  ### RPY12: `path.exists` performs I/O
     path.join(name, "x")
-    Path(name).read_text()  ### RPY12: `Path` performs I/O
+    Path(name).read_text()  ### RPY12: `Path(name).read_text` performs I/O
     subprocess.run(["ls"])  ### RPY12: `subprocess.run`
     requests.get(name)  ### RPY12: `requests.get`
     logging.basicConfig()  ### RPY12: `logging.basicConfig` depends on the process

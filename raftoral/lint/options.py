@@ -1,0 +1,75 @@
+"""The arguments of options that a replay does not compare, which may differ between nodes and releases."""
+
+from __future__ import annotations
+
+import ast
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lint import rules
+from raftoral.lint.modules import Variable
+from raftoral.lint.names import External
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.lint.kinds import Names
+
+UNCOMPARED_OPTIONS: Final = frozenset(
+    {"raises", "retry", "with_policy", "timeout", "deadline", "heartbeat", "queue"}
+)
+
+
+def free_names(call: ast.Call, names: Names) -> Iterator[ast.AST]:
+    """Yield the settings and the classes of errors that a call names, if it is one of these options."""
+    match call.func:
+        case ast.Attribute(_, "raises"):
+            for argument in call.args:
+                yield from _free_in(argument, names, is_filter=True)
+        case ast.Attribute(effect, option) if option in UNCOMPARED_OPTIONS and _is_effect(
+            effect, names
+        ):
+            # The code gets the `default` of a signal's timeout.
+            for argument in (
+                *call.args,
+                *(each for each in call.keywords if each.arg != "default"),
+            ):
+                yield from _free_in(argument, names, is_filter=False)
+        case _:
+            pass
+
+
+def _is_effect(node: ast.expr, names: Names) -> bool:
+    """Return whether an expression is an effect, also one in a variable with further options."""
+    if names.kind(node) == "effect":
+        return True
+    match node:
+        case ast.Call(ast.Attribute(inner)):
+            return _is_effect(inner, names)
+        case _:
+            return False
+
+
+def _free_in(node: ast.AST, names: Names, *, is_filter: bool) -> Iterator[ast.AST]:
+    if isinstance(node, ast.Yield | ast.YieldFrom | ast.NamedExpr):
+        return  # Their values also reach a step or a variable.
+    is_filter |= isinstance(node, ast.keyword) and node.arg in ("only", "never")
+    match names.target(node) if isinstance(node, ast.Name | ast.Attribute) else None:
+        case Variable():
+            yield node
+        case External(dotted) if (
+            is_filter or _is_django_setting(dotted) or rules.rule_of(dotted) is rules.UNKNOWN
+        ):
+            yield node
+        case _:
+            pass
+    for child in ast.iter_child_nodes(node):
+        callee = (
+            names.target(node.func) if isinstance(node, ast.Call) and child is node.func else None
+        )
+        # Naming a library is not using it, but a call is.
+        if not isinstance(callee, External) or _is_django_setting(callee.dotted):
+            yield from _free_in(child, names, is_filter=is_filter)
+
+
+def _is_django_setting(dotted: str) -> bool:
+    return f"{dotted}.".startswith("django.conf.settings.")

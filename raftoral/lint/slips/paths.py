@@ -1,0 +1,129 @@
+"""Find the methods of a `pathlib.Path` that use the disk. A path can arrive as a value, without any import."""
+
+from __future__ import annotations
+
+import ast
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lint import rules
+from raftoral.lint.kinds import innermost_call
+from raftoral.lint.names import External, source_text
+from raftoral.lint.slips.code import DeepNames
+from raftoral.slips import CODE
+
+if TYPE_CHECKING:
+    from raftoral.lint.findings import Findings
+    from raftoral.lint.modules import Module, Variable
+    from raftoral.lint.names import Kind, Target
+    from raftoral.lint.slips.code import Code
+
+_ONLY_OF_PATHS: Final = frozenset(
+    {"exists", "is_dir", "is_file", "iterdir", "mkdir", "read_bytes", "read_text", "rglob", "write_bytes", "write_text"}
+)  # fmt: skip
+"""The methods that are reported even if the type of their object is unknown."""
+_TO_PATH: Final = ("joinpath", "relative_to", "with_name", "with_stem", "with_suffix")
+
+
+def check_paths(code: Code, findings: Findings) -> None:
+    """Warn of each such method. It is an error if the same expression creates the path, as in every release."""
+    # Unlike `code.nodes`, these include lambdas.
+    uses = [each for each in code.parents if getattr(each, "attr", "") in rules.PATH_IO]
+    if not uses:
+        return
+    names, module = _PathNames(code), code.function.module
+    for node in uses:
+        if (
+            not isinstance(node, ast.Attribute)
+            or node in findings.reported
+            or not _is_run(node, code)
+        ):
+            continue
+        kind = names.kind(node.value)
+        is_likely = (
+            kind is None
+            and node.attr in _ONLY_OF_PATHS
+            and isinstance(code.parents[node], ast.Call)
+            and names.target(node) is None
+            and all(each.node.name != node.attr for each in module.functions)
+        )
+        if kind != "path" and not is_likely:
+            continue
+        message = f"`{source_text(module, node)}` {rules.IO.does}"
+        calls = (each.func for each in ast.walk(node) if isinstance(each, ast.Call))
+        created = next(filter(_is_path_class, map(names.target, calls)), None)
+        if isinstance(created, External):
+            findings.report(rules.IO.code, message, node, help=(rules.IO.help,), imported=created)
+        else:
+            label = "a replay may get another result"
+            findings.report(CODE, message, node, label, help=(rules.IO.help,))
+
+
+def _is_run(node: ast.expr, code: Code) -> bool:
+    """Return whether this function runs a method, rather than a step or an inner function."""
+    parent = code.parents[node]
+    if isinstance(parent, ast.Call) and node in parent.args and code.names.effect(parent):
+        return False
+    while not isinstance(parent, ast.FunctionDef | ast.AsyncFunctionDef):
+        parent = code.parents[parent]
+    return parent is code.function.node
+
+
+def _is_path_class(target: Target | None) -> bool:
+    return isinstance(target, External) and target.dotted == rules.PATH
+
+
+class _PathNames(DeepNames):
+    """Also infers the kinds ``path``, and ``paths`` for a collection of them."""
+
+    def __init__(self, code: Code) -> None:
+        super().__init__(code.names.project, code.function)
+        for node in code.nodes:
+            match node:
+                case ast.For(ast.Name(name), items) | ast.comprehension(ast.Name(name), items):
+                    if self.kind(items) == "paths" and len(code.bindings.get(name, ())) < 2:
+                        self.kinds[name] = "path"
+                case _:
+                    pass
+
+    def kind(self, node: ast.expr | None) -> Kind | None:
+        match node:
+            case ast.Name(name) if self.kinds.get(name) == "path":
+                return "path"  # Also in a comprehension.
+            case ast.Call(callee) if _is_path_class(self.target(callee)):
+                return "path"
+            case ast.Call(ast.Attribute(owner, method)) if method in _TO_PATH:
+                return "path" if self.kind(owner) == "path" else super().kind(node)
+            case ast.Attribute(owner, "parent") if self.kind(owner) == "path":
+                return "path"
+            case ast.BinOp(left, ast.Div(), right) if "path" in map(self.kind, (left, right)):
+                return "path"
+            case ast.Subscript(items, ast.Constant() | ast.Name()) if self.kind(items) == "paths":
+                return "path"
+            case _:
+                return super().kind(node)
+
+    def annotation_kind(self, annotation: ast.expr | None, module: Module) -> Kind | None:
+        if isinstance(annotation, ast.Subscript):
+            first = getattr(annotation.slice, "elts", [annotation.slice])[:1]
+            if [self.annotation_kind(each, module) for each in first] == ["path"]:
+                return (
+                    "path"
+                    if ast.unparse(annotation.value).endswith(("Optional", "Annotated"))
+                    else "paths"
+                )
+        if _is_path_class(self.top(module, annotation)):
+            return "path"
+        return super().annotation_kind(annotation, module)
+
+    def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
+        call = innermost_call(node)
+        if call is not None and self.effect(call) == "ReceiveSignal" and len(call.args) > 1:
+            return self.annotation_kind(call.args[1], self.function.module)
+        return super()._declared_result_kind(node)
+
+    def _variable_kind(self, variable: Variable) -> Kind | None:
+        match variable.values:
+            case [ast.Call(callee)] if _is_path_class(self.top(variable.module, callee)):
+                return "path"
+            case _:
+                return super()._variable_kind(variable)

@@ -1,0 +1,44 @@
+"""Options that a replay does not compare may name settings and the classes of libraries."""
+
+import os
+from datetime import timedelta
+from smtplib import SMTPServerDisconnected
+
+import httpx
+import limits
+from django.conf import settings
+
+from raftoral import CallWorkflow, Compute, Queue, ReceiveSignal, RetryPolicy, workflow
+
+mails = Queue("mails", concurrency=settings.WORKERS)
+PATIENCE = os.environ.get("PATIENCE", "1m")
+
+
+@workflow("accepted", version=1)
+def accepted(customer: str):
+    yield from Compute("a", "send").retry(4, only=httpx.HTTPStatusError)
+    yield from Compute("b", "send").retry(settings.TRIES, never=(SMTPServerDisconnected, KeyError))
+    yield from Compute("c", "send").with_policy(RetryPolicy(3, only=(httpx.ReadError,)))
+    yield from Compute("d", "send").queue(mails, key=customer).raises(httpx.ReadError)  ### RPY35: `.raises()`
+    yield from Compute("e", "send").timeout(timedelta(seconds=settings.LIMITS.get("send")))
+    step = Compute("f", "send")
+    yield from step.heartbeat(PATIENCE).deadline(limits.SEND)
+    yield from CallWorkflow("g", "child").queue(mails)
+    yield from ReceiveSignal("h", str).timeout(settings.WAIT)
+
+
+@workflow("with_comments_of_earlier_releases", version=1)
+def with_comments_of_earlier_releases():
+    yield from Compute("a", "send").timeout(settings.LIMIT)  # raftoral: allow RPY12 because it is not compared
+    yield from Compute("b", "send").queue(mails)  # raftoral: allow RPY16 because it is not compared
+
+
+@workflow("refused", version=1)
+def refused(pool):
+    yield from Compute("a", "send", settings.SENDER).timeout("1s")  ### RPY12: `settings.SENDER`
+    yield from Compute("b", "send").timeout(os.environ["LIMIT"])  ### RPY12: `os.environ`
+    yield from Compute("c", "send").timeout(limits.fetch())  ### RPY14: `limits.fetch`
+    yield from Compute("d", "send").timeout(limit := PATIENCE)  ### RPY16: the module variable `PATIENCE`
+    yield from ReceiveSignal("e", str).timeout(limit, default=settings.REPLY)  ### RPY12: `settings.REPLY`
+    yield from Compute("f", "send").idempotency_key(settings.KEY)  ### RPY12: `settings.KEY`
+    return pool.queue(settings.NAME)  ### RPY12: `settings.NAME`
