@@ -3,7 +3,9 @@ import pytest
 
 from raftoral import BlockingNode, Client, Registry, Sleep, workflow
 from raftoral.codec import MEDIA_TYPE
+from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.control.existing_runs import ExistingRuns
+from tests.waiting import until as eventually
 
 
 @workflow("nap", version=1, edition=2)
@@ -30,3 +32,32 @@ def test_a_start_of_an_earlier_client_has_no_time_to_wait(monkeypatch):
         with Client(node.url) as client:
             client.start(nap, id="r", policy="retry_failed")
     assert timeouts[:3] == [1, 0, 10_000]
+
+
+@workflow("lease", version=1, edition=2)
+def lease():
+    """Take an hour to clean up."""
+    try:
+        yield from Sleep("1h")
+    finally:
+        yield from Sleep("1h")
+
+
+@pytest.mark.long
+def test_a_header_limits_the_wait_for_a_cancellation(monkeypatch):
+    """Without it, the wait outlasts the default timeout of httpx."""
+    waits, until = [], Subscriptions.until
+
+    def note(self, topic, check, seconds=None, **options):
+        waits.append(seconds)
+        return until(self, topic, check, seconds, **options)
+
+    with BlockingNode(Registry(workflows=[lease]), http="127.0.0.1:0", trust="user") as node:
+        node.start(lease, id="r")
+        eventually(lambda: node.show("r").waiting_for)
+        node.cancel("r")
+        monkeypatch.setattr(Subscriptions, "until", note)
+        body = {"name": "lease", "id": "r", "policy": "retry_failed"}
+        headers = {"Raftoral-Timeout-Ms": "100"}
+        httpx.post(f"{node.url}/v1/runs", json=body, headers=headers, timeout=60).raise_for_status()
+    assert waits[0] == pytest.approx(0.07)

@@ -4,11 +4,19 @@ import asyncio
 
 import pytest
 
-from raftoral import BlockingNode, Client, DefinitionRefused, InvalidInput, Registry, activity
+from raftoral import (
+    BlockingNode,
+    Client,
+    DefinitionRefused,
+    InvalidInput,
+    Registry,
+    activity,
+    slips,
+)
 from raftoral.cli import main
 from raftoral.registry.positions import bind_by_name
 from raftoral.runtime.cluster import registration
-from tests.runtime.remote.rig import in_virtual_time
+from tests.runtime.remote.rig import Site, in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
 
@@ -111,3 +119,40 @@ def test_a_release_moves_no_argument(tmp_path, caplog, is_encrypted):
         True,
         True,
     ]
+
+
+@activity("report", task=True)
+async def two_names(customer: str = "", account: str = "") -> str:
+    """Have a deprecated parameter before its successor."""
+    return account or customer
+
+
+@activity("report", task=2)
+async def merged(account: str = "") -> str:
+    """Drop the deprecated one."""
+    return account
+
+
+@activity("report", task=3)
+async def split(region: str = "", account: str = "") -> str:
+    """Insert a parameter that no earlier version had."""
+    return account or region
+
+
+@in_virtual_time
+async def test_the_value_of_a_dropped_parameter_binds_by_position(tmp_path):
+    """The node starts, and warns. A name that no earlier version had is still refused."""
+    async with Site(tmp_path) as site:
+        await site.add(0, registry=Registry(activities=[two_names]))
+        await site.client.put_schedule("s", two_names.task, ["acme"], when="@yearly")
+        await site.stop(0)
+        with slips.capture() as found:
+            await site.add(0, registry=Registry(activities=[merged]))
+            node = site.client
+            assert (await node.wait(await node.trigger_schedule("s"))).result == "acme"
+            assert await node.run(two_names.task, "acme") == "acme"
+        with pytest.raises(InvalidInput, match="region"):
+            await node.run(split.task, "north")
+        with pytest.raises(InvalidInput, match="customer"):
+            await node.run(two_names.task, "acme", "other")
+    assert "`customer` is gone, so an input binds by position" in found[-1].message
