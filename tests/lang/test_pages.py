@@ -56,6 +56,7 @@ def test_the_wrong_example_gets_the_code_and_the_right_one_nothing(
     wrong, right = pages()[code].examples
     assert code in codes(wrong, tmp_path)
     assert codes(right, tmp_path) == []
+    assert "edition 2" in right.text or "workflow " not in right.text
 
 
 @pytest.mark.parametrize("code", pages())

@@ -96,7 +96,10 @@ _CONTENTS: Final = {
         "a test can contain only `given`, `mock`, `at` and `expect`",
         "define values with `const`, outside the test",
     ),
-    "workflow": ("statements must be inside a workflow", "`workflow name version 1 () { ... }`"),
+    "workflow": (
+        "statements must be inside a workflow",
+        "`workflow name version 1 edition 2 () { ... }`",
+    ),
 }
 
 
@@ -191,7 +194,7 @@ class UnexpectedToken:
                 is_confident=True,
             )
         if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
-            help_ = "a file starts like `workflow order version 1 (id: string) { ... }`"
+            help_ = "a file starts like `workflow order version 1 edition 2 (id: string) { ... }`"
             yield Guess(
                 "RWF0005",
                 "a `.rwf` file is not YAML, JSON or XML",
