@@ -1,0 +1,103 @@
+"""What a starting node says of renamed functions, and of those that its workflows name but its registry lacks."""
+
+import pytest
+
+from raftoral import Registry, durable, slips
+from raftoral.registry.apps import load_app, load_file
+from raftoral.registry.unregistered import warn_of_namesake
+from tests.runtime.definitions.editing import WITH_TOUR, Hotel, write_app
+from tests.runtime.executors import run
+
+OMITTED = {"activities=[quote, book, free]": "activities=[quote, free]"}
+UNDECORATED = OMITTED | {'@activity("book")\n': ""}
+OTHER_TYPE = {"book(what: str) -> str": "book(what: str) -> int"}
+DURABLE = {
+    "run_version, workflow,": "run_version, workflow, durable,",
+    '@workflow("stay", version=1, since=1)': "@durable",
+    "Registry(workflows=[stay], activities=[quote, book, free])": "Registry.of(__name__)",
+}
+
+
+def release(folder, *edits):
+    """Like `Hotel.code`, but each module has the same name, which is a part of the code's digest."""
+    file = write_app(folder, *edits)
+    (own := file.with_suffix("")).mkdir()
+    return load_app(str(file.rename(own / "stay.py")))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("omission", [OMITTED, UNDECORATED])
+@run
+async def test_the_types_of_an_omitted_activity_are_checked(tmp_path, caplog, omission):
+    """Earlier releases started on such code, so the node only warns."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.add(0, registry=(first := release(tmp_path, omission)))
+        await hotel.node().start("stay", "Ann", id="booked")
+        await hotel.send("booked", "ask", "accept")
+        assert not await hotel.parked()
+        assert ("the registry omits book" in caplog.text) == (omission is OMITTED)
+        caplog.clear()
+        assert not await hotel.restart(first)
+        assert "the registry" not in caplog.text
+        assert not await hotel.restart(release(tmp_path, omission, OTHER_TYPE))
+        assert "these runs will park" in caplog.text
+        assert "run booked would not continue" in caplog.text
+
+
+@pytest.mark.long
+@run
+async def test_a_renamed_function_is_told_to_keep_its_name(tmp_path):
+    """That is enough, for a workflow and for an activity."""
+    renamed = {"def stay(": "def visit("}
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, DURABLE, runs={"quoted": 1})
+        refusal = await hotel.restart(hotel.code(DURABLE, renamed))
+        assert 'pass the old name "stay" to the decorator' in refusal
+        refusal = await hotel.restart(
+            hotel.code(DURABLE, {'@activity("quote")': '@activity("offer")'})
+        )
+        assert 'pass the old name "quote" to the decorator' in refusal
+        assert not await hotel.restart(
+            hotel.code(DURABLE, renamed, {"@durable": '@durable("stay")'})
+        )
+        assert not await hotel.parked()
+
+
+@pytest.mark.long
+@run
+async def test_only_the_release_that_drops_a_name_warns(tmp_path, caplog):
+    """Without live runs nothing refuses it, but callers may still use the name."""
+    async with Hotel(tmp_path) as hotel:
+        await hotel.open(1, WITH_TOUR, runs={})
+        for edit in ({}, {"retry(9": "retry(12"}):
+            assert not await hotel.restart(hotel.code(edit))
+            assert caplog.text.count("this release has no workflow tour") == 1
+
+
+@pytest.mark.long
+@run
+async def test_a_child_with_a_registered_namesake_draws_a_warning(tmp_path):
+    """The registered function runs, as in earlier releases."""
+    calls_namesake = {
+        "from raftoral import (": "from raftoral import (CallWorkflow,",
+        "# accepted": 'yield from CallWorkflow("tour", other)',
+        "def booking": '@workflow("tour", version=1, since=1)\ndef other():\n    yield from ()\n\ndef booking',
+    }
+    async with Hotel(tmp_path) as hotel:
+        with slips.capture() as found:
+            await hotel.open(1, WITH_TOUR, calls_namesake, runs={})
+    assert [(each.workflow, "same name" in each.message) for each in found] == [("tour", True)]
+
+
+def test_a_namesake_is_another_function_of_the_program(tmp_path):
+    """The products of a factory have one place. So have the copies from a second import, which are no namesakes."""
+    (file := tmp_path / "factory.py").write_text(
+        "def make():\n    def job():\n        yield from ()\n    return job\n"
+    )
+    module, again = load_file(file), load_file(file)
+    registered = durable(module.make())
+    registry = Registry.of(registered)
+    for function, count in ((module.make(), 1), (again.make(), 0), (registered.function, 0)):
+        with slips.capture() as found:
+            warn_of_namesake(registry, durable(function))
+        assert len(found) == count
