@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime  # noqa: TC003  # Typer reads the annotation.
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -41,6 +41,7 @@ def resend(
     from raftoral.cli import render
     from raftoral.registry.apps import load_app
     from raftoral.registry.pyproject import find_application
+    from raftoral.replay.transactional import outboxes_of
     from raftoral.runtime.explanations import plural
     from raftoral.values import millis_since_epoch
 
@@ -48,8 +49,7 @@ def resend(
         app = application.app
     if not app:
         refuse("name the application with --app, or in [tool.raftoral] of pyproject.toml")
-    services: list[Any] = [getattr(each, "_service", each) for each in load_app(app).attachments()]
-    outboxes = [each for each in services if getattr(each, "has_outbox", False)]
+    outboxes = outboxes_of(load_app(app).attachments())
     if not outboxes:
         refuse(f"{app} has no outbox")
     with asyncio.Runner() as runner:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines.runs import mail
@@ -56,6 +57,22 @@ def rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, SignalWa
                 yield from ((path, wait) for path, index in timers.get(group, ()) if index != own)
 
 
+def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[SignalWait | UpdateWait]:
+    """Yield the waits for a message that are siblings or rivals of a ``fired`` timer."""
+    groups = {path.rpartition("/")[0].rpartition("/")[0] for path in fired}
+    prefixes = tuple(f"{group}/" for group in groups if group)
+    for wait in replay.waits.values() if prefixes else ():
+        if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes):
+            yield wait
+    yield from (wait for _, wait in rivals(replay, fired))
+
+
+def may_lose_to_signal(replay: Replay, fired: Sequence[str]) -> bool:
+    """Return whether a signal could beat one of the ``fired`` timers, if it reached the log first."""
+    waits = chain(map(replay.waits.get, fired), neighbours(replay, fired))
+    return any(isinstance(wait, SignalWait) for wait in waits)
+
+
 class _Backlog(NamedTuple):
     """The numbers of the messages in one mailbox that precede a due timer. While ``is_open``, ``stop`` may grow."""
 
@@ -107,19 +124,9 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
         A message that reaches the log first wins against a timer. This concerns the mailbox of a wait that times
         out, and the currently empty mailboxes of a timer's rivals and siblings, unless it has yielded to their backlog.
         """
-        names, groups = set[str](), set[str]()
-        for path in fired:
-            if isinstance(wait := replay.waits.get(path), SignalWait):
-                names.add(mailbox_of(wait))
-            if group := path.rpartition("/")[0].rpartition("/")[0]:
-                groups.add(f"{group}/")
-        prefixes = tuple(groups)
-        beside = {
-            mailbox_of(wait)
-            for wait in (replay.waits.values() if prefixes else ())
-            if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes)
-        }
-        beside.update(mailbox_of(wait) for _, wait in rivals(replay, fired))
+        waits = map(replay.waits.get, fired)
+        names = {mailbox_of(wait) for wait in waits if isinstance(wait, SignalWait)}
+        beside = {*map(mailbox_of, neighbours(replay, fired))}
         for path in fired:
             backlogs = self.get(path, {})
             beside.difference_update(name for name, each in backlogs.items() if not each.is_open)

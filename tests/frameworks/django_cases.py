@@ -40,7 +40,7 @@ from raftoral.django.database import Database
 from raftoral.runtime.execution import threads
 from raftoral.runtime.execution.activities import django_support
 from raftoral.testing import run
-from tests.frameworks import contract, growing, old_tables
+from tests.frameworks import contract, deadlines, growing, old_tables
 from tests.frameworks.contract import *  # noqa: F403
 from tests.frameworks.contract import _fresh  # noqa: F401
 
@@ -267,6 +267,15 @@ def test_a_sync_signal_is_a_row_of_its_transaction(monkeypatch):
         assert rows.count() == 1
         transaction.set_rollback(True)
     assert rows.count() == 0
+
+
+def test_sync_signals_in_time_win_after_a_restart(tmp_path, monkeypatch):
+    """Those with one id count once."""
+    monkeypatch.setattr(project, "outbox_aliases", lambda: ["default"])
+    query = Backend(is_async=False).query
+    query("delete from raftoral_outbox")
+    send = transaction.atomic(app.signal_in_transaction)
+    deadlines.check_restart_across_deadlines(tmp_path, project._attachments(), send, query)
 
 
 @pytest.mark.skipif(connection.vendor != "mysql", reason="SQLAlchemy has the other databases")

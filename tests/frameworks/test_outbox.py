@@ -1,0 +1,271 @@
+"""Timers wait for the signals that the outbox has from before their deadline, and an outbox knows its cluster."""
+
+import asyncio
+import threading
+from functools import partial
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from raftoral import InvalidInput, cli
+from raftoral.replay.history import TimerStarted, is_kind
+from raftoral.runtime import engine
+from raftoral.runtime.execution.driver import outbox_questions
+from raftoral.sqlalchemy import Transactions
+from raftoral.transactions import audit, other_clusters, outbox, relay
+from tests.frameworks import deadlines
+from tests.frameworks.deadlines import frozen_timers, nap, node_of, wait
+from tests.frameworks.urls import new_url
+from tests.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
+
+GIVEN_UP = "timers now fire without waiting for an outbox"
+
+
+class Shop:
+    """A web process, and the database of its nodes, which can be cut off."""
+
+    def __init__(self, url):
+        self.url, self.engine = url, sa.create_engine(url, poolclass=sa.NullPool)
+        self.web = Transactions(self.engine, outbox=True)
+        self.web.create_table()
+        own = sa.create_engine(url, poolclass=sa.NullPool)
+        self.sql, self.is_cut_off, self.failures = Transactions(own, outbox=True), False, 0
+        sa.event.listen(own, "before_cursor_execute", self._refuse)
+
+    def _refuse(self, *_):
+        if self.is_cut_off:
+            self.failures += 1
+            raise ConnectionError("the database is restarting")
+
+    def send(self, run_id, name, payload, **options):
+        """Commit a signal."""
+        with self.engine.begin() as connection:
+            self.web.signal(connection, run_id, name, payload, **options)
+
+    def start(self, run_id):
+        """Commit a start, and wait until it is delivered."""
+        with self.engine.begin() as connection:
+            self.web.start(connection, nap, id=run_id)
+        self.states()
+
+    def query(self, sql):
+        """Return the first column of a statement's rows."""
+        with self.engine.begin() as connection:
+            result = connection.exec_driver_sql(sql)
+            return result.scalars().all() if result.returns_rows else None
+
+    def states(self):
+        """Return the states of the rows, once none is pending."""
+        until(lambda: not self.query("select 1 from raftoral_outbox where state = 'pending'"))
+        return self.query("select state from raftoral_outbox order by id")
+
+    def cut_off(self, node):
+        """Let the node deliver a row, and then lose the database."""
+        self.start("first")
+        until(lambda: not questions(node)._is_optional)
+        self.is_cut_off = True
+        until(lambda: self.failures)
+
+
+@pytest.fixture
+def shop(request, monkeypatch):
+    """Return a shop whose nodes poll often."""
+    monkeypatch.setattr(relay, "POLL_S", 0.02)
+    monkeypatch.setattr(relay, "RETRY_S", 0.02)
+    monkeypatch.setattr(audit, "REPORT_EVERY_S", 0.02)
+    return Shop(new_url(request, getattr(request, "param", "sqlite")))
+
+
+def questions(node):
+    """Return the questions to a node's only outbox."""
+    (only,) = node.node._engine.outboxes.values()
+    return only
+
+
+def has_timer(node, run_id):
+    """Return whether a run of `wait` has started its timer."""
+    return any(is_kind(each, TimerStarted) for each in node.history(run_id).events)
+
+
+def warnings(node, code):
+    """Return what `doctor` says with this code."""
+    return [each for each in node.status().warnings if each.code == code]
+
+
+@pytest.mark.parametrize(
+    ("shop", "driver"),
+    [
+        ("sqlite", ""),
+        ("sqlite", "sqlite+aiosqlite"),
+        ("postgres", ""),
+        ("postgres", "postgresql+asyncpg"),
+        ("mariadb", ""),
+    ],
+    indirect=["shop"],
+)
+def test_signals_in_time_win_after_a_restart(shop, driver, tmp_path):
+    """This holds for each kind of source."""
+    sql = shop.sql
+    if driver:
+        url = sa.make_url(shop.url).set(drivername=driver)
+        sql = Transactions(create_async_engine(url, poolclass=sa.NullPool), outbox=True)
+    deadlines.check_restart_across_deadlines(tmp_path, [sql], shop.send, shop.query)
+
+
+def test_a_run_that_waits_for_its_answer_may_be_evicted(shop, monkeypatch):
+    """It asks once, and its answer loads it again. A plain sleep does not wait meanwhile."""
+    monkeypatch.setattr(engine, "CACHED_RUNS_MAX", 0)
+    with node_of([shop.sql]) as node:
+        shop.cut_off(node)
+        shop.send("signalled", "go", "in time")
+        for run_id in ("signalled", "silent"):
+            node.start(wait, "timeout", id=run_id)
+        executor = node.node._engine.executors[1]
+        until(lambda: len(questions(node).open) == 2)
+        assert node.run(nap) is None
+        until(lambda: {"signalled", "silent"} <= executor.evicted.keys())
+        assert len(questions(node).open) == 2
+        shop.is_cut_off = False
+        until(lambda: not executor.count())
+        assert [node.wait(each).result for each in ("signalled", "silent")] == ["in time", None]
+        assert not executor._outbox.by_run
+
+
+def test_a_run_that_waits_for_its_answer_has_not_stalled(shop):
+    """A direct signal reaches it meanwhile."""
+    with node_of([shop.sql]) as node:
+        shop.cut_off(node)
+        node.start(wait, "timeout", id="a")
+        until(lambda: questions(node).open)
+        core = node.node._engine.executors[1].cached["a"].core
+        until(lambda: core._awaiting_outbox)
+        assert core.describe_overdue_work() == ""
+        node.signal("a", "go", "direct")
+        assert node.wait("a").result == "direct"
+
+
+def test_a_late_row_holds_up_no_timer(shop, monkeypatch):
+    """Nor does a row that waits with an error, or another run's."""
+    monkeypatch.setattr(outbox, "last_pending", lambda _: None)
+    with node_of([shop.sql]) as node:
+        with frozen_timers():
+            for run_id in ("late", "invalid"):
+                node.start(wait, "timeout", id=run_id)
+            until(lambda: all(has_timer(node, each) for each in ("late", "invalid")))
+            shop.send("invalid", "go", 17)
+            shop.query("update raftoral_outbox set error = 'InvalidInput'")
+            shop.send("late", "go", "late")
+            shop.send("other", "go", "in time")
+            shop.query("update raftoral_outbox set created_at = 1 where run_id <> 'late'")
+            shop.query("update raftoral_outbox set created_at = 2 * created_at")
+        for run_id in ("late", "invalid"):
+            assert node.wait(run_id, timeout=30).result is None
+
+
+def test_timers_that_are_due_by_an_answer_ask_no_more(shop, monkeypatch):
+    """One answer about an empty outbox covers all runs."""
+    first_signals, asked = outbox.first_signals, []
+    monkeypatch.setattr(
+        outbox, "first_signals", lambda *args: asked.append(1) or first_signals(*args)
+    )
+    with node_of([shop.sql]) as node:
+        with frozen_timers():
+            for number in range(5):
+                node.start(wait, "timeout", id=f"r{number}")
+                until(partial(has_timer, node, f"r{number}"))
+                node.pause(f"r{number}")
+        assert node.run(wait, "timeout") is None
+        for number in range(5):
+            node.resume(f"r{number}")
+            assert node.wait(f"r{number}").result is None
+    assert len(asked) == 1
+
+
+def test_timers_fire_after_a_long_outage(shop, monkeypatch, caplog):
+    """That is logged once, and later timers wait again once the outbox works."""
+    monkeypatch.setattr(outbox_questions, "CHECK_EVERY_S", 0.02)
+    with node_of([shop.sql]) as node:
+        shop.cut_off(node)
+        caplog.clear()
+        assert [node.run(wait, "timeout") for _ in range(3)] == [None] * 3
+        assert caplog.text.count(GIVEN_UP) == 1
+        shop.is_cut_off = False
+        until(lambda: questions(node)._checks_left > 0)
+        assert not questions(node)._is_logged
+
+
+def test_a_new_cluster_needs_no_database(shop, monkeypatch, caplog):
+    """Its timers do not wait for an outbox that it has never read."""
+    monkeypatch.setattr(outbox_questions, "OUTAGE_CHECKS", 10**6)
+    shop.is_cut_off = True
+    with node_of([shop.sql]) as node:
+        assert node.run(wait, "timeout") is None
+    assert caplog.text.count(GIVEN_UP) == 1
+
+
+def test_a_repeated_id_is_delivered_after_its_run_is_deleted(shop):
+    """Another id is refused, as is an empty one."""
+    with node_of([shop.sql]) as node, frozen_timers():
+        node.start(wait, "timeout", id="a")
+        shop.send("a", "go", "once", id="event-1")
+        assert node.wait("a").result == "once"
+        shop.send("a", "go", "other", id="event-2")
+        assert shop.states() == ["delivered", "refused"]
+        node.delete("a")
+        shop.send("a", "go", "once", id="event-1")
+        assert shop.states() == ["delivered", "refused", "delivered"]
+    with pytest.raises(InvalidInput, match="must not be empty"):
+        shop.send("a", "go", "once", id="")
+
+
+def test_a_new_cluster_notes_the_receipts_of_another(shop, tmp_path, caplog):
+    """A restart and a restore do not, and the note's advice ends it."""
+    with node_of([shop.sql], data=tmp_path / "lost") as node:
+        shop.start("a")
+        lost = node.status().cluster
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    with node_of([shop.sql]) as node:
+        (note,) = until(lambda: warnings(node, "other_cluster"))
+    assert (note.severity, note.text.endswith(lost)) == ("note", True)
+    assert note.text in caplog.text
+    restore = ["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "restored")]
+    assert cli.main(restore, ends_process=False) == 0
+    for data in ("lost", "restored"):
+        with node_of([shop.sql], data=tmp_path / data) as node:
+            until(lambda: node.node._engine.services.receipts.notes._reports)
+            assert not warnings(node, "other_cluster")
+    with node_of([shop.sql]) as node:
+        until(lambda: warnings(node, "other_cluster"))
+        shop.query("update raftoral_outbox set cluster_id = null")
+        until(lambda: not warnings(node, "other_cluster"))
+
+
+@pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
+def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch, caplog):
+    """The node stays ready. Later the warning becomes a note."""
+    deliver, doctor = relay._Relay.deliver_pending, ["doctor", "--node", str(tmp_path / "one")]
+    with node_of([shop.sql], data=tmp_path / "one") as one:
+        shop.start("own")
+        cluster, is_idle = one.status().cluster, threading.Event()
+
+        async def only_other(self):
+            if self._cluster != cluster:
+                return await deliver(self)
+            is_idle.set()
+            return await asyncio.sleep(0.02, 0.0)
+
+        monkeypatch.setattr(relay._Relay, "deliver_pending", only_other)
+        until(is_idle.is_set)
+        with node_of([shop.sql]) as other:
+            shop.start("stray")
+            (warning,) = until(lambda: warnings(one, "shared_outbox"))
+            assert warning.text.endswith(other.status().cluster)
+        assert caplog.text.count("is receiving rows of this outbox") == 1
+        assert cli.main(doctor, ends_process=False) == 1
+        assert one.run(nap) is None
+        monkeypatch.setattr(other_clusters, "ARRIVING_S", 0)
+        until(lambda: warnings(one, "other_cluster"))
+        assert cli.main(doctor, ends_process=False) == 0
