@@ -21,6 +21,7 @@ from raftoral import (
     durable,
 )
 from raftoral.cli import main
+from raftoral.cli.options import parse_seconds
 from raftoral.guesses import FORMS, guided
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.slips.advice import advice_for
@@ -136,3 +137,17 @@ def test_config_names_a_misspelt_variable(monkeypatch, capsys):
     monkeypatch.setenv("RAFTORAL_RETENSION", "1d")
     assert main(["config"]) == 0
     assert "did you mean RAFTORAL_RETENTION?" in capsys.readouterr().err
+
+
+def test_a_duration_is_taken_for_seconds(monkeypatch):
+    """Elsewhere a number is refused for lacking a unit, so both are natural guesses."""
+    monkeypatch.setenv("RAFTORAL_STOP_GRACE", "1m")
+    assert raftoral.settings()["stop_grace"] == 60
+    assert (
+        raftoral.Worker(
+            raftoral.Registry.of(send), "http://127.0.0.1:1", stop_grace="1m"
+        ).stop_grace
+        == 60
+    )
+    assert [parse_seconds(each) for each in ("1m", "1.5", 2.0)] == [60, 1.5, 2]
+    assert main(["nodes", "leave", "--timeout", "soon"]) == 2

@@ -15,7 +15,16 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftoral.cli.deletion import count_of
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, has_subcommand, print_error
+from raftoral.cli.options import (
+    DEFAULT_URL,
+    AsJson,
+    Timeout,
+    Url,
+    client,
+    fail,
+    has_subcommand,
+    print_error,
+)
 from raftoral.storage.disk_space import format_size
 
 if TYPE_CHECKING:
@@ -33,10 +42,6 @@ app = typer.Typer(help="List the nodes of the cluster, or remove one.")
 
 NoWait = Annotated[
     bool, typer.Option("--no-wait", help="Return immediately; `raftoral nodes` shows the progress.")
-]
-Timeout = Annotated[
-    float | None,
-    typer.Option("--timeout", min=0, metavar="SECONDS", help="The maximum time to wait."),
 ]
 Grace = Annotated[
     str | None,

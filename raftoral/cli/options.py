@@ -80,6 +80,25 @@ def node_url(url: str, *, is_default: bool) -> str:
     return f"unix:{sockets[0]}" if len(sockets) == 1 else url
 
 
+def parse_seconds(given: str | float, least: float = 0) -> float:
+    """Parse a number of seconds, or a duration such as ``10s``."""
+    from raftoral.values import parse_span
+
+    with suppress(ValueError):
+        given = parse_span(str(given)).total_seconds()
+    with suppress(ValueError):
+        if not (seconds := float(given)) < least:
+            return seconds
+    raise typer.BadParameter(f"must be {least:g} or more seconds, or a duration such as 10s")
+
+
+Timeout = Annotated[
+    float | None,
+    typer.Option(
+        "--timeout", parser=parse_seconds, metavar="SECONDS", help="The maximum time to wait."
+    ),
+]
+
 Url = Annotated[
     str,
     typer.Option(

@@ -10,6 +10,7 @@ from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,
     RunIdArgument,
+    Timeout,
     Url,
     client,
     fail,
@@ -110,10 +111,7 @@ def update(
         str | None,
         typer.Option("--id", help="An idempotency key: an update with this id is handled once."),
     ] = None,
-    timeout: Annotated[
-        float | None,
-        typer.Option("--timeout", min=0, metavar="SECONDS", help="The maximum time to wait."),
-    ] = None,
+    timeout: Timeout = None,
     wait: Annotated[
         str,
         typer.Option(

@@ -5,12 +5,22 @@ from __future__ import annotations
 import shlex
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import typer
 
 from raftoral.cli import render
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client, notations_for, now_of
+from raftoral.cli.options import (
+    DEFAULT_URL,
+    AsJson,
+    Url,
+    Where,
+    client,
+    notations_for,
+    now_of,
+    parse_seconds,
+)
 from raftoral.errors import Unavailable
 from raftoral.runtime.canary_views import rollback_line
 from raftoral.runtime.explanations import cause_line, duration_text, headline, waiting_line, why
@@ -49,7 +59,13 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 def top(
     where: Where = "",
     every: Annotated[
-        float, typer.Option("--every", min=0.2, metavar="SECONDS", help="The refresh interval.")
+        float,
+        typer.Option(
+            "--every",
+            parser=partial(parse_seconds, least=0.2),
+            metavar="SECONDS",
+            help="The refresh interval.",
+        ),
     ] = 2.0,
     node: Url = DEFAULT_URL,
 ) -> None:

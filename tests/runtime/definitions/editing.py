@@ -61,6 +61,11 @@ RENAMED_STEP = {'Compute("quote"': 'Compute("offer"'}
 HARMLESS = {"retry(9": "retry(12"}
 SECOND = {"version=1": "version=2"}
 FIXED = {", since=1": ""}
+DURABLE = {
+    "run_version, workflow,": "run_version, workflow, durable,",
+    '@workflow("stay", version=1, since=1)': "@durable",
+    "Registry(workflows=[stay], activities=[quote, book, free])": "Registry.of(__name__)",
+}
 WITH_TOUR = {
     "registry = Registry(workflows=[": """@workflow("tour", version=1, since=1)
 def tour() -> Flow[int]:

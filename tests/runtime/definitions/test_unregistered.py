@@ -5,17 +5,12 @@ import pytest
 from raftoral import Registry, durable, slips
 from raftoral.registry.apps import load_app, load_file
 from raftoral.registry.unregistered import warn_of_namesake
-from tests.runtime.definitions.editing import WITH_TOUR, Hotel, write_app
+from tests.runtime.definitions.editing import DURABLE, WITH_TOUR, Hotel, write_app
 from tests.runtime.executors import run
 
 OMITTED = {"activities=[quote, book, free]": "activities=[quote, free]"}
 UNDECORATED = OMITTED | {'@activity("book")\n': ""}
 OTHER_TYPE = {"book(what: str) -> str": "book(what: str) -> int"}
-DURABLE = {
-    "run_version, workflow,": "run_version, workflow, durable,",
-    '@workflow("stay", version=1, since=1)': "@durable",
-    "Registry(workflows=[stay], activities=[quote, book, free])": "Registry.of(__name__)",
-}
 
 
 def release(folder, *edits):
