@@ -22,7 +22,7 @@ from raftoral.runtime.blocking import BlockingRun
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.operations import OPERATIONS
-from raftoral.runtime.operations.runs import WaitForAny
+from raftoral.runtime.operations.runs import Mailbox, WaitForAny
 from raftoral.runtime.operations.work import Work
 from tests.api.paths import SOURCE, Parcel, mirror, paths
 
@@ -231,6 +231,6 @@ def test_every_path_gives_the_same(tmp_path, monkeypatch, seed, examples):
                 if not arguments and len(inspect.signature(getattr(Calls, method)).parameters) == 1:
                     break
     assert not differences, "\n".join(differences)
-    # No method sends these; see test_many_waits.py and tests/runtime/remote.
-    assert executed == {*OPERATIONS} - {WaitForAny, Work}
+    # No method sends these; see tests/repl, test_many_waits.py and tests/runtime/remote.
+    assert executed == {*OPERATIONS} - {Mailbox, WaitForAny, Work}
     assert min(kinds["returns"], kinds["raises"]) > kinds.total() / 4, kinds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from base64 import b64decode
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, fields, is_dataclass, make_dataclass
@@ -29,6 +30,7 @@ from raftoral import (
     emit,
     workflow,
 )
+from raftoral.codec import unpack
 from raftoral.formats import NEWEST, OLDEST, PEER_FIELDS, accepted_fields, supports
 from raftoral.machines.cluster import management
 from raftoral.machines.records import counters
@@ -36,6 +38,7 @@ from raftoral.machines.runs.listing import Filter
 from raftoral.runtime import views
 from raftoral.runtime.control import requests
 from raftoral.runtime.execution.driver import step_counts
+from raftoral.runtime.operations import runs
 from raftoral.runtime.peer_records import read_request, read_response, to_map, to_request, to_row
 from raftoral.runtime.visibility import lookup
 from raftoral.transport.tcp import TcpTransport
@@ -154,6 +157,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.pending": lambda rows: {run: _map(standing=_MAPS)(row) for run, row in rows.items()},
     "run.history": _row(_map()),
     "run.steps": _row(),
+    "run.mailbox": _row(None, None, None, _ROWS),
     "run.items": _row(),
     "run.family": _ROWS,
     "node.compact": _row(),
@@ -351,6 +355,10 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             assert status.survives is not None
             await outsider.start_run("loop", [], id="loop", version=1)
             assert (await outsider.migrate("loop", 2, as_new=True)).when in ("now", "next")
+            await outsider.start_run("loop", [], id="mail", version=1, delay="1d")
+            await outsider.signal("mail", "next", "unread")
+            (message,) = (await outsider._perform(runs.Mailbox("mail"))).messages
+            assert (message.name, unpack(b64decode(message.payload))) == ("next", "unread")
             await outsider.finish_upgrade()
             assert [chunk async for chunk in outsider.backup()]
             assert await outsider.delete("failed") == 1

@@ -1,0 +1,75 @@
+"""Reads what a live run has besides its history: its unread messages, and its present time."""
+
+from __future__ import annotations
+
+import sys
+from base64 import b64encode
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import pack, unpack, unpack_record
+from raftoral.errors import UsageError
+from raftoral.machines.records import runs
+from raftoral.machines.runs import mail
+from raftoral.replay.history import without_secrets
+from raftoral.runtime.views import MailboxView, MessageView
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+    from raftoral.ids import GroupId, RunId
+    from raftoral.kv import Reader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.driver.executor import Executor
+
+PAYLOAD_BYTES_MAX: Final = mail.LARGE_UNREAD_BYTES_MAX
+"""How much the payloads in one response may take."""
+
+
+class MailboxReader:
+    """Serves `raftoral.runtime.operations.runs.Mailbox` on one node."""
+
+    def __init__(
+        self,
+        routing: Routing,
+        executors: Mapping[GroupId, Executor],
+        find_latest: Callable[[GroupId, RunId], Awaitable[runs.Run]],
+    ) -> None:
+        self._routing, self._executors, self._find_latest = routing, executors, find_latest
+        routing.serve_plain("run.mailbox", self._serve_mailbox)
+
+    async def read(self, run_id: str) -> MailboxView:
+        """Return the mailbox of a run, decrypted and without the secrets of callback tokens."""
+        routing = self._routing
+        group = await routing.find_group(runs.check_known_id(run_id))
+        response = await routing.call_any(group, "run.mailbox", self._serve_mailbox, [run_id])
+        now, generation, events, rows, *_ = response
+        messages = []
+        for kind, name, message_id, with_start, stored, *_ in rows:
+            value = await routing.encryption.open(unpack(stored))
+            data = without_secrets(pack(value, floats=True, bytes_max=sys.maxsize))
+            messages.append(
+                MessageView(kind, name, message_id, with_start, b64encode(data).decode())
+            )
+        return MailboxView(now, generation, events, messages)
+
+    async def _serve_mailbox(self, run_id: str) -> list[Any]:
+        """Return a run's time, generation and length, and its `unread_rows`."""
+        checked_id = runs.check_known_id(run_id)
+        group = await self._routing.find_group(checked_id)
+        self._routing.check_here([group])
+        run = await self._find_latest(group, checked_id)
+        rows = [*unread_rows(self._routing.state(group), run.id)]
+        return [self._executors[group].now() - run.clock_offset, run.generation, run.length, rows]
+
+
+def unread_rows(state: Reader, run_id: RunId) -> Iterator[list[Any]]:
+    """Yield the fields of each unread message, oldest first, with its payload as it is stored."""
+    kinds, size = (mail.SIGNAL, mail.UPDATE), 0
+    unread = [(kind, *each) for kind in kinds for each in kind.pending(state, run_id)]
+    for kind, message_id, seen in sorted(unread, key=lambda each: each[2].log_index):
+        _, stored = unpack_record(state.get(kind.mail_key(run_id, seen.name, seen.number)) or b"")
+        if (size := size + len(stored)) > PAYLOAD_BYTES_MAX:
+            raise UsageError(
+                f"the unread messages of run {run_id} take more than {PAYLOAD_BYTES_MAX:,} bytes"
+            )
+        yield [kind.noun, seen.name, message_id, seen.with_start, stored]
