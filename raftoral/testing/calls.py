@@ -9,6 +9,7 @@ from raftoral.convert import result_as, to_plain
 if TYPE_CHECKING:
     from raftoral.replay.effects import Invocation
     from raftoral.replay.history import ChildRequested, RunAsked
+    from raftoral.values import Value
 
 
 class Call:
@@ -33,10 +34,15 @@ class Call:
     @classmethod
     def of_child(cls, event: ChildRequested) -> Call:
         """Return the call that starts a child."""
-        given = result_as(event.input)
+        return cls.of_input(event.name, event.input)
+
+    @classmethod
+    def of_input(cls, workflow: str, stored: Value) -> Call:
+        """Return the call of a workflow with a stored input."""
+        given = result_as(stored)
         if isinstance(given, dict):
-            return cls(event.name, **given)
-        return cls(event.name, *cast("list[Any]", given))
+            return cls(workflow, **given)
+        return cls(workflow, *cast("list[Any]", given))
 
     @classmethod
     def of_ask(cls, event: RunAsked) -> Call:
