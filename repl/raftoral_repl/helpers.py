@@ -1,35 +1,47 @@
-"""Finds the generator functions that a Python workflow calls by name, for its diagram."""
+"""Finds the generator functions, activities and workflows that a Python workflow calls by name, for its diagram."""
 
 from __future__ import annotations
 
 import inspect
 import textwrap
+from contextlib import suppress
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
 from raftoral.lang.graph.python import Function
+from raftoral.replay.effects import Activity, Workflow
 from raftoral.replay.errors.frames import is_installed_with, is_library
 
 
 def find_helper(caller: Any, name: str) -> Function | None:
     """Return the application's generator function that has a dotted ``name`` in the module of ``caller``."""
-    first, *attributes = name.split(".")
-    if first in caller.__code__.co_varnames:
-        return None
     try:
-        function = inspect.unwrap(
-            reduce(inspect.getattr_static, attributes, caller.__globals__[first])
-        )
+        function = inspect.unwrap(_look_up(caller, name))
         if not (inspect.isgeneratorfunction(function) and _is_own(function, caller)):
             return None
         lines, first_line = inspect.getsourcelines(function)
-    except (KeyError, AttributeError, OSError):
+    except OSError:
         return None
     source = textwrap.dedent("".join(lines))
-    return Function(
-        function.__code__.co_filename, first_line, source, partial(find_helper, function)
-    )
+    lookups = partial(find_helper, function), partial(step_name, function)
+    return Function(function.__code__.co_filename, first_line, source, *lookups)
+
+
+def step_name(caller: Any, name: str) -> str:
+    """Return the name of the activity or workflow that has a dotted ``name`` in the module of ``caller``."""
+    found = _look_up(caller, name)
+    if isinstance(found, Activity | Workflow):
+        return found.name
+    return found.__qualname__ if inspect.isfunction(found) else name
+
+
+def _look_up(caller: Any, name: str) -> Any:
+    first, *attributes = name.split(".")
+    if first not in caller.__code__.co_varnames:
+        with suppress(KeyError, AttributeError):
+            return reduce(inspect.getattr_static, attributes, caller.__globals__[first])
+    return None
 
 
 def file_label(file: str, workflow_file: str) -> str:

@@ -315,14 +315,14 @@ def test_list_show_status_nodes(served: Served, capsys: pytest.CaptureFixture[st
         (["show", "s"], ["running, waits for ship", "node 1, in execution group "]),
         (
             ["show", "s"],
-            ["payments.charge: attempt 4, ConnectionError: refused, next attempt in 8 s"],
+            ["payments.charge: attempt 4, ConnectionError: refused, next attempt in 8s"],
         ),
         (
             ["show", "s"],
-            ["ship (all[1]/ship): attempt 2, running for 61 s, last heartbeat {'page'"],
+            ["ship (all[1]/ship): attempt 2, running for 1m1s, last heartbeat {'page'"],
         ),
         (["show", "b"], ["status    failed\nerror     CardDeclined", "`raftoral retry b`"]),
-        (["show", "b"], ["CardDeclined: no money", "code='51'", "after 1.000 s"]),
+        (["show", "b"], ["CardDeclined: no money", "code='51'", "after 1s"]),
         (["status"], ["c1", "node 1", "9 of 9"]),
         (["groups"], ["group", "node 1", "9 of 9"]),
         (["groups", "--why"], ["places", "1 a", "as evenly as they can be"]),

@@ -113,7 +113,7 @@ def test_what_needs_a_person_has_one_row_for_each_cause(
     [
         ("o-7719", "payments.charge failed 5 times"),
         ("o-7713", "It ended with CardDeclined"),
-        ("o-7724", "The wait times out in 23 h"),
+        ("o-7724", "The wait times out in 23h"),
         ("o-7724", "), at most 1d"),
         ("v-1", "It is waiting for the signal yes or no"),
         ("f-1", "of 50 of echo"),

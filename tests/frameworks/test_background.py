@@ -134,7 +134,7 @@ def test_an_outbox_that_lags_or_cannot_be_read_is_reported(shop):
     shop.start("a", "undeployed")
     shop.query("update raftoral_outbox set created_at = created_at - 7200000")
     with node_of(shop.sql) as node:
-        until(lambda: "lags by 2 h" in warnings(node).get("outbox_lagging", ""))
+        until(lambda: "lags by 2h" in warnings(node).get("outbox_lagging", ""))
         assert metric(node, "outbox_lag_seconds") >= 7200
         assert metric(node, "background_last_success_timestamp_seconds") > 0
         shop.query("alter table raftoral_outbox rename to gone")

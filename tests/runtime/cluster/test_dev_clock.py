@@ -192,12 +192,12 @@ def test_the_offset_stays_with_the_data(tmp_path, capsys):
         async with node_of("a", dev=True, http="127.0.0.1:0") as node:
             await node.start(daily, 2, id="r")
             url = "--node", node.url
-            assert "30 d 0 h ahead" in await output("advance-clock", "30d", *url)
-            assert "continues in 23 h 59 min" in await output("show", "r", *url)
+            assert "30d ahead" in await output("advance-clock", "30d", *url)
+            assert "continues in 23h59m" in await output("show", "r", *url)
             assert "daily" not in await output("list", "--since", "1d", *url)
             async with httpx.AsyncClient(trust_env=False, timeout=60) as http:
                 page = (await http.get(f"{node.url}/runs/r")).text
-            for text in ("30 d 0 h ahead", "Skip to the next timer", "continues in 23 h 59 min"):
+            for text in ("30d ahead", "Skip to the next timer", "continues in 23h59m"):
                 assert text in page
             with pytest.raises(errors.UsageError, match="no node can join"):
                 async with node_of("b", join=[(await node.nodes())[0].address]):
@@ -205,7 +205,7 @@ def test_the_offset_stays_with_the_data(tmp_path, capsys):
             await output("backup", tmp_path / "backup", *url)
         await output("restore", tmp_path / "backup", "--data", tmp_path / "restored")
         for folder in ("a", "restored"):
-            with pytest.raises(errors.UsageError, match="advanced by 30 d 0 h"):
+            with pytest.raises(errors.UsageError, match="advanced by 30d"):
                 async with node_of(folder):
                     pass
             async with node_of(folder, dev=True) as node:

@@ -201,7 +201,7 @@ def test_a_retry_keeps_a_handled_unknown_outcome_that_followed_a_withdrawn_attem
 def test_show_says_what_a_step_waits_for():
     """It is not running."""
     view = AttemptView("step", "encode", 1, running_ms=3_000, waits_for="worker process")
-    assert _attempt_line(view, PYTHON) == "encode: attempt 1, waiting for a worker process for 3 s"
+    assert _attempt_line(view, PYTHON) == "encode: attempt 1, waiting for a worker process for 3s"
     taken = AttemptView("step", "encode", 1, waits_for="worker process", taker="gpu-1")
     assert whereabouts(taken) == "waiting for an activity process on gpu-1"
 

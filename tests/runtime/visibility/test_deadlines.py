@@ -87,6 +87,6 @@ def test_a_wait_has_only_the_timer_that_ends_it(body, days):
             now, (cause,) = node.clock.wall(), (await node.attention()).causes
             assert round((cause.due and cause.due - now) / DAY) == days
             text = why(await node.show("r"), now, notation_of("rwf", source, "w", 1)).then
-            assert (f"times out in {days - 1} d 23 h" in text) if days else "time" not in text
+            assert (f"times out in {days - 1}d23h" in text) if days else "time" not in text
 
     run(main())
