@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from raftoral.owner.hold_causes import hold_cause
 from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import AttemptOutcome
+from raftoral.replay.waits import is_compensation
 
 if TYPE_CHECKING:
     from raftoral.replay.waits import ComputeWait
@@ -22,9 +23,13 @@ def explain_hold(wait: ComputeWait, held_at: int) -> str:
     """Say why a step was held at that time, and which declaration would let the code continue."""
     error, attempts = as_error(wait.failure), wait.attempt - 1
     if wait.outcome is AttemptOutcome.UNKNOWN:
-        advice = "Its work may be done, so `raises` does not apply; only a `best_effort` step raises such an error"
+        advice = "Its work may be done, so `raises` does not apply"
+        alternative = "; only a `best_effort` step raises such an error"
     else:
-        advice = f"For the workflow to see the error, declare {error.name} in `raises`, or make the step `best_effort`"
+        advice = f"For the workflow to see the error, declare {error.name} in `raises`"
+        alternative = ", or make the step `best_effort`"
+    if wait.effect.options.undo is None and not is_compensation(wait):
+        advice += alternative
     return (
         f"step `{wait.path}` is held after {attempts:,} attempt{'s' * (attempts != 1)}: {error}. "
         f"On a node it would wait for `raftoral resolve`, because {hold_cause(wait, held_at)}. {advice}"

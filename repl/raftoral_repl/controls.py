@@ -34,6 +34,9 @@ class Alarms(NamedTuple):
     cancels_at: int = 0
 
 
+NO_ALARMS: Final = Alarms()
+
+
 @dataclass
 class Interval:
     """The times of a state that started with the event at ``position``."""
@@ -126,6 +129,8 @@ def alarms_of(history: History, view: RunView | None) -> Alarms:
     cancels = (time for time, event in events if isinstance(event, h.CancelRequested))
     reached = next(cancels, history.times[-1])
     actual = view.cancels_at or (reached if view.overdue else max(planned, reached + 1))
+    if view.status == "parked" and history.now:  # Corrected code ends the park now.
+        return Alarms(starts_at, limit, max(starts_at, history.now) + limit)
     # A retry, a restore and the end of a park restart the limit without an event.
     is_explained = freed and actual <= freed + limit + ALARM_LAG_MS
     return Alarms(starts_at, limit, planned if is_explained else actual)

@@ -1,14 +1,14 @@
-"""Completes a recorded run with what a fork or a test needs beyond its own history: its children and its alarms."""
+"""Completes a recorded run with what a fork or a test needs beyond its history: its children and present state."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, Unavailable
 from raftoral.machines.outbox import CLOSED
 from raftoral.replay import history as h
 from raftoral.replay.errors.failures import as_error
-from raftoral_repl.controls import alarms_of
 from raftoral_repl.words import Line
 
 if TYPE_CHECKING:
@@ -23,12 +23,18 @@ NOTES_MAX: Final = 5
 
 
 def complete_run(session: Session) -> Iterator[Line]:
-    """Add its children and alarms to the open run, unless it is a fork, which has inherited them."""
+    """Add its children and its present state to the open run, unless it is a fork, which has inherited them."""
     run = session.opened
     if run is None or run.root.parent or run.root.is_local or not session.whole_run:
         return
+    if session.is_live and session.stop.position == len(run.root.times):
+        with suppress(RaftoralError):  # `read_present` reports it.
+            if (view := session.fetch_update()) is not None:
+                session.apply_update(view)
+                session.go(len(session.trace.stops) - 1)
+                yield Line(f"the run has continued; it now has {len(view.events):,} events", "note")
     yield from fetch_children(session, run.root)
-    run.root.alarms = alarms_of(run.root, run.state)
+    session.read_state()
     if run.lacks_limit:
         run.lacks_limit = False
         yield Line(

@@ -19,7 +19,13 @@ from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, Usage
 from raftoral.replay.checking.divergence import explain, render
 from raftoral.replay.display.describe import describe, error_line
 from raftoral.replay.errors.failures import as_error, to_stored_failure
-from raftoral.replay.history import ChildRequested, RunEnded, decode_untrusted
+from raftoral.replay.history import (
+    AttemptFailed,
+    CancelRequested,
+    ChildRequested,
+    RunEnded,
+    decode_untrusted,
+)
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waiting import Awaited, awaited_of
 from raftoral.replay.waits import AskWait, ChildWait, ComputeWait, SignalWait, UpdateWait
@@ -108,6 +114,8 @@ class Trace:
         """The path of the child that each statement requested."""
         self._descriptions: dict[int, str] = {}
         self.diverges = False
+        self.first_bug = 0
+        """The position at which a bug first parked the run, or 0."""
         self.problem: list[str] = []
         """Lines that explain why the replay stopped before the end of the history."""
         with closing(_Recorder(self)) as recorder:
@@ -146,6 +154,21 @@ class Trace:
         if position not in self._descriptions:  # The full screen needs it after every key.
             self._descriptions[position] = describe(self.events[position], self.code.notation)
         return self._descriptions[position]
+
+    def interruption(self) -> int | None:
+        """Return the stop of the event that holds the run, or else that cancelled or terminated it."""
+        held = {path for path, wait in self.waits.items() if getattr(wait, "is_held", False)}
+        events = [*zip(self.event_stops, self.events, strict=False)]
+        holds = {e.path: at for at, e in events if isinstance(e, AttemptFailed) and e.path in held}
+        if holds and not isinstance(self.events[-1], RunEnded):
+            return min(holds.values())
+        stops = (
+            at
+            for at, e in events
+            if isinstance(e, CancelRequested)
+            or (isinstance(e, RunEnded) and e.status == "terminated")
+        )
+        return next(stops, None)
 
     def awaited(self, wait: Wait) -> Awaited:
         """Return a step that the run waits for, with the line of its statement."""
@@ -377,6 +400,7 @@ class _Recorder(Replay):
 
     def _suspend_on_bug(self, branch: Branch, error: BaseException) -> None:
         self.raised(error)
+        self._trace.first_bug = self._trace.first_bug or len(self._trace.event_stops)
         super()._suspend_on_bug(branch, error)
 
     def _finish(self, branch: Branch, value: object, error: BaseException | None) -> None:

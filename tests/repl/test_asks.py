@@ -37,7 +37,7 @@ def test_a_recorded_test_mocks_the_other_run(session, line, last):
     """It asserts the messages, also a compensation."""
     output = typed(session, "advance 1m", line, 'record-test "takes"')
     assert "MockRun(" in output
-    assert f"Call('signal', 'pool', '{last}', 'secret')" in output
+    assert f'Call("signal", "pool", "{last}", "secret")' in output
     assert "this test passes" in output
 
 

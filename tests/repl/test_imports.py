@@ -140,7 +140,7 @@ def test_a_script_delivers_only_if_it_says_so(raftoral):
     ("file", "lines"),
     [
         ("main.rwf", ["ask(n: 3) fails Odd()", "ask(n: 4) returns 2"]),
-        ("desk.py", ["responses[0].name == 'Odd'", "responses[1] == 2"]),
+        ("desk.py", ['responses[0].name == "Odd"', "responses[1] == 2"]),
     ],
 )
 def test_a_recorded_test_asserts_responses_and_refusals(file, lines):

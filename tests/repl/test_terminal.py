@@ -103,6 +103,22 @@ def test_the_full_screen(rewrite: bool) -> None:
     press("q", "Enter", until="exit 0")
 
 
+def test_a_small_screen_shows_a_hold_and_the_help() -> None:
+    """Both fit into 80 by 24."""
+    shutil.copy(SCREENS.parents[2] / "repl" / "sample" / "order.rwf", ".")
+    start("order.rwf")
+    tmux("resize-window", "-x", "80", "-y", "24")
+    press(until="raftoral>")
+    press('new ship(id: "o-1")', "Enter", 'answer fails "no printer"', "Enter", until="ship held")
+    screen = " ".join(tmux("capture-pane", "-p").split())
+    assert "step `label` is held after 1 attempt" in screen
+    assert (
+        "On a node it would wait for `raftoral resolve`, because Failed is not temporary" in screen
+    )
+    press("F1", until="An empty line repeats the last move.")
+    press(until="> help\nload ")
+
+
 @pytest.mark.parametrize("mode", ["", "--lines"])
 def test_ctrl_c_ends_the_command_and_not_the_session(mode: str) -> None:
     """Also without colours; and Ctrl-R finds what was typed."""

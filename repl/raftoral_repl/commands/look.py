@@ -226,7 +226,7 @@ def _timeline(session: Session, _: str) -> Output:
 def _mailbox(session: Session, _: str) -> Output:
     """List the signals and updates that the code has not received yet.
 
-    A recorded history contains only those that the code receives later.
+    An export or an ended run has only those that the code receives later.
     """
     history = session.run.current
     lines = [
@@ -234,10 +234,12 @@ def _mailbox(session: Session, _: str) -> Output:
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.MailReceived)
     ]
+    label = "never received" if history.newest.has_ended else "unread"
     lines += [
-        f"never received: {name} {history.trace.code.notation.value(payload, role, name)}"
-        for role, name, payload, *_ in history.messages
+        f"{label}: {name} {history.trace.code.notation.value(payload, role, name)}"
+        for role, name, payload, *_ in history.newest.messages
     ]
+    yield from words.describe_unknown(session)
     yield from lines or ["the code receives no more signals or updates in this history"]
 
 

@@ -18,6 +18,7 @@ from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.history import NEXT
+from raftoral_repl.incidents import fetch_children
 from raftoral_repl.words import Line
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ def _reverse_run(session: Session, _: str) -> Output:
 
 @command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
 def _goto(session: Session, target: str) -> Output:
-    """Go to an event by number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of a failure."""
+    """Go to an event by number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to what stopped the run."""
     before, history_before = session.stop, session.run.current
     if target[0] == "'" and target[1:] in session.run.marks:
         history, route, at = session.run.marks[target[1:]]
@@ -117,13 +118,18 @@ def _goto(session: Session, target: str) -> Output:
 
 
 def _to_cause(session: Session) -> Output:
-    """Go to the error that ended the run, descending into the children that it propagated from."""
+    """Go to what failed, parked, held or cancelled the run, descending into the children that it came from."""
     run = session.run
     if not session.failed_child():
-        parked = (route for route, each in run.current.tree(run.route) if each.trace.bugs)
-        newest = next(route for route, each in run.root.tree() if each is run.current.newest)
+        newest = run.root.newest_route(run.route)
+        if not (run.current.newest.has_ended or run.current.newest.trace.cause):
+            yield from fetch_children(session, run.root)
+        tree = [*run.current.tree(run.route)]
+        stopped = [route for route, each in tree if each.trace.bugs]
+        if not run.current.newest.has_ended:
+            stopped += [route for route, each in tree if each.is_held]
         session.enter(
-            newest if run.current.newest.trace.cause else next(parked, run.route), session.at
+            newest if run.current.newest.trace.cause else [*stopped, newest][0], session.at
         )
         session.go(resolve_target(session, "cause"))
     while path := session.failed_child():
@@ -140,11 +146,12 @@ def resolve_target(session: Session, target: str) -> int:
     history, trace = session.run.current, session.trace
     by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
     if target == "cause":
-        if trace.cause is None:
+        if (cause := trace.cause or trace.interruption()) is None:
             raise UsageError(
-                "this run did not end with an error; use `catch` to stop at handled errors"
+                "this run has not failed, and is not held, cancelled or parked by a bug; "
+                "use `catch` to stop at handled errors"
             )
-        return trace.cause
+        return cause
     if target in ("start", "end"):
         return by_event[0 if target == "start" else -1]
     if target.startswith("'"):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from functools import lru_cache, partial
+from itertools import groupby
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
@@ -18,6 +19,7 @@ from prompt_toolkit.auto_suggest import AutoSuggestFromHistory
 from prompt_toolkit.data_structures import Point
 from prompt_toolkit.document import Document
 from prompt_toolkit.filters import Condition, has_focus
+from prompt_toolkit.formatted_text import fragment_list_width
 from prompt_toolkit.key_binding.bindings.auto_suggest import load_auto_suggest_bindings
 from prompt_toolkit.key_binding.key_bindings import merge_key_bindings
 from prompt_toolkit.layout import (
@@ -34,6 +36,7 @@ from prompt_toolkit.layout import (
     VSplit,
     Window,
 )
+from prompt_toolkit.layout.utils import explode_text_fragments
 from prompt_toolkit.lexers import DynamicLexer, Lexer
 from prompt_toolkit.widgets import SearchToolbar, TextArea
 
@@ -69,9 +72,7 @@ KEYS: Final = {
     "f1": "help", "f5": "continue", "f6": "reverse-continue", "f7": "forks", "f10": "next", "f11": "step",
     "f17": "reverse-continue", "f22": "reverse-next", "f23": "reverse-step",
 }  # fmt: skip
-HINTS: Final = (
-    " F1 help  F5 continue  F6 reverse  F7 forks  F9 break  F10 next  F11 step  Tab panes"
-)
+HINTS: Final = " F1 help  F5 cont  F6 reverse  F7 forks  F9 break  F10 next  F11 step  Tab panes"
 NARROW_COLUMNS: Final = 100
 """Below this many columns, the source pane takes the full width."""
 
@@ -116,7 +117,8 @@ class Pane(UIControl):
     def create_content(self, width: int, height: int) -> UIContent:
         rows = self.rows
         self.window.vertical_scroll = max(0, min(rows.current - height // 2, rows.size - height))
-        return UIContent(rows.row, rows.size, Point(0, rows.current))
+        row = (lambda at: _wrap(rows.row(at), width)) if self.window.wrap_lines() else rows.row
+        return UIContent(row, rows.size, Point(0, rows.current))
 
     def scroll(self, by: int) -> None:
         """Move the cursor."""
@@ -134,6 +136,23 @@ class Pane(UIControl):
         self.scroll(next(matches, current) - current)
 
 
+def _wrap(row: StyleAndTextTuples, width: int) -> StyleAndTextTuples:
+    """Pad a row with spaces, so that a window of this width breaks it between words."""
+    padded: StyleAndTextTuples = []
+    column = 0
+    for is_space, group in groupby(explode_text_fragments(row), lambda each: each[1] == " "):
+        word = [*group]
+        size = fragment_list_width(word)
+        if is_space and padded and not column:
+            continue
+        if not is_space and size <= width < column + size:
+            padded.append(("", " " * (width - column)))
+            column = 0
+        padded += word
+        column = (column + size) % max(1, width)
+    return padded
+
+
 class FullScreen:
     """A full-screen `Terminal`. It is displayed for the duration of its ``with`` block."""
 
@@ -142,6 +161,8 @@ class FullScreen:
         # Input from the drawing thread: a command line, or an action to run in the main thread.
         self._submitted: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
         self._output: list[Line] = []
+        # The index in `_output` of the latest command.
+        self._latest = 0
         # The positions for Alt-Left and Alt-Right; `_visit` is the index of the current one.
         self._visited: list[tuple[History, int, Route]] = []
         self._visit = -1
@@ -184,6 +205,7 @@ class FullScreen:
         rule = partial(Window, width=1, char="│", style="class:faint")
         for box in (source, state, events, log):
             box.width = box.height = share(2)
+        log.height = self._output_height
         wide = VSplit([source, rule(), HSplit([state, events], width=share(2))], height=share(5))
         narrow = HSplit([source, VSplit([state, rule(), events], height=share(2))], height=share(4))
         rows = [
@@ -199,6 +221,14 @@ class FullScreen:
         return FloatContainer(
             HSplit(rows), [Float(CompletionsMenu(max_height=10), xcursor=True, ycursor=True)]
         )
+
+    def _output_height(self) -> Dimension:
+        """Return the height of the output pane. It grows to show all that the latest command has printed."""
+        rows, columns = get_app().output.get_size()
+        lines = (_wrap([("", each.text)], columns) for each in self._output[self._latest :][-rows:])
+        needed = 1 + sum(-(-fragment_list_width(each) // max(1, columns)) or 1 for each in lines)
+        height = max(2, needed, rows // 4)
+        return Dimension(min=2, preferred=height, max=height)
 
     def __enter__(self) -> Self:
         running = threading.Event()
@@ -242,6 +272,7 @@ class FullScreen:
                     continue
                 submitted = "reload"
             if isinstance(submitted, str):
+                self._latest = len(self._output)
                 self.write(Line(visible(self._prompt + submitted), "faint"))
                 self._busy = True
                 return submitted
@@ -295,7 +326,7 @@ class FullScreen:
             self._bar = visible(
                 f" {'■' * done}{'□' * (10 - done)} {here}/{total}  "
                 f"{'local' if top.is_local else history.trace.run_id}  {code.name}@{code.version}  "
-                f"{'live' if session.is_live else top.name}  {words.format_timestamp(history.times[max(0, here - 1)])}"
+                f"{_state_label(session)}  {words.format_timestamp(history.times[max(0, here - 1)])}"
             )
 
             def event(at: int) -> StyleAndTextTuples:
@@ -391,6 +422,20 @@ class FullScreen:
         bind(": escape", partial(self._start_input, ""), in_pane)
         bind("/", partial(self._start_input, "/"), in_pane)
         return keys
+
+
+def _state_label(session: Session) -> str:
+    """Return the name of the current history, or "live"; and whether the run is held, parked or paused."""
+    run = session.run
+    tree = [each for _, each in run.current.tree() if not each.has_ended]
+    labels = [] if session.is_live else [run.root.name]
+    if any(each.is_held for each in tree) or (session.is_live and run.state and run.state.held):
+        labels.append("held")
+    elif any(each.is_parked for each in tree):
+        labels.append("parked")
+    elif run.current.newest.controls.is_paused:
+        labels.append("paused")
+    return " ".join(labels) or "live"
 
 
 def _breakpoints_by_line(session: Session) -> dict[int, int]:

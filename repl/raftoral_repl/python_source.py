@@ -1,0 +1,201 @@
+"""Writes the values and statements of a recorded Python test, laid out as the usual formatters leave them."""
+
+from __future__ import annotations
+
+import ast
+import datetime
+import inspect
+import re
+import sys
+import zoneinfo
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
+from itertools import groupby
+from math import isfinite
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
+
+from raftoral import system
+from raftoral.convert import result_as, to_plain
+from raftoral.errors import WorkflowFailed
+from raftoral.registry.apps import INSTALLED
+from raftoral.tagged import TEXT_PARSERS, TaggedText
+from raftoral.testing import InTurn, MockRun, Request, Resolve, Signal, Takes
+from raftoral.values import Money
+from raftoral_repl.python import evaluate_source, parts_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+LINE_LENGTH: Final = 88
+MODULES: Final = {
+    "datetime": "",
+    "zoneinfo": "",
+    "pytest": "",
+    "Decimal": "decimal",
+    "Path": "pathlib",
+    "get_type_hints": "typing",
+    "ANY": "unittest.mock",
+    "UUID": "uuid",
+    "load_file": "raftoral.registry.apps",
+    **dict.fromkeys(("Compute", "Money", "WorkflowFailed", "workflow"), "raftoral"),
+    **dict.fromkeys(
+        ("Call", "InTurn", "MockRun", "Request", "Resolve", "Signal", "Takes", "run"),
+        "raftoral.testing",
+    ),
+}
+"""The module of each name that a test may use; empty for the name of a module."""
+_LEAVES: Final = {each.__name__: each for each in (datetime, zoneinfo, Decimal, Money, UUID)}
+_TOKEN: Final = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|[][(){},]""")
+
+
+class Literals:
+    """Formats values as Python source. ``classes`` collects the application's classes that the source names."""
+
+    def __init__(self) -> None:
+        self.classes: dict[str, type] = {}
+
+    def with_classes(self, value: Any, kind: Any) -> Any:
+        """Return a stored value as objects of the type ``kind``, or unchanged if source cannot rebuild those."""
+        with suppress(Exception):  # The application's constructors may raise anything.
+            built, trial = result_as(value, kind), Literals()
+            rebuilt = evaluate_source(trial.source(built), _LEAVES | trial.classes)
+            is_same = rebuilt == built and to_plain(rebuilt) == to_plain(result_as(value))
+            names = trial.classes.items()
+            if names and is_same and all(self.classes.setdefault(n, c) is c for n, c in names):
+                return built
+        return value
+
+    def source(self, value: Any) -> str:
+        """Format a value, a mock or a message."""
+        match value:
+            case WorkflowFailed():
+                details = [dict(value.details)] if value.details else []
+                return self.call("WorkflowFailed", value.name, value.message, *details)
+            case Signal() | Request():
+                named = {"name": value.name, "payload": value.payload, "after": value.after}
+                child = {"child": value.child} if value.child else {}
+                return self.call(type(value).__name__, **named, **child)
+            case Resolve():
+                result = [value.result] if value.verdict == "done" else []
+                return self.call("Resolve", value.step, value.verdict, *result, after=value.after)
+            case MockRun():
+                given = {name: getattr(value, name) for name in ("result", "cancel")}
+                named = {n: each for n, each in given.items() if each is not getattr(MockRun(), n)}
+                return self.call("MockRun", value.messages, **named)
+            case InTurn():
+                return f"InTurn({', '.join(with_repeats(map(self.source, value.outcomes)))})"
+            case Takes():
+                return self.call("Takes", value.span, value.result)
+            case _:
+                return self._data(value)
+
+    def _data(self, value: Any) -> str:
+        match value:
+            case Enum():
+                return f"{self._name_of(type(value))}.{value.name}"
+            case dict():
+                items = (f"{self.source(k)}: {self.source(v)}" for k, v in value.items())
+                return f"{{{', '.join(items)}}}"
+            case list():
+                return f"[{', '.join(map(self.source, value))}]"
+            case tuple() if hasattr(value, "_asdict"):
+                return self.call(self._name_of(type(value)), **value._asdict())
+            case tuple():
+                return f"({', '.join(map(self.source, value))}{',' if len(value) == 1 else ''})"
+            case set() if value:
+                return f"{{{', '.join(sorted(map(self.source, value)))}}}"
+            case TaggedText(tag=tag) if tag in TEXT_PARSERS:
+                return self.source(TEXT_PARSERS[tag](value))
+            case datetime.datetime(tzinfo=datetime.UTC):
+                return f"datetime.datetime.fromisoformat({value.isoformat()!r})"
+            case float() if not isfinite(value):
+                return f"float('{value}')"
+            case _ if not isinstance(value, set) and (fields := parts_of(value)) is not None:
+                given = getattr(value, "model_fields_set", None)
+                named = {n: each for n, each in fields if given is None or n in given}
+                return self.call(self._name_of(type(value)), **named)
+            case _:
+                return repr(value)
+
+    def call(self, name: str, /, *args: Any, **kwargs: Any) -> str:
+        """Format a call."""
+        named = (f"{key}={self.source(each)}" for key, each in kwargs.items())
+        return f"{name}({', '.join([*map(self.source, args), *named])})"
+
+    def _name_of(self, kind: type) -> str:
+        """Return the name of a class. Raises `TypeError` unless a test can import it under that name."""
+        name = kind.__qualname__
+        if name in MODULES or getattr(inspect.getmodule(kind), name, None) is not kind:
+            raise TypeError(name)
+        if self.classes.setdefault(name, kind) is not kind:
+            raise TypeError(name)
+        return name
+
+
+def with_repeats(items: Iterable[str]) -> Iterator[str]:
+    """Yield the items of a list, with ``*[item] * 7`` for three or more equal ones in a row."""
+    for text, same in groupby(items):
+        count = len([*same])
+        yield from [f"*[{text}] * {count}"] if count > 2 else [text] * count
+
+
+def layout(text: str, indent: str = "", *, splits: bool = False) -> list[str]:
+    """Return the lines of a statement. If it is too long or ``splits``, each item of its last brackets gets a line."""
+    text = _TOKEN.sub(lambda m: m[0] if '"' in m[0] else m[0].replace("'", '"'), text)
+    end = re.search(r"[])}]( \* \d+)?,?$", text)
+    if end is None or not (splits or len(indent + text) > LINE_LENGTH):
+        return [indent + text]
+    depth, cuts = 0, [0]
+    for token in _TOKEN.finditer(text, 0, end.start()):
+        depth += (token[0] in "([{") - (token[0] in ")]}")
+        if depth == 1 and token[0] in "([{,":
+            cuts = [*cuts, token.end()] if token[0] == "," else [token.end()]
+    items = (text[a:b].strip(" ,") for a, b in zip(cuts, [*cuts[1:], end.start()], strict=True))
+    lines = [line for each in items if each for line in layout(f"{each},", f"{indent}    ")]
+    if not lines:
+        return [indent + text]
+    return [indent + text[: cuts[0]], *lines, indent + text[end.start() :]]
+
+
+def missing_imports(text: str, own: Iterable[Any], file: Path, existing: str) -> str:
+    """Return the imports that ``text`` needs and the ``existing`` source lacks. ``own`` has functions and classes."""
+    wanted, loads, loaded = set[tuple[bool, str, str]](), list[str](), dict[Path, str]()
+    for each in own:
+        name, module, source = each.__name__, each.__module__, inspect.getfile(each)
+        path = Path(system.relative_path(source, file.parent))
+        is_elsewhere = "." not in module and path.parts[1:] and not source.startswith(INSTALLED)
+        if path == Path(file.name):
+            continue
+        is_importable = all(part.isidentifier() for part in module.split("."))
+        if is_importable and not is_elsewhere:
+            wanted.add((True, module, name))
+        elif is_importable and path not in loaded and path.parent in (p.parent for p in loaded):
+            loads.append(f"from {module} import {name}  # noqa: E402")  # The same class as there.
+        else:
+            variable = loaded.setdefault(path, "_" + re.sub(r"\W", "_", path.stem))
+            loads.append(f"{variable} = load_file(Path(__file__).parent / {str(path)!r})")
+            loads.append(f"{name} = {variable}.{name}")
+    nodes = ast.walk(ast.parse("\n".join([*loads, text])))
+    used = {each.id for each in nodes if isinstance(each, ast.Name)} - {n for *_, n in wanted}
+    wanted |= {(False, MODULES[name], name) for name in used & MODULES.keys()}
+    present = set[tuple[str, str]]()
+    with suppress(SyntaxError):
+        for node in ast.parse(existing).body:
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                present |= {(getattr(node, "module", ""), a.asname or a.name) for a in node.names}
+    sections: list[list[str]] = [[], [], [], []]
+    missing = sorted(each for each in wanted if each[1:] not in present)
+    for (is_own, module), group in groupby(missing, lambda each: each[:2]):
+        names = sorted((name for *_, name in group), key=lambda n: (not n.isupper(), n))
+        line = f"from {module} import {', '.join(names)}"
+        if len(line) > LINE_LENGTH:
+            line = "\n".join(layout(f"from {module} import ({', '.join(names)})"))
+        for origin, each in [(module, line)] if module else [(n, f"import {n}") for n in names]:
+            is_standard = origin.partition(".")[0] in sys.stdlib_module_names
+            sections[2 if is_own else 0 if is_standard else 1].append(each)
+    statements = ("\n".join(layout(each)) for each in dict.fromkeys(loads))
+    sections[3] = [each for each in statements if f"{each}\n" not in existing]
+    return "\n".join("\n".join([*each, ""]) for each in sections if each)

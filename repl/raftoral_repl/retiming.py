@@ -1,0 +1,66 @@
+"""Fits a history to the clock of a test, which has no pauses, and whose retry delays have another jitter.
+
+An *outage* is a row of failed attempts that time has ended, by a deadline or a cancellation, or that still lasts.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.errors import WorkflowFailed
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator, Mapping
+
+    from raftoral_repl.recording import Call, Step
+
+ATTEMPTS_MAX: Final = 2_000
+"""The attempts of an outage whose length in a test is unknown."""
+
+
+class Outage(NamedTuple):
+    """The number of ``retried`` failures that a history stores, and of all ``attempts``."""
+
+    retried: int
+    attempts: int
+
+
+def find_outages(calls: Iterable[Call], with_deadline: Container[Step]) -> dict[Step, Outage]:
+    """Return the outages with which steps start."""
+    by_step, outages = defaultdict(list), {}
+    for call in calls:
+        by_step[call.step].append(call)
+    for step, attempts in by_step.items():
+        retried = [*takewhile(lambda each: each.is_retried, attempts)]
+        if len(retried) == len(attempts):
+            outages[step] = Outage(len(retried), ATTEMPTS_MAX)
+        elif retried and isinstance((end := attempts[len(retried)]).outcome, WorkflowFailed):
+            name = end.outcome.name
+            is_last_in_time = step in with_deadline and name == retried[-1].outcome.name
+            if is_last_in_time or name in ("DeadlineExceeded", "Cancelled"):
+                is_unstarted = name == "Cancelled" and end.failure is None
+                outages[step] = Outage(len(retried), end.number - is_unstarted)
+    return outages
+
+
+def with_outages(
+    calls: Iterable[Call], recorded: Mapping[Step, Outage], in_test: Mapping[Step, Outage]
+) -> Iterator[Call]:
+    """Yield the calls, each outage with as many failures as it has ``in_test``. The test's clock then ends it."""
+    for call in calls:
+        if (outage := recorded.get(call.step)) is None or call.attempt > outage.retried + 1:
+            yield call
+            continue
+        attempts = in_test[call.step].attempts if call.step in in_test else ATTEMPTS_MAX
+        if call.attempt <= min(attempts, outage.retried):
+            is_last = call.attempt == outage.retried
+            yield call._replace(times=attempts - call.attempt + 1 if is_last else 1)
+
+
+def moved_before(times: list[int], due: int) -> list[int]:
+    """Return sorted times, with those from ``due`` on moved together, so that the first precedes it."""
+    latest = max(0, due - 1)
+    delay = next((each - latest for each in times if each > latest), 0)
+    return [each - delay if each > latest else each for each in times]
