@@ -68,7 +68,8 @@ UNNAMED = {
         NodeId Severity Testable
     """,
     "only passed between the library's own parts": """
-        Attachment CheckedTest Compiled Event Fault Invocation Limits Notation Observer Schemas TargetStart
+        Attachment CheckedTest Compiled Event Fault Invocation Limits MessageView Notation Observer Schemas
+        TargetStart
     """,
     "another library's type of the same name": "Engine Literal Model Path",
 }
