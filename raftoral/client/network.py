@@ -161,8 +161,8 @@ def _resolve_tls(folder: str | Path | None, nodes: Sequence[Address]) -> ClientT
     file, directory = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
     if not (file or directory):
         return ClientTls(_public_context)
-    files = [str(Path(file).absolute())] if file else []
-    return ClientTls(partial(_context_with, directory, *files), *files)
+    watched = [str(Path(file).absolute())] if file else []
+    return ClientTls(partial(_context_with, directory, *watched), *watched)
 
 
 def _context_with(directory: str | None, file: str | None = None) -> SSLContext:
