@@ -16,6 +16,7 @@ VOLUME /data
 # With RAFTORAL_NODE, `raftoral` commands in the container need no token.
 ENV RAFTORAL_DATA=/data/node \
     RAFTORAL_NODE=/data/node
+# An image cannot set its stop timeout. Run it with `--stop-timeout 60`, so that a stop can store finished results.
 # The init forwards signals to the node, and reaps the orphans of programs that activities start.
 ENTRYPOINT ["tini", "--"]
 

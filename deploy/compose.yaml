@@ -3,8 +3,8 @@
 x-node: &node
   build: {context: .., dockerfile: deploy/Dockerfile}
   restart: unless-stopped
-  # Nodes have 8 seconds to end their activities (RAFTORAL_STOP_GRACE), and a little for the rest.
-  stop_grace_period: 10s
+  # Nodes have 8 seconds to end their activities (RAFTORAL_STOP_GRACE), and then store the finished results.
+  stop_grace_period: 60s
   healthcheck:
     test: ["CMD", "python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:7480/readyz')"]
     interval: 5s

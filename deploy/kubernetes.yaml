@@ -63,7 +63,7 @@ spec:
     metadata:
       labels: {app: "orders"}
     spec:
-      terminationGracePeriodSeconds: 15  # Longer than RAFTORAL_STOP_GRACE.
+      terminationGracePeriodSeconds: 60  # RAFTORAL_STOP_GRACE, and time to store the finished results.
       # Machines are not a second spread constraint, because the scheduler ignores both where there are no zones.
       affinity:
         podAntiAffinity:

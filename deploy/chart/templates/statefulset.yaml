@@ -39,7 +39,7 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ add .Values.stopGraceSeconds 7 }}  # Longer than RAFTORAL_STOP_GRACE.
+      terminationGracePeriodSeconds: {{ add .Values.stopGraceSeconds 52 }}  # RAFTORAL_STOP_GRACE, and time to store the finished results.
       {{- range $key, $value := pick .Values "imagePullSecrets" "serviceAccountName" "nodeSelector" "tolerations" }}
       {{- if $value }}
       {{- dict $key $value | toYaml | nindent 6 }}

@@ -24,7 +24,7 @@ spec:
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ add $values.stopGraceSeconds 7 }}  # Longer than RAFTORAL_STOP_GRACE.
+      terminationGracePeriodSeconds: {{ add $values.stopGraceSeconds 52 }}  # RAFTORAL_STOP_GRACE, and time to store the finished results.
       {{- range $key, $value := pick $values "imagePullSecrets" "serviceAccountName" "nodeSelector" "tolerations" }}
       {{- if $value }}
       {{- dict $key $value | toYaml | nindent 6 }}
