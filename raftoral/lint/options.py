@@ -23,8 +23,8 @@ def free_names(call: ast.Call, names: Names) -> Iterator[ast.AST]:
     """Yield the settings and the classes of errors that a call names, if it is one of these options."""
     match call.func:
         case ast.Attribute(_, "raises"):
-            for argument in call.args:
-                yield from _free_in(argument, names, is_filter=True)
+            for error in call.args:
+                yield from _free_in(error, names, is_filter=True)
         case ast.Attribute(effect, option) if option in UNCOMPARED_OPTIONS and _is_effect(
             effect, names
         ):
