@@ -78,6 +78,8 @@ def failure_of(guess):
         ("node.put_schedule('a', welcome, cron='@daily')", TypeError, "when="),
         ("node.start(welcome.function('Ann'))", InvalidInput, "`start(welcome, ...)`"),
         ("node.put_schedule('a', welcome.function, when='@daily')", InvalidInput, "`@durable`"),
+        ("raftoral.testing.run(welcome.function('Ann'))", InvalidInput, "was called"),
+        ("Client(api_key='secret')", TypeError, "takes url, timeout, patience, token"),
     ],
 )
 def test_an_error_names_our_form(guess, kind, form):
@@ -149,5 +151,6 @@ def test_a_duration_is_taken_for_seconds(monkeypatch):
         ).stop_grace
         == 60
     )
+    assert AsyncClient(timeout="1m").http.timeout == 60
     assert [parse_seconds(each) for each in ("1m", "1.5", 2.0)] == [60, 1.5, 2]
     assert main(["nodes", "leave", "--timeout", "soon"]) == 2

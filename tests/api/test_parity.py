@@ -140,7 +140,8 @@ def generated(rng, method, likely, odd):
         each, value = rng.choice(parameters), rng.choice(ODD)
         # What the three calls would share, or race for, cannot be compared.
         is_shared = isinstance(found.get(each), Own) and each.name in ("id", "new_id")
-        races = each.name == "timeout" and isinstance(value, int | float) and value < 60
+        seconds = value.total_seconds() if isinstance(value, timedelta) else value
+        races = each.name == "timeout" and isinstance(seconds, int | float) and seconds < 60
         if not (is_shared and isinstance(value, str | uuid.UUID | Path)) and not races:
             found[each] = (value,) if each.kind is each.VAR_POSITIONAL else value
     return {each: found[each] for each in parameters if each in found}
