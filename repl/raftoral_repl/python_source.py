@@ -109,7 +109,7 @@ class Literals:
                 return f"{{{', '.join(sorted(map(self.source, value)))}}}"
             case TaggedText(tag=tag) if tag in TEXT_PARSERS:
                 return self.source(TEXT_PARSERS[tag](value))
-            case datetime.datetime(tzinfo=datetime.UTC):
+            case datetime.datetime(tzinfo=datetime.timezone()):
                 return f"datetime.datetime.fromisoformat({value.isoformat()!r})"
             case float() if not isfinite(value):
                 return f"float('{value}')"

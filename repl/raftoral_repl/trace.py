@@ -156,12 +156,13 @@ class Trace:
         return self._descriptions[position]
 
     def interruption(self) -> int | None:
-        """Return the stop of the event that holds the run, or else that cancelled or terminated it."""
+        """Return the stop of the step that holds the run, or else of the event that cancelled or terminated it."""
         held = {path for path, wait in self.waits.items() if getattr(wait, "is_held", False)}
         events = [*zip(self.event_stops, self.events, strict=False)]
         holds = {e.path: at for at, e in events if isinstance(e, AttemptFailed) and e.path in held}
         if holds and not isinstance(self.events[-1], RunEnded):
-            return min(holds.values())
+            # The end is at the first pending step, and a what-if starts there.
+            return len(self.stops) - 1 if next(iter(self.waits)) in holds else min(holds.values())
         stops = (
             at
             for at, e in events

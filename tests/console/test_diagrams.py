@@ -1,8 +1,13 @@
 """Which helpers of a Python workflow a diagram opens, and what it shows of them."""
 
+from functools import partial
+from types import FunctionType
+
 from raftoral.lang.graph.flow import simplify
 from raftoral.lang.graph.python import PLACES_MAX, Function, PythonDiagram
 from raftoral.lang.graph.svg import Canvas, paint_diagram
+from raftoral_repl.helpers import step_name
+from tests.repl import club
 
 
 def draw(main, **helpers):
@@ -45,3 +50,11 @@ def test_recursive_and_exponential_calls_end():
 def test_a_loop_without_steps_is_not_drawn():
     """Such as a sum."""
     assert "items" not in draw("for each in items: total += each\n yield from Sleep('s')")[1]
+
+
+def test_a_step_has_the_name_of_its_activity():
+    """The rest of the page uses that name too."""
+    source = "def main():\n yield from Compute('c', acts.charge)\n yield from Compute('d', other)"
+    caller = FunctionType(draw.__code__, {"acts": club})
+    flow = PythonDiagram(Function("main", 1, source, step_name=partial(step_name, caller))).flow
+    assert [each.text for each in flow] == ["club.charge", "other"]

@@ -187,7 +187,7 @@ def test_a_fork_reads_what_has_arrived_since_the_run_was_opened(node, session):
     node.signal("r", "pupils", 3)
     assert "unread: double 4\nunread: pupils 3" in typed(session, "mailbox")
     assert "its `mailbox` has: update double, signal pupils" in typed(session, "open r")
-    assert "AttemptFailed court" in typed(session, "goto start", "goto cause")
+    assert "step `court` is held" in typed(session, "goto start", "goto cause")
     assert "RunEnded completed 3" in typed(session, 'resolve court returns "c-1"')
     assert "tested.responses[0] == 8" in typed(session, 'record-test "it"')
     session.open("r")
@@ -216,6 +216,7 @@ def test_the_repl_says_what_it_cannot_know(node, session, monkeypatch):
     monkeypatch.setattr(mailboxes, "PAYLOAD_BYTES_MAX", 0)
     output = typed(session, "open r", 'resolve court returns "c-1"')
     assert output.startswith("cannot know what the node would do: the fork lacks the present time")
+    assert "it has unread messages: signal pupils" in output
     node.set_queue(Queue("courts", concurrency=1))
     node.start_run("invite", [10**8], id="first", queue="courts")
     node.start_run("invite", [10**8], id="second", queue="courts")

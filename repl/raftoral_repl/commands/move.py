@@ -139,6 +139,7 @@ def _to_cause(session: Session) -> Output:
             yield Line(str(error), "note")
             return
         session.enter(next(route for route, each in run.root.tree() if each is child))
+        session.go(child.trace.cause or child.trace.interruption() or session.at)
 
 
 def resolve_target(session: Session, target: str) -> int:
