@@ -60,7 +60,7 @@ _STILL_OPEN: Final = (h.AttemptState, h.Remembered, h.CallbackOpened, h.Branches
 class Tracing(Interceptor):
     """An interceptor that exports runs as traces. The caller must shut down the processor.
 
-    Example: ``Registry(interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``
+    Example: ``Registry.of(..., interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``
     """
 
     def __init__(self, processor: SpanProcessor, resource: Resource | None = None) -> None:

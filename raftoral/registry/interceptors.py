@@ -54,7 +54,7 @@ attempting: ContextVar[Attempting] = ContextVar("attempting")
 class Interceptor:
     """Base class for interceptors. Workflow code itself is never intercepted.
 
-    Override the hooks that you need, and register an instance: ``Registry(interceptors=[Mine()])``.
+    Override the hooks that you need, and register an instance: ``Registry.of(..., interceptors=[Mine()])``.
     """
 
     def send(self, message: Sending) -> AbstractContextManager[object]:

@@ -47,7 +47,11 @@ def _may_be_activity(function: FunctionType) -> bool:
 
 
 def _has_result(function: Callable[..., Any]) -> bool:
-    return raw_annotations(_unbound(function)).get("return") not in (None, "None")
+    try:
+        result = raw_annotations(_unbound(function)).get("return")
+    except TypeError:  # A callable object.
+        return False
+    return result is not None and result != "None"
 
 
 def _unbound(function: Any) -> Any:

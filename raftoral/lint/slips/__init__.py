@@ -10,15 +10,17 @@ from raftoral.lint.slips.paths import check_paths
 from raftoral.slips import CODE
 
 if TYPE_CHECKING:
+    import ast
+
     from raftoral.lint.findings import Findings
     from raftoral.lint.kinds import Names
 
 
-def check_slips(names: Names, findings: Findings) -> None:
+def check_slips(names: Names, path_uses: list[ast.Attribute], findings: Findings) -> None:
     """Report the slips of one function, except where another rule has applied."""
     code = Code.of(names.project, names.function)
     for check in (dropped.check, conditions.check, writes.check, environment.check, inlined.check):
         for node, message, fix in check(code):
             if node not in findings.reported:
                 findings.report(CODE, message, node, help=(fix,))
-    check_paths(code, findings)
+    check_paths(code, path_uses, findings)

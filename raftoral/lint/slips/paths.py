@@ -24,20 +24,12 @@ _ONLY_OF_PATHS: Final = frozenset(
 _TO_PATH: Final = ("joinpath", "relative_to", "with_name", "with_stem", "with_suffix")
 
 
-def check_paths(code: Code, findings: Findings) -> None:
-    """Warn of each such method. It is an error if the same expression creates the path, as in every release."""
-    # Unlike `code.nodes`, these include lambdas.
-    uses = [each for each in code.parents if getattr(each, "attr", "") in rules.PATH_IO]
+def check_paths(code: Code, uses: list[ast.Attribute], findings: Findings) -> None:
+    """Warn of the ``uses`` that are methods of a path. If the same expression creates the path, that is an error."""
     if not uses:
         return
     names, module = _PathNames(code), code.function.module
     for node in uses:
-        if (
-            not isinstance(node, ast.Attribute)
-            or node in findings.reported
-            or not _is_run(node, code)
-        ):
-            continue
         kind = names.kind(node.value)
         is_likely = (
             kind is None
@@ -46,7 +38,7 @@ def check_paths(code: Code, findings: Findings) -> None:
             and names.target(node) is None
             and all(each.node.name != node.attr for each in module.functions)
         )
-        if kind != "path" and not is_likely:
+        if node in findings.reported or (kind != "path" and not is_likely):
             continue
         message = f"`{source_text(module, node)}` {rules.IO.does}"
         calls = (each.func for each in ast.walk(node) if isinstance(each, ast.Call))
@@ -56,16 +48,6 @@ def check_paths(code: Code, findings: Findings) -> None:
         else:
             label = "a replay may get another result"
             findings.report(CODE, message, node, label, help=(rules.IO.help,))
-
-
-def _is_run(node: ast.expr, code: Code) -> bool:
-    """Return whether this function runs a method, rather than a step or an inner function."""
-    parent = code.parents[node]
-    if isinstance(parent, ast.Call) and node in parent.args and code.names.effect(parent):
-        return False
-    while not isinstance(parent, ast.FunctionDef | ast.AsyncFunctionDef):
-        parent = code.parents[parent]
-    return parent is code.function.node
 
 
 def _is_path_class(target: Target | None) -> bool:

@@ -23,10 +23,11 @@ def fetch() -> Path: ...
 
 
 @workflow("pure", version=1)
-def pure(name: str, scan: Scan):
+def pure(name: str, scan: Scan, terms: str = Path("terms.txt").read_text()):
     target = (DONE / pathlib.Path(name).name).with_suffix(".pdf")
     yield from Compute("move", "files.move", scan.file, target, Path(name).stem.replace("-", " "))
     yield from Compute("there", target.exists)
+    yield from Compute("read", lambda: Path(name).read_text())
     return name.replace("a", "b")
 
 
