@@ -27,8 +27,6 @@ SPACE_FACTORS: Final = {ROCKSDB: 1.2, SQLITE: 1.6}
 WORKING_BYTES: Final = 16 * MIB
 """A copy needs the size of the pairs times its engine's factor, and this much for logs."""
 
-_ALL_KEYS: Final = (b"", records.NODE + b"\xff")
-
 
 def convert(path: str, claim: Claim, engine: str, report: Callable[[str], None]) -> None:
     """Copy all pairs to a database of ``engine``, compare the two, and replace the original.
@@ -65,7 +63,7 @@ class _Progress:
 
     def batches(self, disk: Disk, verb: str) -> Iterator[list[tuple[bytes, bytes]]]:
         pairs, done, reported = [], 0, 0
-        for key, value in disk.scan(*_ALL_KEYS):
+        for key, value in disk.scan(*records.ALL_KEYS):
             pairs.append((key, value))
             done += len(key) + len(value)
             if done - reported >= BATCH_BYTES:
@@ -104,5 +102,5 @@ def _build_draft(folder: Path, old: Disk, engine: str, progress: _Progress) -> N
         new.sync()
     with closing(open_disk(draft)) as new:
         copied = (pair for pairs in progress.batches(new, "verified") for pair in pairs)
-        if any(one != other for one, other in zip_longest(old.scan(*_ALL_KEYS), copied)):
+        if any(one != other for one, other in zip_longest(old.scan(*records.ALL_KEYS), copied)):
             raise StorageFailed("the copy differs from the original")

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.driver.executor import Executor
     from raftoral.runtime.execution.remote.service import RemoteSteps
     from raftoral.runtime.execution.replays.guard import SlowCode
+    from raftoral.runtime.monitoring.damage import Damage
     from raftoral.runtime.monitoring.readiness import FirstReadiness
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
     from raftoral.runtime.monitoring.symptoms import SymptomExchange
@@ -38,6 +39,7 @@ class ObservedServices(Protocol):
 
     routing: Routing
     times: GroupTimes
+    damage: Damage
     node_reports: NodeReports
     releases: Releases
     replica_checker: ReplicaChecker

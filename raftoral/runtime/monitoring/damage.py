@@ -1,0 +1,85 @@
+"""Reports the damage that a node has seen in its store, until the damaged data or the whole store is gone.
+
+Most reads that fail do not stop the node, and a start verifies only the logs. So a file beside the database keeps the
+finding across restarts, and the node reads its whole store again to learn when it no longer holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RaftoralError
+from raftoral.runtime.views import WarningView
+from raftoral.storage.records import ALL_KEYS, DAMAGE_ADVICE, seen_damage
+
+if TYPE_CHECKING:
+    from raftoral.storage.base import NodeStore
+
+NOTE: Final = "db/damaged"
+"""The file with the finding. It is among the database's files, so whatever replaces those removes it."""
+
+POLL_S: Final = 1.0
+SLICE_S: Final = 0.002
+PAUSE_FACTOR: Final = 20
+"""How much longer the pause between two readings of a damaged store is than a reading."""
+
+
+class Damage:
+    """The damage of one store. Call all methods on the node's loop."""
+
+    def __init__(self, store: NodeStore) -> None:
+        self._store, self._path = store, store.path or ""
+        self._note = Path(self._path, NOTE)
+        self._is_noted = False
+        seen_damage.pop(self._path, None)  # This process may have had another store there.
+        if self._path:
+            with suppress(OSError):
+                seen_damage[self._path] = self._note.read_text("utf-8", "replace")
+                self._is_noted = True
+        self._task = asyncio.create_task(self._watch()) if self._path else None
+
+    def close(self) -> None:
+        """Stop reading the store, and note the damage, which may be why the node stops."""
+        if self._task is not None:
+            self._task.cancel()
+        self._write_note()
+
+    def warnings(self) -> list[WarningView]:
+        """Return the warning for `doctor`, if there is one."""
+        if (problem := seen_damage.get(self._path)) is None:
+            return []
+        text = f"the store in {self._path} is damaged: {problem}"
+        return [WarningView("store_damaged", "error", text, DAMAGE_ADVICE)]
+
+    async def _watch(self) -> None:
+        """Keep the `NOTE` up to date, until cancelled."""
+        clock, read_at = asyncio.get_running_loop().time, 0.0
+        while True:
+            await asyncio.sleep(POLL_S)
+            self._write_note()
+            if self._path in seen_damage and (started_at := clock()) >= read_at:
+                with suppress(RaftoralError, OSError):
+                    await self._read_store()
+                    self._note.unlink(missing_ok=True)
+                    del seen_damage[self._path]
+                    self._is_noted = False
+                read_at = clock() + PAUSE_FACTOR * (clock() - started_at)
+
+    def _write_note(self) -> None:
+        if not self._is_noted and (problem := seen_damage.get(self._path)) is not None:
+            with suppress(OSError):
+                self._note.write_text(problem, "utf-8", "replace")
+                self._is_noted = True
+
+    async def _read_store(self) -> None:
+        """Read every value, in short slices. Raises `CorruptionError` at the first damaged one."""
+        clock = asyncio.get_running_loop().time
+        until = clock() + SLICE_S
+        with closing(self._store.view()) as view:
+            for _ in view.scan(*ALL_KEYS):
+                if clock() > until:
+                    await asyncio.sleep(SLICE_S)
+                    until = clock() + SLICE_S
