@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.at_fork import close_in_forks
+from raftoral.runtime.base import storing
 from raftoral.runtime.execution.threads import is_exiting
 from raftoral.system import lock_file
 from raftoral.transport import unix
@@ -28,7 +29,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 STOPPING: Final = "stopping"
-"""A file in the data folder that a stopping node keeps locked. It holds the id of its parent process."""
+"""A file in the data folder that a stopping node keeps locked. It holds the id of its parent process.
+
+The node keeps touching it while it stores outcomes after its grace.
+"""
 
 POLL_INTERVAL_S: Final = 0.05
 CLOSE_S: Final = 2.0
@@ -115,7 +119,14 @@ def server_drain_s() -> float | None:
 def announcing_stop(data: str) -> Iterator[None]:
     """Let `wait_for_sibling` know, during the block, that the node of a data folder is stopping."""
     path = Path(data, STOPPING)
+
+    def touch() -> None:
+        with suppress(OSError):
+            os.utime(path)
+
     with ExitStack() as stack:
+        storing.listeners.append(touch)
+        stack.callback(storing.listeners.remove, touch)
         with suppress(OSError):  # A full or lost disk must not prevent the stop.
             file = stack.enter_context(path.open("ab", buffering=0))
             lock_file(file.fileno())
@@ -150,7 +161,19 @@ async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
         start_s = SIGNAL_SKEW_S if _start_method() else 0.0
     socket = unix.socket_of(data)
     await _wait_while(lambda: socket.is_socket() and not _is_sibling_stopping(data), start_s)
-    await _wait_while(lambda: _is_sibling_stopping(data), stop_grace_s + CLOSE_S)
+    seconds = stop_grace_s + CLOSE_S
+    while _is_sibling_stopping(data):
+        touched_at = _touched_at(data)
+        await _wait_while(lambda: _is_sibling_stopping(data), seconds)
+        if _touched_at(data) == touched_at:
+            return
+        seconds = storing.STALLED_S
+
+
+def _touched_at(data: str) -> int | None:
+    with suppress(OSError):
+        return Path(data, STOPPING).stat().st_mtime_ns
+    return None
 
 
 async def _wait_while(condition: Callable[[], bool], seconds: float) -> None:

@@ -23,6 +23,7 @@ from raftoral.errors import RaftoralError, UsageError
 from raftoral.registry.apps import files_of_error, load_app, source_folders
 from raftoral.registry.files import workflow_files
 from raftoral.registry.targets import python_file, rwf_files
+from raftoral.runtime.base import hard_exit
 from raftoral.system import working_folder
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ async def develop(app: str, rwf_paths: list[Path], data: Path, http: str) -> Non
             await asyncio.wait([failure])
         print(f"{', '.join(file.name for file in code)} changed: restarting the node", flush=True)
         # A synchronous activity cannot be interrupted, and would delay the restart until it finishes.
-        asyncio.get_running_loop().call_later(STOP_GRACE_S + GRACE_S, _restart_process, folder)
+        hard_exit.schedule(STOP_GRACE_S + GRACE_S, lambda: _restart_process(folder))
     _restart_process(folder)
 
 

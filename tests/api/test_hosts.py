@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral.api import exits
+from raftoral.runtime.base import storing
 from raftoral.system import cpu_count
 from tests import virtual
 from tests.waiting import until
@@ -198,3 +199,24 @@ def test_only_the_cpus_that_the_process_may_use_count(tmp_path, monkeypatch, gro
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert cpu_count(tmp_path) == count
+
+
+def test_a_worker_waits_for_as_long_as_its_sibling_stores_outcomes(tmp_path):
+    """Hypercorn would otherwise end the node's process."""
+
+    async def story():
+        waiting = asyncio.create_task(exits.wait_for_sibling(str(tmp_path), 8))
+        for second in range(30):
+            await asyncio.sleep(1)
+            (touch,) = storing.listeners
+            os.utime(tmp_path / exits.STOPPING, (0, 0))
+            touch()
+            assert (tmp_path / exits.STOPPING).stat().st_mtime > 0
+            os.utime(
+                tmp_path / exits.STOPPING, (second, second)
+            )  # Virtual time outruns the disk's.
+        assert not waiting.done()
+        await asyncio.wait_for(waiting, 2 * storing.STALLED_S + 1)
+
+    with exits.announcing_stop(str(tmp_path)):
+        virtual.run(story())

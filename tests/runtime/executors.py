@@ -115,6 +115,14 @@ class Port:
         """Return the group's clock, as this node guesses it: it may be ahead of the log's."""
         return Millis(self._cluster.clock() + self._cluster.clock_error)
 
+    def can_store(self) -> bool:
+        """Return True: there is no majority to lose."""
+        return True
+
+    def staged_pieces(self) -> int:
+        """Return 0: no command has pieces."""
+        return 0
+
     def connected(self) -> bool:
         """Tell whether the leader is heard."""
         return self.is_connected

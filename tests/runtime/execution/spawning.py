@@ -153,3 +153,8 @@ def print_pid(fails):
     print(os.getpid(), end=" ")
     if fails:
         raise ValueError
+
+
+def run_terminated_program():
+    """Fail as a program does that gets ``SIGTERM``."""
+    subprocess.run(["sh", "-c", "kill $$"], check=True)

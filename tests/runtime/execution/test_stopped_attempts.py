@@ -396,3 +396,33 @@ def test_a_stop_stores_the_last_heartbeat(tmp_path):
             assert wait.last_heartbeat == "saved"
 
     on_real_loop(story)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("in_process", [False, True])
+def test_a_program_that_gets_sigterm_with_its_node_fails_no_attempt(monkeypatch, in_process):
+    """A thread and an activity process report it before the node starts to stop."""
+    for module in ("runners", "attempts"):
+        name = f"raftoral.runtime.execution.activities.{module}.PROGRAM_TERMINATED_S"
+        monkeypatch.setattr(name, 3_600)
+    work = Activity("work", spawning.run_terminated_program, process=in_process)
+
+    @workflow("w", version=1)
+    def w():
+        yield from Compute("step", work)
+
+    async def story():
+        async with cluster(registry(w)) as made:
+            (member,) = made.members
+            start(made, "r")
+            await until_async(member.executor.attempts_in_flight)
+            attempt = executing(member.executor.attempts_in_flight()[0])
+            await until_async(lambda: attempt.is_terminated)
+            member.executor.stop()
+            member.executor.tick()
+            if taker := taker_of(member.attempts):
+                await taker.drain(60)
+            await until_async(member.executor.is_free)
+            assert [type(each).__name__ for each in events(made, "r")] == ["RunStarted"]
+
+    on_real_loop(story)

@@ -177,9 +177,9 @@ def _reset():
 
 
 @asynccontextmanager
-async def slow_node():
+async def slow_node(registry=REGISTRY):
     """Run a node whose disk is always behind, so that it stores one large result a second."""
-    async with virtual_node(REGISTRY) as node:
+    async with virtual_node(registry) as node:
         node.engine.host._pacer._is_disk_behind = lambda: True
         yield node
 
@@ -209,16 +209,48 @@ async def test_a_stop_stores_every_finished_result(shape, caplog):
 
 
 @in_virtual_time
-async def test_a_stop_names_what_it_drops_and_keeps_its_grace(caplog):
+async def test_a_stop_outlasts_its_grace_for_a_burst(caplog):
     """All attempts have started before the first result shows their size."""
     async with slow_node() as node:
         for page in range(15):
             await node.start(single, page, 2, id=f"r{page}")
         await asyncio.sleep(2.5)
-        async with asyncio.timeout(8.5):
-            await node.engine.wind_down()
-        dropped = 15 - stored(node)
-    assert len({*re.findall(r"run (r\d+), step scan has finished", caplog.text)}) == dropped > 0
+        stopping = asyncio.create_task(node.engine.wind_down())
+        await asyncio.sleep(8)
+        unstored = 15 - stored(node)
+        await stopping
+        assert stored(node) == 15
+        assert not any(each.interrupted_runs() for each in node.engine.executors.values())
+    named = re.findall(r"run r\d+, step scan is finished but not stored", caplog.text)
+    assert len(named) == unstored > 0
+    assert "stops before" not in caplog.text
+
+
+@pytest.mark.parametrize("has_own_activity", [False, True])
+@in_virtual_time
+async def test_a_step_with_its_own_activity_passes_a_batch(has_own_activity):
+    """It meets a deadline that the batch's queue would make it miss, and its parent's timer does not fire."""
+
+    @workflow("item", version=1, since=1, edition=2)
+    def item(page: int) -> Flow[int]:
+        if page < 0 and has_own_activity:
+            return (yield from Compute("count", count).deadline("5s"))
+        return len((yield from Compute("scan", queued_scan, page)))
+
+    @workflow("hurried", version=1, since=1, edition=2)
+    def hurried() -> Flow[str]:
+        return (
+            yield from Race(
+                "race", child=CallWorkflow("item", item, -1).best_effort(), late=Sleep("5s")
+            )
+        ).name
+
+    registry = Registry(workflows=[item, hurried], activities=[queued_scan, count])
+    async with slow_node(registry) as node:
+        for page in range(15):
+            await node.start(item, page)
+        await asyncio.sleep(1)
+        assert await node.run(hurried) == ("child" if has_own_activity else "late")
 
 
 @in_virtual_time

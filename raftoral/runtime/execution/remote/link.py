@@ -47,6 +47,9 @@ TICK_S: Final = 1.0
 POLL_S: Final = 0.5
 """The least time between waits without news. A node that has too many waits responds at once."""
 
+UNREACHABLE_AFTER: Final = 3
+"""After this many failed requests in a row, a stop does not wait for the owner."""
+
 STALLED_S: Final = 0.5
 """After an exchange has taken this long, its owner's backlog no longer holds back the jobs of others."""
 
@@ -68,7 +71,7 @@ class Link:
         self._news = protocol.News(0, [], False, [(0, 0), (0, 0)], [])
         self._outbox = protocol.Outbox()
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
-        """An entry for each report that is queued or in flight: the run and the step if it is an outcome."""
+        """An entry for each report that is queued or in flight: the run and the step if it is finished work."""
         self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         self._with_items: dict[TakenJob, None] = {}
         self._just_freed = [0, 0]
@@ -79,6 +82,7 @@ class Link:
         self._exchanging_since = math.inf
         self._last_error: RaftoralError | None = None
         """Why the last request has failed, unless one has succeeded since."""
+        self._failures = 0
         self._tasks: list[asyncio.Task[None]] = []
         self._spawn(self._run())
         self._spawn(self._watch())
@@ -128,6 +132,16 @@ class Link:
         """Whether the owner has acknowledged all reports, and no job can be in flight that needs one."""
         return not (self._unacknowledged or any(self.reserved))
 
+    def undelivered(self) -> list[tuple[str, str]]:
+        """Return the run and the step of each outcome that the owner lacks, unless that is unreachable."""
+        if self._failures >= UNREACHABLE_AFTER:
+            return []
+        contexts = [job.attempt.context for job in self.jobs.values() if job.attempt.is_reporting]
+        return [
+            *filter(None, self._unacknowledged),
+            *((each.run_id, each.path) for each in contexts),
+        ]
+
     def wake(self) -> None:
         """Check whether an exchange is needed."""
         self._due.set()
@@ -136,9 +150,12 @@ class Link:
         """Queue a report, and start an exchange within ``delay_s``."""
         self._outbox.add(report)
         step: tuple[str, str] | None = None
-        if isinstance(report, protocol.Done):
+        if isinstance(report, protocol.Done | protocol.Part):
             context = self.jobs[report.job].attempt.context
-            step = context.run_id, context.path
+            if isinstance(report, protocol.Done):
+                step = context.run_id, context.path
+            elif not context.pulse.cancelled:  # Otherwise its parts could prolong a stop forever.
+                step = context.run_id, f"{context.path}, part {report.part}"
         self._unacknowledged.append(step)
         if delay_s:
             self.loop.call_later(delay_s, self.wake)
@@ -199,6 +216,7 @@ class Link:
             except RaftoralError as error:
                 log.debug("node %d: %s", self.owner, error)
                 self._last_error, failing_since = error, min(failing_since, self.clock())
+                self._failures += 1
                 self._check_lease()
                 if self.session and self.clock() - failing_since > self._lease_s:
                     raise Unavailable(
@@ -209,7 +227,7 @@ class Link:
                 await asyncio.sleep(RETRY_S if self.session else TICK_S)
             else:
                 self._check_lease()
-                self._last_error = None
+                self._last_error, self._failures = None, 0
                 return response, sent_at
 
     def _receive(self, response: bytes, sent_at: float) -> bool:
