@@ -1,4 +1,7 @@
-"""Plays a story up to the loss, and then twice to its end: after a plain restart, and after a restore by the guide."""
+"""Plays a story up to the loss, and then twice to its end: after a plain restart, and after a restore by the guide.
+
+A third play has a plain restart after an outage, in each hour of which rows are committed.
+"""
 
 import asyncio
 import shutil
@@ -35,18 +38,24 @@ async def _play(story, folder, clock):
         await site.stop()
         control = site.clone(folder / "control")
         stack.push_async_callback(control.stop)
+        counts = Counter()
+        if story.outage:
+            down = site.clone(folder / "down")
+            stack.push_async_callback(down.stop)
+            counts += laws.check_deadlines(story, await _play_outage(story, down, lost.runs))
 
         clock.hour = story.restore
         await control.start()
         await _send_during_outage(story, control)
         expected = await _play_to_end(story, control)
+        counts += laws.check_deadlines(story, expected)
 
         clock.hour = story.restore
         await _send_during_outage(story, site)
         for _ in range(story.restores):
             await site.stop()
             await _follow_guide(story, site, folder / "copy")
-        return laws.check(story, lost, expected, await _play_to_end(story, site))
+        return counts + laws.check(story, lost, expected, await _play_to_end(story, site))
 
 
 async def _play_until_loss(story, site, copy):
@@ -67,6 +76,15 @@ async def _play_until_loss(story, site, copy):
         await site.settle()
         if is_due and story.is_copied_at_rest:
             await _copy(story, site, copy)
+
+
+async def _play_outage(story, site, runs):
+    for site.clock.hour in range(story.loss + 1, story.loss + story.outage + 1):
+        await _send_rows(story, site, runs)
+    await site.start()
+    outcome = await laws.observe(site)
+    await site.stop()
+    return outcome
 
 
 async def _copy(story, site, copy):

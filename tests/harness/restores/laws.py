@@ -1,5 +1,9 @@
-"""The laws of a restore. Each limit that excuses another path is a row of "Limits of the outbox" in the reference."""
+"""The laws of a restore. Each limit that excuses another path is a row of "Limits of the outbox" in the reference.
 
+`check_deadlines` is the law of a plain restart.
+"""
+
+import re
 from collections import Counter
 from datetime import datetime
 from typing import NamedTuple
@@ -24,7 +28,9 @@ class Outcome(NamedTuple):
 async def observe(site):
     """Return what the laws need."""
     books = [entry for (entry,) in site.query("select entry from books")]
-    rows = site.query("select id, run_id, name, state, error from raftoral_outbox order by id")
+    rows = site.query(
+        "select id, run_id, name, state, error, created_at from raftoral_outbox order by id"
+    )
     return Outcome(site.clock.origin, await site.runs(), dict(site.paid), books, rows)
 
 
@@ -36,6 +42,46 @@ def check(story, lost, restarted, restored):
         is_refused = (before.state, after.state) == ("delivered", "refused")
         assert not is_refused, f"an accepted row is refused: {after}"
     return Counter(f"runs: {_judge(story, each, restarted, restored)}" for each in story.orders)
+
+
+def check_deadlines(story, outcome):
+    """A signal that was committed before a receive's deadline wins. Return how many timers ended in each way.
+
+    Two stated limits can occur, and neither ends a receive: `cancel_after`, and a child's sleep against `stop`.
+    """
+    sent = {}
+    for row in outcome.rows:
+        if row.name == "go":
+            id = ".".join(
+                [row.run_id.partition("/")[0], *re.findall(r"/\d+/stage(\d+)", row.run_id)]
+            )
+            hour = (row.created_at / 1000 - outcome.origin.timestamp()) // 3600
+            sent.setdefault(id, []).append(hour)
+    return Counter(
+        f"timers: {ending}"
+        for order in story.orders
+        for ending in _endings(outcome.paid, sent, order.id, order.stages, order.hour + order.delay)
+    )
+
+
+def _endings(paid, sent, id, stages, started):
+    """Yield how each receive with a timer has ended. No stage started before the payment of the one before it."""
+    unread = [*sent.get(id, ())]
+    for number, stage in enumerate(stages):
+        yield from _endings(paid, sent, f"{id}.{number}", stage.child, started)
+        key = next((key for key in paid if key.startswith(f"{id} {number} ")), "")
+        if not key:
+            return
+        deadline = stage.hours + (started if stage.kind == "timeout" else 0)
+        has_timer, started = stage.kind in ("timeout", "deadline"), paid[key]
+        if "signal" in key:
+            unread.pop(0)
+            if has_timer and started > deadline:
+                yield "beaten by a signal after their deadline"
+        elif has_timer and key.endswith("None"):
+            is_in_time = unread and unread[0] < deadline
+            assert not is_in_time, f"a timer beat a signal that was committed in time: {key}"
+            yield "fired"
 
 
 def _judge(story, order, restarted, restored):

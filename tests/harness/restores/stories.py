@@ -59,6 +59,8 @@ class Story:
     pauses_timers: bool
     restores: int
     orders: list[Order] = field(default_factory=list)
+    outage: int = 0
+    """For how many hours from ``loss`` on the node is down in another play, in which it keeps its disk."""
 
     @property
     def loses_nothing(self):
@@ -84,6 +86,7 @@ def generate(seed):
         restores=random.choice((1, 1, 1, 2)),
     )
     story.orders = [_order(random, story, f"o{n}") for n in range(random.choice((5, 15, 30)))]
+    story.outage = random.randint(1, 3)
     return story
 
 

@@ -5,22 +5,44 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftoral.runtime import handlers
+from raftoral.runtime.control.lost_rows import Restores
 from raftoral.runtime.control.starts import Starts
+from raftoral.runtime.execution.driver.outbox_questions import OutboxAnswers
 from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
-from raftoral.transactions import sending
+from raftoral.transactions import relay, sending
 from tests.harness.restores.checker import check, check_story
-from tests.harness.restores.stories import Order, Stage, Story, generate
+from tests.harness.restores.stories import Order, Stage, Story
+from tests.waiting import until_async
 
 pytestmark = pytest.mark.long
 
 QUIET = Story(6, "restore", True, 0, 0, 0, 0, pauses_timers=False, restores=1)
 QUIET.orders = [Order(f"o{n}", 0, [Stage("signal")], delay=1.5) for n in range(8)]
 
+CANCELLED = Story(1, "restore", True, 0, 1, 2, 2, pauses_timers=False, restores=1)
+CANCELLED.orders = [Order("o", 1, [Stage("work")], delay=0.5, cancelled_at=1)]
+
+WITHDRAWN = Story(1, "restore", True, 0, 1, 1, 2, pauses_timers=False, restores=1)
+WITHDRAWN.orders = [Order("o", 0, [Stage("work"), Stage("deadline", 1.5)], withdrawn_at=1)]
+
+OUTAGE = Story(2, "restore", True, 0, 0, 0, 0, pauses_timers=False, restores=1, outage=2)
+OUTAGE.orders = [
+    Order(f"{kind}{n}", 0, [Stage(kind, 1.5), Stage("deadline", 1.5)], signals=[1])
+    for kind in ("timeout", "deadline")
+    for n in range(4)
+]
+
 FAULTS = {
+    "a timer beat a signal that was committed in time": (
+        OUTAGE,
+        OutboxAnswers,
+        "clear_until",
+        lambda _answers, _run, due: due,
+    ),
     "an accepted row is refused": (QUIET, sending, "is_same_run", lambda *_: False),
-    "a cancelled start ran": (generate(7), Starts, "as_repeated", lambda _, start: start),
+    "a cancelled start ran": (CANCELLED, Starts, "as_repeated", lambda _, start: start),
     "a timer beat committed SQL": (
-        generate(7),
+        WITHDRAWN,
         RestoredPaths,
         "_check_timers",
         lambda *_: Verdict(),
@@ -52,13 +74,38 @@ def test_signals_keep_their_place_among_timers(pauses_timers, tmp_path):
     assert check_story(story, tmp_path)["runs: as after a restart"] == 3
 
 
+def test_signals_in_time_win_after_an_outage(tmp_path):
+    """The next timer of each run has no signal."""
+    counts = check_story(OUTAGE, tmp_path)
+    assert counts["timers: beaten by a signal after their deadline"] == counts["timers: fired"] == 8
+
+
+async def recover_late(self, recover=relay._Relay.recover):
+    """Start a relay only once its node's runs have acted on their overdue timers, or have asked."""
+
+    async def has_acted(engine):
+        return not any(
+            each._agenda or each.has_uncommitted_events() for each in engine.executors.values()
+        )
+
+    if not self._cluster:
+        await until_async(lambda: self._node._node._with_engine(has_acted))
+    await recover(self)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("law", FAULTS)
 def test_the_checker_finds_a_removed_rule(law, tmp_path, monkeypatch):
-    """Each breaks its own law."""
+    """Each story passes with the rule, and without it can break only its own law."""
     story, *replacement = FAULTS[law]
-    monkeypatch.setattr(*replacement)
+    if story is QUIET:
+        # Otherwise a row from before the backup is repeated only if no later entry has reached its group.
+        monkeypatch.setattr(Restores, "_lost_from", lambda *_: 0)
+    if story is OUTAGE:
+        monkeypatch.setattr(relay._Relay, "recover", recover_late)
     # The node's own comparison of inputs would make up for the relay's rule.
     monkeypatch.setattr(handlers.conflicts, "is_repeated_start", AsyncMock(return_value=False))
+    check_story(story, tmp_path)
+    monkeypatch.setattr(*replacement)
     with pytest.raises(AssertionError, match=law):
         check_story(story, tmp_path)
