@@ -2,10 +2,14 @@
 
 A restored cluster does not know the runs that were started after its backup. Their only trace is their rows from the
 lost period. Each process reads the ids in those rows once, so that a run with another id searches no table.
+
+A reason has room for only a few keys. So to confirm that a run is the same work, the operator changes the key of one
+row, and the run's next attempt changes all the others.
 """
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay.effects.sagas import UNDO
@@ -21,9 +25,6 @@ if TYPE_CHECKING:
     from raftoral.replay.transactional import StepInfo
     from raftoral.transactions.database import Database
     from raftoral.transactions.rows import Row
-
-NAMED_MAX: Final = 4
-"""How many rows a reason names. An activity process cuts it at 1,000 characters."""
 
 _IN_PERIOD: Final = "created_at > :created_at1 AND created_at <= :created_at2"
 
@@ -56,6 +57,7 @@ class LostRuns:
         self._database, self._context, self._row = database, context, row
         self._lineage, self._lost = info.lineage, info.lost
         self._period = {"created_at1": info.lost.since, "created_at2": info.lost.until}
+        self.must_take_rows = self._has_taken_rows = False
 
     def needs_search(self) -> bool:
         """Return False if earlier searches show that a step without a row may start. This reads no row."""
@@ -66,12 +68,15 @@ class LostRuns:
         return rows is None or any(map(self._conflicts, rows))
 
     def search(self) -> str:
-        """Return why a step without a row must not start, or an empty string."""
+        """Return why a step without a row must not start, or an empty string. It may set ``must_take_rows`` instead."""
         runs, run_id = self._read_ids().runs, self._context.run_id
         if run_id not in runs:
             return ""
         rows = runs[run_id] = self._read_rows()
         if not any(map(self._conflicts, rows)):
+            return ""
+        if self._is_confirmed(rows) and not self._has_taken_rows:
+            self.must_take_rows = True
             return ""
         if self._lost.is_repeated_start or self._lost.repeats_requests:
             return self._reason(rows)
@@ -162,24 +167,69 @@ class LostRuns:
             "`raftoral resume` this run. If it is new work, delete the rows with its `run_id` and a `created_at` from "
             f"{self._lost.since + 1} to {self._lost.until}"
         )
-        if changes := ", ".join(self._key_changes(rows)[:NAMED_MAX]):
-            reason += f". If it is the same work, give it their results: change the `key` {changes}"
+        rows = self._repeated_rows(rows)
+        if self._key_changes(rows) and not self._is_confirmed(rows):
+            others = (
+                each for each in rows if not self._has_own_key(each, self._context.generation)
+            )
+            last = sorted(others, key=attrgetter("is_committed"))[-1]
+            key = "`key`" if self._database.vendor == MYSQL else "key"
+            reason += (
+                ". If it is the same work, this gives it all their results: "
+                f"UPDATE {self._database.table('results')} SET {key} = '{self._same_work_key()}' "
+                f"WHERE {key} = '{last.key}'"
+            )
+        elif rows:
+            reason += ". If other branches had yet to reach their rows, just resume it again"
         return reason
 
-    def _key_changes(self, rows: list[_LostRow]) -> list[str]:
-        """Describe the changes that give this run the rows of the lost generation that it repeats."""
-        path, ours = self._context.path, self._context.generation
+    # -------------------------------------------------------------- the same work
+    def take_rows(self) -> None:
+        """Give this run the rows that an operator has confirmed as its own. Its step must not have inserted a row.
+
+        Parallel steps may all do this, so they change the keys in one order.
+        """
+        rows = self._repeated_rows(self._read_rows())
+        for key, row in sorted(self._key_changes(rows).items()) if self._is_confirmed(rows) else ():
+            # Only its own attempt knows the key of a part, so the confirmation must last until the last one.
+            if (
+                self._context.part
+                and row.key == self._same_work_key()
+                and not self._is_same_call(row)
+            ):
+                continue
+            if not self._database.execute(
+                "SELECT 1 FROM {results} WHERE {key} = :key", key=key
+            ).rows:
+                sql = "UPDATE {results} SET {key} = :key1 WHERE {key} = :key2"
+                self._database.execute(sql, key1=key, key2=row.key)
+        self.must_take_rows, self._has_taken_rows = False, True
+
+    def _same_work_key(self) -> str:
+        """Return the key that an operator gives to one lost row, to confirm that this run repeats the lost one."""
+        return self._stored(self._own_key("", self._context.generation))
+
+    def _is_confirmed(self, rows: list[_LostRow]) -> bool:
+        return self._same_work_key() in (each.key for each in rows)
+
+    def _stored(self, key: str) -> str:
+        return as_mariadb_uuid(key) if self._database.vendor == MYSQL else key
+
+    def _repeated_rows(self, rows: list[_LostRow]) -> list[_LostRow]:
+        """Return the rows of the lost generation that this run repeats, unless it has compensated a step."""
         same_calls = filter(self._conflicts, filter(self._is_same_call, rows))
-        repeated = next((each.generation for each in same_calls), ours)
+        repeated = next((each.generation for each in same_calls), self._context.generation)
         rows = [each for each in rows if each.generation == repeated]
-        if any(each.step.startswith(UNDO) for each in rows):
-            return []  # The run would build on a step that was compensated.
-        rows.sort(key=lambda each: (self._is_same_call(each), each.step == path), reverse=True)
-        changes: dict[str, str] = {}
+        return [] if any(each.step.startswith(UNDO) for each in rows) else rows
+
+    def _key_changes(self, rows: list[_LostRow]) -> dict[str, _LostRow]:
+        """Return the `_repeated_rows` that lack this run's keys, by those keys."""
+        path, ours = self._context.path, self._context.generation
+        changes: dict[str, _LostRow] = {}
         taken = {each.step for each in rows if self._has_own_key(each, ours)}
-        for each in rows:
+        for each in sorted(
+            rows, key=lambda row: (self._is_same_call(row), row.step == path), reverse=True
+        ):
             if each.step not in taken:
-                key = self._own_key(each.step, ours)
-                key = as_mariadb_uuid(key) if self._database.vendor == MYSQL else key
-                changes.setdefault(key, f"{each.key} to {key} (`{each.step:.30}`)")
-        return [*changes.values()]
+                changes.setdefault(self._stored(self._own_key(each.step, ours)), each)
+        return changes

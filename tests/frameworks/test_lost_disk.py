@@ -1,7 +1,6 @@
 """What a restored cluster does about the work that only its database knows of, and what `doctor` says about it."""
 
 import asyncio
-import re
 import sys
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -28,6 +27,7 @@ from raftoral.machines.deduplication import reused_id_message
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
 from raftoral.transactions import audit, relay
+from tests.frameworks.contract import follow_advice
 from tests.frameworks.test_restores import ended, parked, post, shop
 from tests.harness.restores.site import skipping_clock
 from tests.waiting import until
@@ -141,8 +141,7 @@ def test_rows_that_an_operator_gives_to_a_run_must_be_reached(shop):
         until(lambda: len(shop.entries()) == 2)
     with shop.node(backup, pause_timers=True) as node:
         node.start(tickets, id="a")
-        for old, new in re.findall(r"(\w{32}) to (\w{32})", parked(node, "a")):
-            shop.query(f"update raftoral_results set key = '{new}' where key = '{old}'")
+        follow_advice(shop.query, parked(node, "a"))
         node.resume("a")
         node.signal("a", "more", False)
         assert "would now end without having reached `ticket2`" in parked(node, "a")

@@ -118,12 +118,12 @@ def pay(node, text="5", **options):
 
 
 STARTS = {
-    "steps": (lambda node: node.start(steps, "abcdef", id="a"), 2),
+    "steps": (lambda node: node.start(steps, "abcdef", id="a"), 1),
     "children": (lambda node: node.start(saga, "5", id="a"), 2),
     "once": (lambda node: node.start(once, id="a"), 1),
     "task": (lambda node: node.start("task", "5", id="a"), 1),
     "plain": (lambda node: node.start(steps, "ab", "plain", id="a"), 1),
-    "parts": (lambda node: node.start(steps, "ab", "parts", id="a"), 4),
+    "parts": (lambda node: node.start(steps, "ab", "parts", id="a"), 1),
     "signal": (pay, 1),
     "update": (lambda node: node.update("a", "pay", "5", start=counter), 1),
     "ask": (lambda node: node.run(sender, id="sender"), 1),
@@ -213,6 +213,19 @@ def test_a_branch_without_a_row_continues_once_the_others_have_found_theirs(app)
         node.start(fan, "abc", id="a")
         finish_as_same_work(app, node)
     assert app.entries() == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
+@pytest.mark.usefixtures("shop")
+def test_one_statement_gives_a_run_all_its_rows(app):
+    """Its parallel steps take them together."""
+    names = "abcdefghij"
+    with after_losing(app, lambda node: node.run(fan, names, id="a")) as node:
+        node.start(fan, names, id="a")
+        follow_advice(app.query, parked(node, "a"))
+        node.resume("a")
+        assert node.wait("a", 60).status == "completed"
+    assert app.entries() == [*names]
 
 
 def test_new_signals_restart_a_run_without_parking(app, caplog):
