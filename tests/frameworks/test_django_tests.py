@@ -16,13 +16,14 @@ FILES = {
         SECRET_KEY, INSTALLED_APPS, USE_TZ = "x", ["raftoral.django", "shop"], True
         DATABASES = {{"default": {database}}}
         RAFTORAL = {{"data": "data", "listen": "127.0.0.1:0", "groups": 1, "outbox": True}}
+        RAFTORAL["backups"] = "missing"  # A node that did not ignore it would refuse to start.
     """,
     "shop/__init__.py": "",
     "shop/apps.py": """
         from django.apps import AppConfig
         from raftoral import BlockingNode
 
-        own = BlockingNode(data="data", listen="127.0.0.1:0", groups=1)
+        own = BlockingNode(data="data", listen="127.0.0.1:0", groups=1, backups="missing")
 
         class Shop(AppConfig):
             name, default_auto_field = "shop", "django.db.models.AutoField"

@@ -45,6 +45,7 @@ networkPolicy: {webFrom: [{namespaceSelector: {}}]}
 imagePullSecrets: [{name: pull}]
 serviceAccountName: orders
 storage: {size: 1Ti, className: fast}
+backups: {claimName: offsite}
 resources: {limits: {cpu: 4, memory: 8Gi}}
 user: 1000680000
 nodeSelector: {pool: stateful}

@@ -89,6 +89,9 @@ spec:
             periodSeconds: 5
           volumeMounts:
             - {name: data, mountPath: /data}
+            {{- if (.Values.backups).claimName }}
+            - {name: raftoral-backups, mountPath: /backups}
+            {{- end }}
             {{- if .Values.tls.enabled }}
             - {name: tls, mountPath: /etc/raftoral/tls, readOnly: true}
             {{- end }}
@@ -98,8 +101,12 @@ spec:
             {{- with .Values.volumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
-      {{- if or .Values.tls.enabled .Values.encryption.secretName .Values.volumes }}
+      {{- if or .Values.tls.enabled .Values.encryption.secretName (.Values.backups).claimName .Values.volumes }}
       volumes:
+        {{- with (.Values.backups).claimName }}
+        - name: raftoral-backups
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+        {{- end }}
         {{- if .Values.tls.enabled }}
         # All pods have one template, and a subPath would not follow a renewal. So each mounts every Secret.
         - name: tls
