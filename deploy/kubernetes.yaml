@@ -50,7 +50,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: "orders"
-  annotations: {raftoral/pods: "3d10f820f097abccae01930e38c836c287c886902072247cec4b103d5b75cde8"}
+  annotations: {raftoral/pods: "51d081c5cab0070a315db1fdc39b88f1c23a523c648b263d609b0c2373e27cb1"}
 spec:
   serviceName: "orders"
   replicas: 3
