@@ -1,6 +1,7 @@
 """Fits a history to the clock of a test, which has no pauses, and whose retry delays have another jitter.
 
-An *outage* is a row of failed attempts that time has ended, by a deadline or a cancellation, or that still lasts.
+An *outage* is a row of failed attempts that time has ended, by a deadline, a cancellation or a hold after a day, or
+that still lasts.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ class Outage(NamedTuple):
     attempts: int
 
 
-def find_outages(calls: Iterable[Call], with_deadline: Container[Step]) -> dict[Step, Outage]:
-    """Return the outages with which steps start."""
+def find_outages(calls: Iterable[Call], time_limited: Container[Step]) -> dict[Step, Outage]:
+    """Return the outages with which steps start. The retries of the ``time_limited`` steps are known to end by time."""
     by_step, outages = defaultdict(list), {}
     for call in calls:
         by_step[call.step].append(call)
@@ -38,7 +39,8 @@ def find_outages(calls: Iterable[Call], with_deadline: Container[Step]) -> dict[
             outages[step] = Outage(len(retried), ATTEMPTS_MAX)
         elif retried and isinstance((end := attempts[len(retried)]).outcome, WorkflowFailed):
             name = end.outcome.name
-            is_last_in_time = step in with_deadline and name == retried[-1].outcome.name
+            is_long = step in time_limited or end.number > end.attempt  # Some are not stored.
+            is_last_in_time = is_long and name == retried[-1].outcome.name
             if is_last_in_time or name in ("DeadlineExceeded", "Cancelled"):
                 is_unstarted = name == "Cancelled" and end.failure is None
                 outages[step] = Outage(len(retried), end.number - is_unstarted)

@@ -12,12 +12,14 @@ import pytest
 from raftoral import BlockingNode, Queue, RaftoralError, UsageError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.apps import load_app
+from raftoral.runtime.history.rhx import write_rhx
 from raftoral.runtime.visibility import mailboxes
-from raftoral.testing import run_trial
+from raftoral.testing import World, run_trial
 from raftoral_repl.app import run_script
 from raftoral_repl.opening import Cluster, Sources
 from raftoral_repl.session import Session
 from tests.repl.workbench import edit, opened, typed
+from tests.runtime.virtual_node import compiled
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("live_runs")]
@@ -69,8 +71,8 @@ def renew(node, kind):
 def passes(kind):
     """Return whether the recorded test passes on the code as it is now."""
     if kind == "rwf":
-        compiled = compile_source(Source("club.rwf", Path("club.rwf").read_text()))
-        return run_trial(compiled.tests[0], compiled).passed
+        file = compile_source(Source("club.rwf", Path("club.rwf").read_text()))
+        return run_trial(file.tests[0], file).passed
     shutil.rmtree("__pycache__", ignore_errors=True)
     sys.modules.pop("club", None)
     try:
@@ -253,6 +255,26 @@ def test_goto_cause_goes_to_a_cancellation(node, session):
     until(lambda: node.show("r").ended)
     assert "it was cancelled: it has not ended within its time limit" in typed(session, "open r")
     assert "CancelRequested" in typed(session, "goto cause")
+
+
+@pytest.mark.parametrize(
+    ("seed", "times", "expected"),
+    [(1, {"cancel_after": "6400ms"}, "expect failure Cancelled"), (2, {}, "expect held ==")],
+    ids=["time-limit", "day"],
+)
+@pytest.mark.in_ci("time-limit")
+def test_an_outage_that_time_has_ended_becomes_a_test(seed, times, expected):
+    """The history has another jitter than the test, and lacks most attempts of a day."""
+    text = (
+        "activity a.book() -> int timeout 1h idempotent\n"
+        "workflow w version 1 edition 2 () -> int {\n  compute n = a.book()\n  return n\n}\n"
+    )
+    world = World(definitions=compiled(text), mocks={"a.book": ConnectionRefusedError}, seed=seed)
+    with closing(world):
+        world.start("w", [], **times)
+        world.run()
+        Path("w.rhx").write_bytes(write_rhx(world.exported()))
+    assert expected in typed(opened("w.rhx"), 'record-test "it"')
 
 
 def test_a_step_in_flight_stays_so_in_its_test():
