@@ -6,10 +6,13 @@ It is one string, so that records and commands carry labels without decoding the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+DJANGO_TASK: Final = "django.task"
+"""The workflow of all tasks of Django's Tasks API. The label ``task`` names a run's function."""
 
 
 def encode_labels(labels: Mapping[str, str]) -> str:

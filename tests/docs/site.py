@@ -72,7 +72,7 @@ def undocumented(page: str) -> list[str]:
     expected = []
     for module, name in documented_names():
         expected.append(f"{module}.{name}")
-        thing = None if module == public.NEEDS_SETTINGS else public.found(f"{module}:{name}")
+        thing = None if module in public.NEEDS_SETTINGS else public.found(f"{module}:{name}")
         for base in getattr(thing, "__mro__", ()):
             expected += [
                 f"{module}.{name}.{member}"

@@ -29,6 +29,9 @@ def unprivileged(folder):
 class Postgres:
     """One server."""
 
+    syncs = False
+    """Whether commits wait for the disk. Only a benchmark needs that."""
+
     def __init__(self, programs, folder):
         self.port = free_port()
         self._programs, self._folder, self._numbers = programs, folder, count()
@@ -38,7 +41,8 @@ class Postgres:
 
     def start(self):
         """Start the server, and wait until it accepts connections."""
-        options = ["-D", "data", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", "-F"]
+        options = ["-D", "data", "-h", "127.0.0.1", "-p", str(self.port), "-k", ""]
+        options += [] if self.syncs else ["-F"]
         with (self._folder / "log").open("a") as log:
             self._process = subprocess.Popen(
                 [self._programs / "postgres", *options], stdout=log, stderr=log, **self._as

@@ -17,6 +17,7 @@ MODULES = {
     "raftoral.testing.running": ["Options"],
     "raftoral.django": EXPORTED,
     "raftoral.django.models": ["Message"],
+    "raftoral.django.tasks": ["Backend"],
     "raftoral.sqlalchemy": EXPORTED,
     "raftoral.agents": ["Durable"],
     "raftoral.otel": ["Tracing"],
@@ -34,7 +35,7 @@ EARLIER_PATHS = {
 }
 """They keep working, but the reference shows the shorter ones."""
 
-NEEDS_SETTINGS = "raftoral.django.models"
+NEEDS_SETTINGS = ("raftoral.django.models", "raftoral.django.tasks")
 """It can be imported only in a Django project."""
 
 RETURNED = {

@@ -50,6 +50,8 @@ class JobRequest(NamedTuple):
     newest_part: str
     part_refusal: bytes
     run_labels: str = ""
+    run_generation: int = 0
+    """Only an activity process gets it, since workers of earlier releases reject new fields."""
 
     @classmethod
     def of(
@@ -80,6 +82,7 @@ class JobRequest(NamedTuple):
             context.memory.newest,
             pack_error(context.memory.refusal),
             context.stored_labels,
+            context.run_generation,
         )
 
     def labels(self) -> Attempting:
@@ -109,6 +112,7 @@ class JobRequest(NamedTuple):
             memory=memory,
             rules=rules if self.is_exact else for_language(rules),
             stored_labels=self.run_labels,
+            run_generation=self.run_generation,
         )
 
 

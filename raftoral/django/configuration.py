@@ -1,0 +1,40 @@
+"""Reads a project's ``RAFTORAL`` and ``TASKS`` settings. It imports little, since every system check calls it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+if TYPE_CHECKING:
+    from raftoral.django.task_backend import Backend
+
+
+def setting(source: Any = settings) -> dict[str, Any]:
+    """Return the ``RAFTORAL`` setting with lowercase keys."""
+    value = getattr(source, "RAFTORAL", {})
+    if not isinstance(value, Mapping):
+        raise ImproperlyConfigured(
+            f'RAFTORAL must be a dict such as {{"data": BASE_DIR / "data"}}, not {type(value).__name__}'
+        )
+    return {str(key).lower(): each for key, each in value.items()}
+
+
+def task_backends() -> list[Backend]:
+    """Return the backends in ``TASKS`` that are, or derive from, `raftoral.django.tasks.Backend`."""
+    found, configured = [], getattr(settings, "TASKS", {})
+    # Before Django 6, a project may have a setting of its own with this name.
+    for alias, params in configured.items() if isinstance(configured, Mapping) else ():
+        kind = None
+        with suppress(Exception):  # Django reports it when the alias is used.
+            if not params["BACKEND"].startswith("django."):
+                kind = import_string(params["BACKEND"])
+        ours = sys.modules.get("raftoral.django.task_backend")
+        if ours is not None and isinstance(kind, type) and issubclass(kind, ours.Backend):
+            found.append(kind(alias, params))
+    return found

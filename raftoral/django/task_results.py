@@ -1,0 +1,78 @@
+"""Reads the state of a task for `get_result`: from its row until that is delivered, and then from its run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from raftoral.api import roles
+from raftoral.codec import unpack
+from raftoral.convert import EXACT_VALUES
+from raftoral.django.database import Database
+from raftoral.django.nodes import node
+from raftoral.django.task_runs import outcomes
+from raftoral.django.task_runs.calls import Call, is_enqueued
+from raftoral.django.task_runs.outcomes import READY, RUNNING, Outcome
+from raftoral.errors import ResultExpired, Unavailable, UnknownRun, WorkflowFailed
+from raftoral.labels import DJANGO_TASK
+from raftoral.replay import history
+from raftoral.transactions import task_rows
+from raftoral.values import instant_of
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.runtime.views import RunView
+
+
+def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
+    """Return a task's call and its outcome so far; None if there is no such task. Raises `Unavailable`."""
+    row = task_rows.undelivered(Database(database), run_id)
+    # A row that a restore has brought back may be encrypted.
+    input = None if row is None else unpack(row.payload)
+    waiting = (_call_of(input), Outcome()) if isinstance(input, dict) else None
+    if waiting is not None and row is not None and not row.has_started:
+        return waiting
+    try:
+        view = node.show(run_id)
+        if view.name != DJANGO_TASK:
+            return None
+        stored = node.history(run_id, generation=view.generation)
+    except (UnknownRun, ResultExpired):
+        return waiting
+    except Unavailable:
+        if roles.is_testing():  # Without a node of its own, a test has no delivered task.
+            return None
+        raise
+    events = [*map(history.decode, stored.events)]
+    call = _call_of(cast("history.RunStarted", events[0]).input)
+    return (call, _outcome_of(view, events, stored.times)) if is_enqueued(run_id, call) else None
+
+
+def _call_of(input: Any) -> Call:
+    call: Call = EXACT_VALUES.read(input["call"], Call)
+    return call
+
+
+def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[int]) -> Outcome:
+    part, running = outcomes.part_name(view.generation), Outcome()
+    for event, at in zip(events, times, strict=True):
+        if isinstance(event, history.Remembered) and event.part == part:
+            return cast("Outcome", event.value)
+        if isinstance(event, history.AttemptClaimed) and event.attempt and not running:
+            # The attempt's heartbeat has the exact facts, but takes up to 2 s to arrive.
+            claimed_at = instant_of(at).isoformat()
+            running = Outcome(
+                status=RUNNING,
+                started_at=claimed_at,
+                last_attempted_at=claimed_at,
+                worker_ids=[outcomes.UNKNOWN_WORKER],
+            )
+    if view.error is not None:  # An operator has ended the run.
+        outcome = outcomes.failed(running, WorkflowFailed(view.error.name, view.error.message))
+        return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
+    for attempt in view.attempts:
+        last = cast("Outcome", attempt.heartbeat or {})
+        if attempt.queue or attempt.waits_for or attempt.next_ms or view.status == "parked":
+            return last | Outcome(status=READY)
+        return last or running
+    return running

@@ -1,0 +1,1 @@
+"""The app of the project in `tests.frameworks.tasks.settings`."""

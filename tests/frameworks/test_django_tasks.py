@@ -1,0 +1,105 @@
+"""Runs `tasks/cases.py` on each database, and follows docs/integrate/django-tasks.md with real processes."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import django
+import pytest
+
+from tests.docs.check import ROOT, blocks_of
+from tests.frameworks.test_django_guide import site  # noqa: F401
+from tests.waiting import until
+
+pytestmark = [pytest.mark.long, pytest.mark.processes]
+
+
+def run_cases(folder, database, selection=""):
+    """Run the cases in a new process."""
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "--tb=short", "tests/frameworks/tasks/cases.py", "-k", selection],
+        cwd=ROOT,
+        env={**os.environ, "SITE": str(folder), "DATABASE": json.dumps(database)},
+        capture_output=True,
+        text=True,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_on_sqlite(tmp_path):
+    """Everything."""
+    options = {"transaction_mode": "IMMEDIATE", "timeout": 30}
+    database = {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": f"{tmp_path}/db",
+        "OPTIONS": options,
+    }
+    run_cases(tmp_path, database)
+
+
+@pytest.mark.xdist_group("frameworks")
+def test_on_postgres(postgres, tmp_path):
+    """Whatever depends on the database."""
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": postgres.new_database()}
+    database |= {"HOST": "127.0.0.1", "PORT": postgres.port, "USER": "test"}
+    run_cases(tmp_path, database, "everywhere")
+
+
+@pytest.mark.xdist_group("frameworks")
+def test_on_mariadb(mariadb, tmp_path):
+    """The same."""
+    database = {"ENGINE": "django.db.backends.mysql", "NAME": mariadb.new_database()}
+    database |= {"HOST": "127.0.0.1", "PORT": mariadb.port, "USER": "test"}
+    run_cases(tmp_path, database | {"OPTIONS": {"ssl_disabled": True}}, "everywhere")
+
+
+def test_other_task_queues_can_import_the_module_tasks():
+    """Celery imports that module of every installed app, also in a project without Django's Tasks API."""
+    code = "import sys, raftoral.django.tasks; assert not [m for m in sys.modules if m.startswith('django')]"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+SLOW = """
+import os, time
+
+@task
+def slow():
+    with open("ledger", "a") as file:
+        file.write("slow\\n")
+    time.sleep(0 if os.path.exists("mended") else 600)
+"""
+
+
+def test_the_guide_and_a_killed_node(site):  # noqa: F811
+    """The task that was running is FAILED, is logged, and `retry` calls it again. The one that waited runs."""
+    blocks = blocks_of(ROOT / "docs/integrate/django-tasks.md")
+    for block in (each for each in blocks if each.title):
+        text = block.text.replace('"raftoral.django"]', '"raftoral.django", "shop"]')
+        if django.VERSION < (6, 0):
+            text = text.replace("django.tasks import", "django_tasks import")
+        site.add(block.title, text)
+    site.add("shop/tasks.py", SLOW)
+    (migrate,), (serve,), (enqueue,) = next(each for each in blocks if not each.title).commands()
+
+    def shell(code):
+        return site.run(f'python manage.py shell -v 0 -c "from shop.tasks import *; {code}"')
+
+    site.run(migrate)
+    assert "no issues" in site.run("python manage.py check")
+    server = site.serve(serve)
+    site.run(enqueue)
+    until(lambda: "completed" in site.run("python manage.py raftoral list"))
+    slow = shell("print(slow.enqueue().id)")
+    until((site.folder / "ledger").exists)
+    waiting = shell("print(greet.enqueue('Bo').id)")
+    os.killpg(server.pid, signal.SIGKILL)
+    server.wait()
+    site.serve(serve)
+    until(lambda: shell(f"print(greet.get_result('{waiting}').status)") == "SUCCESSFUL")
+    assert shell(f"r = slow.get_result('{slow}'); print(r.status, r.attempts)") == "FAILED 1"
+    assert "InterruptedError" in (site.folder / "server.log").read_text()
+    (site.folder / "mended").touch()
+    site.run(f"python manage.py raftoral retry {slow}")
+    until(lambda: (site.folder / "ledger").read_text() == "slow\nslow\n")
