@@ -79,6 +79,7 @@ def failure_of(guess):
         ("node.start(welcome.function('Ann'))", InvalidInput, "`start(welcome, ...)`"),
         ("node.put_schedule('a', welcome.function, when='@daily')", InvalidInput, "`@durable`"),
         ("raftoral.testing.run(welcome.function('Ann'))", InvalidInput, "was called"),
+        ("BlockingNode(port=7480)", TypeError, "`http=`"),
         ("Client(api_key='secret')", TypeError, "takes url, timeout, patience, token"),
     ],
 )
@@ -152,5 +153,6 @@ def test_a_duration_is_taken_for_seconds(monkeypatch):
         == 60
     )
     assert AsyncClient(timeout="1m").http.timeout == 60
+    assert raftoral.Node(takeover_after="1m").config.takeover_after.total_seconds() == 60
     assert [parse_seconds(each) for each in ("1m", "1.5", 2.0)] == [60, 1.5, 2]
     assert main(["nodes", "leave", "--timeout", "soon"]) == 2

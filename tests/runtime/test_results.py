@@ -125,3 +125,14 @@ def test_a_handle_reaches_an_existing_run(node):
         assert client.run(checkout, id="c-1", timeout="30s") == Receipt("r-1")
     with pytest.raises(InvalidInput, match="id must be"):
         node.handle("c-1", checkout)
+
+
+@pytest.mark.long
+def test_a_start_of_a_namesake_warns_and_runs_the_registered_function():
+    """Both come from one line of one file."""
+    first, second = (returning("twin", str, each) for each in ("first", "second"))
+    with BlockingNode(Registry.of(first), groups=1, listen="127.0.0.1:0") as node:
+        for workflow, warnings in ((first, 0), (second, 1)):
+            with slips.capture() as found:
+                assert node.run(workflow) == "first"
+            assert ["same name" in each.message for each in found] == [True] * warnings

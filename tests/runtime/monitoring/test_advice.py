@@ -85,5 +85,6 @@ def test_the_advice_for_a_parked_run_suits_its_reason(reason, advice):
     commands = " ".join(parked_commands(run))
     assert advice in (commands or str(why(run, 0)))
     assert ("amend" in commands) == reason.startswith("KeyError")
+    assert "amend" not in " ".join(parked_commands(run, is_editable=True))
     if not reason or "restored" in reason:
         assert "tries again" not in commands
