@@ -189,7 +189,8 @@ class LostRuns:
 
         Parallel steps may all do this, so they change the keys in one order.
         """
-        rows = self._repeated_rows(self._read_rows())
+        has_rows = self._context.run_id in self._read_ids().runs
+        rows = self._repeated_rows(self._read_rows() if has_rows else [])
         for key, row in sorted(self._key_changes(rows).items()) if self._is_confirmed(rows) else ():
             # Only its own attempt knows the key of a part, so the confirmation must last until the last one.
             if (

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from datetime import UTC, datetime, timedelta
-from types import SimpleNamespace
+from types import ModuleType
 
 import pytest
 import sqlalchemy as sa
@@ -207,7 +207,8 @@ def test_doctor_names_the_lost_runs(shop, has_outbox, tmp_path, capsys):
 def test_doctor_prints_the_command_that_resends_refused_rows(shop, monkeypatch):
     """An empty node has refused one, and release 0.8 its own starts. Rows that were rightly refused stay so."""
     monkeypatch.setattr(relay, "UNKNOWN_RUN_S", 0.0)
-    application = SimpleNamespace(registry=Registry(databases=[shop.sql]))
+    application = ModuleType("members")
+    application.registry = Registry(databases=[shop.sql])
     monkeypatch.setitem(sys.modules, "members", application)
     with shop.node() as node:
         commit(shop, "signal", "a", "leave", "too early")
