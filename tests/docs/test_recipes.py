@@ -71,7 +71,7 @@ def test_a_recipe_meets_trouble(registry, step, trouble, expected):
     world.close()
 
 
-def test_the_first_week_has_at_most_10_000_words():
+def test_the_first_week_has_at_most_8_000_words():
     """Code counts too. To make room, move rules to the reference."""
     section = (
         (ROOT / "docs/README.md")
@@ -82,4 +82,4 @@ def test_the_first_week_has_at_most_10_000_words():
     pages = re.findall(r"(?m)^\d+\. .*\]\((.*?)\)", section)
     assert len(pages) > 5
     assert not [each for each in pages if "reference/" in each]
-    assert sum(len((ROOT / "docs" / each).read_text().split()) for each in pages) <= 10_000
+    assert sum(len((ROOT / "docs" / each).read_text().split()) for each in pages) <= 8_000
