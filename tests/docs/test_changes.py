@@ -136,7 +136,9 @@ def test_each_row_of_the_table_is_tested():
     advice = dict(re.findall(r"(?m)^\| (.*?) \| (.*?) \|", table))
     assert list(advice) == [*ROWS, SINCE_ROW, RWF_ROW]
     for change, row in ROWS.items():
-        assert (advice[change] == "nothing") == (not row.remedy and "version=1" not in row.edit)
+        # The application's decorator has a name already; `test_unregistered.py` renames a bare `@durable`.
+        has_remedy = row.remedy or "version=1" in row.edit or "def trial" in row.edit
+        assert (advice[change] == "nothing") == (not has_remedy)
 
 
 class Project:
