@@ -44,19 +44,17 @@ def test_every_named_test_exists():
 
 
 def test_the_figures_are_those_of_the_source():
-    """Tests of the behaviour mostly use smaller limits."""
+    """Tests of the behaviour mostly use smaller limits. The page links to the reference for sizes."""
     config, page = NodeConfig(), " ".join(sentences_of("docs/internals/promises.md"))
     value = f"at most {LARGE_BYTES_MAX // 2**20} MiB"
-    history = f"a history {HISTORY_EVENTS_MAX:,} events or {LARGE_HISTORY_BYTES_MAX // 2**20} MiB"
+    history_size = f"{LARGE_HISTORY_BYTES_MAX // 2**20} MiB"
+    history = f"a history {HISTORY_EVENTS_MAX:,} events or {history_size}"
     takeover_s = config.takeover_after.total_seconds()
     for words in (
         f"for {config.retention.days} days after the end, the id for {config.id_retention.days} days",
         f"a pause of up to {takeover_s:g} s",
         f"wait {takeover_s:g} s",
         f"off after {config.stop_grace.total_seconds():g} s",
-        f"With {WAITING_MAX:,} requests",
-        f"{value} and {VALUE_DEPTH_MAX} levels",
-        history,
         f"starts at {GROUPS},",
     ):
         assert words in page
@@ -64,3 +62,10 @@ def test_the_figures_are_those_of_the_source():
     assert "five lost owners" in page
     assert "a removal after an hour" in page
     assert f"{value}, and {history}" in " ".join(sentences_of("README.md"))
+    for name, words in (
+        ("values", f"{value}, {VALUE_DEPTH_MAX} levels"),
+        ("generations", f"{HISTORY_EVENTS_MAX:,} events and {history_size}"),
+        ("cluster", f"With {WAITING_MAX:,} requests"),
+    ):
+        text = (TESTS.parent / f"docs/reference/{name}.md").read_text(encoding="utf-8")
+        assert words in " ".join(text.split())
