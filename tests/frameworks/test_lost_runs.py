@@ -215,7 +215,8 @@ def test_a_branch_without_a_row_continues_once_the_others_have_found_theirs(app)
     assert app.entries() == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
+@pytest.mark.in_ci(1)
+@pytest.mark.parametrize("shop", ["postgres", "mariadb", "sqlite"], indirect=True)
 @pytest.mark.usefixtures("shop")
 def test_one_statement_gives_a_run_all_its_rows(app):
     """Its parallel steps take them together."""

@@ -95,14 +95,15 @@ def warnings(node, code):
     return [each for each in node.status().warnings if each.code == code]
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.parametrize(
     ("shop", "driver"),
     [
+        ("postgres", "postgresql+asyncpg"),
+        ("mariadb", ""),
         ("sqlite", ""),
         ("sqlite", "sqlite+aiosqlite"),
         ("postgres", ""),
-        ("postgres", "postgresql+asyncpg"),
-        ("mariadb", ""),
     ],
     indirect=["shop"],
 )
@@ -243,6 +244,7 @@ def test_a_new_cluster_notes_the_receipts_of_another(shop, tmp_path, caplog):
         until(lambda: not warnings(node, "other_cluster"))
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
 def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch, caplog):
     """The node stays ready. Later the warning becomes a note."""

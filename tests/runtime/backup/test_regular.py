@@ -172,7 +172,8 @@ def test_a_missing_folder_is_never_created(tmp_path, monkeypatch, caplog):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", ["reserve", "write", "damage"])
+@pytest.mark.in_ci(2)
+@pytest.mark.parametrize("fault", ["reserve", "damage", "write"])
 def test_a_failed_backup_leaves_the_last_good_file(backups, tmp_path, monkeypatch, fault):
     """The disk fills during the backup, refuses a write, or stores other bytes."""
     with node_of(tmp_path / "data") as node:
