@@ -156,3 +156,17 @@ def test_a_duration_is_taken_for_seconds(monkeypatch):
     assert raftoral.Node(takeover_after="1m").config.takeover_after.total_seconds() == 60
     assert [parse_seconds(each) for each in ("1m", "1.5", 2.0)] == [60, 1.5, 2]
     assert main(["nodes", "leave", "--timeout", "soon"]) == 2
+
+
+def test_a_row_of_an_orm_is_told_to_pass_its_key():
+    """The general advice, to use a model, would mislead."""
+    from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+    class Base(DeclarativeBase): ...
+
+    class Customer(Base):
+        __tablename__ = "customers"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+    with Client("http://127.0.0.1:1") as client, pytest.raises(InvalidInput, match="primary key"):
+        client.start("welcome", Customer(id=1))

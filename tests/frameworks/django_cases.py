@@ -490,7 +490,7 @@ def test_a_mistake_in_the_setting_is_named():
     """With the closest key."""
     with (
         override_settings(RAFTORAL={"date": "x"}),
-        pytest.raises(ImproperlyConfigured, match="'data'"),
+        pytest.raises(ImproperlyConfigured, match="did you mean `data`"),
     ):
         project.options()
 
