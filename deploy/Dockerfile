@@ -1,13 +1,21 @@
 # The Dockerfile of `raftoral init`, with app.py as the application, for compose.yaml, kubernetes.yaml and the chart.
 # Build it in the root of the repository: docker build -f deploy/Dockerfile -t orders:1 .
+FROM python:3.13-slim AS build
+
+# The compiler is for Raftoral's optional C module. It stays out of the image.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends gcc libc6-dev
+COPY . /src
+RUN pip install --no-cache-dir --prefix /installed /src
+
 FROM python:3.13-slim
 
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends tini \
     && rm -rf /var/lib/apt/lists/*
+COPY --from=build /installed /usr/local
 COPY . /src
-RUN pip install --no-cache-dir /src \
-    && useradd --uid 10001 raftoral \
+RUN useradd --uid 10001 raftoral \
     && install --directory --owner raftoral /data
 
 # A number, so that Kubernetes can verify runAsNonRoot.

@@ -292,19 +292,20 @@ def test_the_image_has_the_package_of_this_clone_and_the_application(tmp_path: P
         in (root / "docs/operate/kubernetes.md").read_text()
     )
     text, kept = (DEPLOY / "Dockerfile").read_text(), (root / ".dockerignore").read_text().split()
-    (target,) = re.findall(r"^COPY \. /(.*)$", text, re.MULTILINE)
+    (target,) = {*re.findall(r"^COPY \. /(.*)$", text, re.MULTILINE)}
     for source in (each[1:] for each in kept if each.startswith("!")):
         (copy := tmp_path / target / source).parent.mkdir(exist_ok=True)
         if (root / source).is_dir():
             shutil.copytree(root / source, copy, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copy(root / source, copy)
-    (project,) = re.findall(r"pip install --no-cache-dir /(\S+)", text)
+    (project,) = re.findall(r"pip install --no-cache-dir --prefix /installed /(\S+)", text)
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     subprocess.run(command, cwd=tmp_path / project, check=True)
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         needed = {"raftoral/_assets/grammar/rwf.tables", "raftoral_repl/app.py"}
         assert needed <= {*wheel.namelist()}
+        assert any(name.endswith(".so") for name in wheel.namelist())
     (home,) = re.findall(r"^WORKDIR /(.*)$", text, re.MULTILINE)
     assert (tmp_path / home / image()[1]["RAFTORAL_APP"].partition(":")[0]).is_file()
 

@@ -19,8 +19,7 @@ from tests.harness.bench.processes import free_port
 ROOT = Path(__file__).parents[3]
 QUICK = (
     *("test_codec.py", "test_kv.py"),
-    *(f"values/test_{name}.py" for name in ("annotations", "convert", "exact_types", "types")),
-    *("raft", "replay", "lang", "lint", "registry", "machines", "golden"),
+    *("values", "raft", "replay", "lang", "lint", "registry", "machines", "golden"),
     *("testing/test_guide.py", "testing/test_patterns.py", "repl"),
 )
 
