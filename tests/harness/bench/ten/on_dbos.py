@@ -1,6 +1,7 @@
 """Ten steps on DBOS, in threads, which is its faster way. ``DATABASE_URL`` names its PostgreSQL."""
 
 import asyncio
+import gc
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -98,6 +99,7 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(load.GC_THRESHOLD)
     url = os.environ["DATABASE_URL"]
     DBOS(
         config={

@@ -1,6 +1,7 @@
 """Ten steps on Raftoral with default settings. This process embeds the first node."""
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
@@ -217,4 +218,5 @@ async def main(size: int) -> None:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(load.GC_THRESHOLD)
     asyncio.run(main(int(sys.argv[1])))

@@ -5,6 +5,7 @@ client is aiohttp, which calls all nodes in turn.
 """
 
 import asyncio
+import gc
 import itertools
 import os
 import re
@@ -17,6 +18,8 @@ import aiohttp
 import load
 import restate
 import shapes
+
+gc.set_threshold(load.GC_THRESHOLD)  # The workers import this module too.
 
 ten = restate.Workflow("ten" + os.environ.get("WORKERS", ""))
 
