@@ -18,7 +18,6 @@ import typer
 from raftoral import errors
 from raftoral.api.server import open_listener
 from raftoral.cli import main, root
-from raftoral.convert.fast import native
 from raftoral.runtime.history.rhx import read_rhx
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from tests.cli.commands import Served, raftoral, served
@@ -371,10 +370,7 @@ def test_the_doctor_says_what_is_wrong_and_what_helps(
 ) -> None:
     """Exit code 1 for an error or a warning and where no node answers; a note alone is no illness."""
     assert main(["doctor"]) == 0
-    assert capsys.readouterr().out.splitlines() == [
-        f"C module: {native.status} (nodes: 1)",
-        "the cluster is healthy (nodes: 1, groups: 1)",
-    ]
+    assert capsys.readouterr().out == "the cluster is healthy (nodes: 1, groups: 1)\n"
     note = WarningView("few_nodes", "note", "the cluster has one node", "Start more")
     served.node.warnings = [note]
     assert main(["doctor"]) == 0
@@ -383,7 +379,7 @@ def test_the_doctor_says_what_is_wrong_and_what_helps(
     served.node.warnings = [silent, note]
     assert main(["doctor"]) == 1
     shown = capsys.readouterr().out
-    assert "\nwarning: node 2 (" in shown
+    assert shown.startswith("warning: node 2 (")
     assert "\x1b" not in shown
     assert main(["doctor", "--json"]) == 1
     first = json.loads(capsys.readouterr().out)[0]

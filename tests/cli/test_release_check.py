@@ -80,7 +80,7 @@ def test_with_since_a_saved_history_replays_on_its_own_version(app, save, capsys
     assert main(["replay-check", app(SECOND, guarded), "histories"]) == 0
     assert "has no copy of the live runs" in capsys.readouterr().err
     assert main(["replay-check", app(SECOND, RENAMED_STEP), "histories"]) == 1
-    assert "run a would not continue: " in capsys.readouterr().out
+    assert "saved history histories/a.rhx would not continue: " in capsys.readouterr().out
 
 
 def test_a_saved_history_is_no_live_run(app, save, capsys):
@@ -97,7 +97,7 @@ def test_the_help_fits_the_edit(app, save, capsys):
     save(app(), "a")
     for edit, start in [
         ({'"hello"': '"hi"'}, "write version=2, and keep the old code"),
-        ({'activity("quote")': 'activity("price")'}, "if the change is intended, write version=2"),
+        ({'activity("quote")': 'activity("price")'}, "if you have renamed its function, pass the"),
         (SECOND | RENAMED_STEP, "if the change is intended, keep the old code"),
         ({"cents": "pence"}, "keep the names and types"),
     ]:

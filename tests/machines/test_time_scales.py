@@ -42,6 +42,7 @@ LOG_TIMES = {
     "runtime.execution.driver.driver._is_up_to_date": "converts it to the run's time",
     "runtime.visibility.lookup._attempts": "converts it to the run's time",
     "runtime.visibility.lookup._show_here": "converts it to the run's time",
+    "runtime.visibility.mailboxes._serve_mailbox": "converts it to the run's time",
     "runtime.control.sweeps.stalled_parents._why_hopeless": "converts it to the group's time",
     "runtime.visibility.counts._waiting_for_turns": "converts it to the group's time",
     "runtime.cluster.group_times.now": "converts it to the group's time",

@@ -163,6 +163,6 @@ def test_the_election_timeout_reaches_the_configuration_or_is_refused() -> None:
     """From the environment, as from an argument."""
     found = find({}, {"RAFTORAL_ELECTION_TIMEOUT": "1.5"})
     assert Node(**arguments(found)).config.election_timeout_s == 1.5
-    for wrong in (0.1, 1_000, "1s", True, float("nan")):
+    for wrong in (0.1, 1_000, "1m", True, float("nan")):
         with pytest.raises(UsageError, match=r"from 0\.5 to 5 seconds"):
             Node(election_timeout=wrong)

@@ -72,7 +72,9 @@ class _Calls:
         }
         world = World(registry, mocks={**mocks, "service.publish": self._publish}, start=EPOCH_MS)
         world.settled = self._settled
-        routing = SimpleNamespace(serve=lambda *_: None, state=lambda _: world.reader)
+        routing = SimpleNamespace(
+            serve=lambda *_: None, serve_plain=lambda *_: None, state=lambda _: world.reader
+        )
         self._lookup = Lookup(routing, None, {1: _Owner(world)}, None)
         self._world, self._services, self._now = world, services, now
         self._in_flight = []

@@ -1,0 +1,35 @@
+"""Keeps the bytes of a run's first event, so that a replay can read a large input in one pass."""
+
+from __future__ import annotations
+
+from typing import Final, cast
+
+from raftoral import wire
+from raftoral.codec import SMALL_BYTES_MAX
+from raftoral.replay.history import RunStarted
+
+_INPUT: Final = 1 + RunStarted._fields.index("input")
+"""The position in the packed event, which starts with its tag."""
+
+
+class PackedStart(RunStarted):
+    """A `RunStarted` with its bytes. It is only passed to the function that starts the workflow's code."""
+
+    data: bytes
+
+    @classmethod
+    def of(cls, event: RunStarted, data: bytes) -> RunStarted:
+        """Return the event, with its bytes if it is large."""
+        if len(data) <= SMALL_BYTES_MAX:
+            return event
+        packed = cls(*event)
+        packed.data = data
+        return packed
+
+    def arguments(self) -> dict[str, bytes]:
+        """Return the packed arguments of an input that is a map, with or without a tag."""
+        parts = wire.split(cast("list[bytes]", wire.split(self.data))[_INPUT])
+        if isinstance(parts, list):
+            _mark, _tag, payload, *_ = parts
+            parts = wire.split(payload)
+        return cast("dict[str, bytes]", parts)
