@@ -16,6 +16,7 @@ import os
 import sys
 import threading
 from contextlib import ExitStack, contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -73,8 +74,16 @@ class ExitHook:
 
             self._finalizer = Finalize(None, self._run_last, exitpriority=0)
 
+    def run_before_executors_close(self) -> None:
+        """Call ``stop`` as soon as the main thread has returned, while every `ThreadPoolExecutor` still works."""
+        import_module("concurrent.futures.thread")  # Such hooks run in reverse order.
+        # CPython has no public hook for that moment.
+        if (register := getattr(threading, "_register_atexit", None)) and not is_exiting():
+            register(self._run)
+
     def cancel(self) -> None:
         """Remove the hook."""
+        self._process = 0
         atexit.unregister(self._run)
         if self._celery is not None:
             self._celery.disconnect(dispatch_uid=id(self))

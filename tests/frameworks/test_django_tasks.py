@@ -72,14 +72,20 @@ def slow():
 """
 
 
-def test_the_guide_and_a_killed_node(site):  # noqa: F811
-    """The task that was running is FAILED, is logged, and `retry` calls it again. The one that waited runs."""
+def follow_guide(site):  # noqa: F811
+    """Write the files of the guide, and return all its blocks."""
     blocks = blocks_of(ROOT / "docs/integrate/django-tasks.md")
     for block in (each for each in blocks if each.title):
         text = block.text.replace('"raftoral.django"]', '"raftoral.django", "shop"]')
         if django.VERSION < (6, 0):
             text = text.replace("django.tasks import", "django_tasks import")
         site.add(block.title, text)
+    return blocks
+
+
+def test_the_guide_and_a_killed_node(site):  # noqa: F811
+    """The task that was running is FAILED, is logged, and `retry` calls it again. The one that waited runs."""
+    blocks = follow_guide(site)
     site.add("shop/tasks.py", SLOW)
     (migrate,), (serve,), (enqueue,) = next(each for each in blocks if not each.title).commands()
 
@@ -103,3 +109,34 @@ def test_the_guide_and_a_killed_node(site):  # noqa: F811
     (site.folder / "mended").touch()
     site.run(f"python manage.py raftoral retry {slow}")
     until(lambda: (site.folder / "ledger").read_text() == "slow\nslow\n")
+
+
+POOLED = """
+import os, time
+from concurrent.futures import ThreadPoolExecutor
+
+@task
+def pooled():
+    from raftoral.runtime.execution.threads import is_exiting
+
+    open("started", "w").close()
+    while not is_exiting():
+        time.sleep(0.05)
+    time.sleep(0.2)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(os.rename, "started", "finished").result()
+"""
+
+
+def test_a_task_can_use_threads_during_the_grace_of_a_gunicorn_worker(site):  # noqa: F811
+    """Python closes all executors before it runs the hooks of `atexit`."""
+    follow_guide(site)
+    site.add("shop/tasks.py", POOLED)
+    site.add("mysite/wsgi.py", "\nfrom raftoral.django import node\nnode.start()\n")
+    site.run("python manage.py migrate")
+    site.run('python manage.py shell -c "from shop.tasks import pooled; pooled.enqueue()"')
+    server = site.serve("gunicorn mysite.wsgi --bind unix:web.sock")
+    until((site.folder / "started").exists)
+    server.terminate()
+    server.wait()
+    assert (site.folder / "finished").exists()
