@@ -5,11 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.convert import result_as, to_plain
+from raftoral.errors import InvalidInput
 
 if TYPE_CHECKING:
     from raftoral.replay.effects import Invocation
     from raftoral.replay.history import ChildRequested, RunAsked
     from raftoral.values import Value
+
+
+def _plain(stored: Value) -> Any:
+    try:
+        return result_as(stored)
+    except InvalidInput:  # A map whose keys are objects has no form without its type.
+        return stored
 
 
 class Call:
@@ -39,10 +47,9 @@ class Call:
     @classmethod
     def of_input(cls, workflow: str, stored: Value) -> Call:
         """Return the call of a workflow with a stored input."""
-        given = result_as(stored)
-        if isinstance(given, dict):
-            return cls(workflow, **given)
-        return cls(workflow, *cast("list[Any]", given))
+        if isinstance(stored, dict):
+            return cls(workflow, **{name: _plain(each) for name, each in stored.items()})
+        return cls(workflow, *map(_plain, cast("list[Any]", stored)))
 
     @classmethod
     def of_ask(cls, event: RunAsked) -> Call:

@@ -1,5 +1,6 @@
 """A test may end before its run does: at a time, or at continue-as-new."""
 
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import pytest
@@ -32,6 +33,26 @@ def test_a_test_stops_after_its_generations():
     assert tested.activities == [Call("mail.send", 0), Call("mail.send", 1)]
     with pytest.raises(UsageError, match="from 1, not 0"):
         run(daily, 0, generations=0)
+
+
+@dataclass(frozen=True)
+class Seat:
+    """A key of a map."""
+
+    row: int
+
+
+def test_a_run_continues_with_an_input_that_only_its_type_can_read():
+    """Objects are the keys of a map, and the members of a set."""
+
+    @workflow("seats", version=1)
+    def seats(taken: frozenset[Seat] = frozenset(), prices: dict[Seat, int] | None = None):
+        if not taken:
+            yield from ContinueAsNew(frozenset({Seat(1)}), {Seat(1): 2})
+        return prices[Seat(1)]
+
+    tested = run(seats)
+    assert (tested.result, len(tested.continued)) == (2, 1)
 
 
 DAILY = """
