@@ -170,3 +170,26 @@ def test_a_row_of_an_orm_is_told_to_pass_its_key():
 
     with Client("http://127.0.0.1:1") as client, pytest.raises(InvalidInput, match="primary key"):
         client.start("welcome", Customer(id=1))
+
+
+def test_an_activity_as_the_body_of_a_loop_is_not_called():
+    """Its work would be unrecorded, and done again at every replay."""
+    sent = []
+
+    @activity("remind")
+    def remind(to: str) -> None:
+        sent.append(to)
+
+    @durable
+    def remind_all():
+        yield from ForEach("all", ["ann", "bob"], remind)
+
+    with pytest.raises(UsageError, match="not the activity remind; write `lambda item: Compute"):
+        raftoral.testing.run(remind_all)
+    assert not sent
+
+
+def test_a_policy_in_place_of_a_number_of_attempts_names_the_method_for_it():
+    """Other engines take a policy there."""
+    with pytest.raises(TypeError, match="with_policy"):
+        Compute("a", "send").retry(raftoral.RetryPolicy(3))
