@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import Compute, Saga, UsageError, WorkflowFailed, activity, durable, slips
+from raftoral import Activity, Compute, Saga, UsageError, WorkflowFailed, activity, durable, slips
 from raftoral.testing import InTurn, Takes, run
 
 
@@ -61,3 +61,10 @@ def test_it_is_a_positive_duration(limit):
     """A number has no unit."""
     with pytest.raises(UsageError):
         activity(timeout=limit)(print)
+
+
+def test_an_attribute_of_a_subclass_is_no_limit():
+    """A program may have used that name before `@activity` took the option."""
+    fetch = Activity("fetch", str)
+    fetch.timeout = 30
+    assert Compute("page", fetch).options.within is None
