@@ -6,10 +6,12 @@ import json
 import logging
 import os
 import shutil
+import sys
 import time
 from collections import Counter
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta, timezone
+from importlib import import_module
 from pathlib import Path
 
 import django
@@ -26,6 +28,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import OperationalError, transaction
 from django.test import TestCase, override_settings
+from django.utils.connection import ConnectionDoesNotExist
 
 from raftoral import BlockingNode, UnknownDefinition, activity, cli, durable, slips
 from raftoral.convert import EXACT_VALUES
@@ -340,13 +343,14 @@ def test_everywhere_a_vanished_cluster_keeps_its_claims_only_for_a_while(monkeyp
     assert states(claimed) == [("SUCCESSFUL",)]
 
 
-def test_a_task_waits_for_its_database(monkeypatch):
-    """It does not start until its row can say so."""
+@pytest.mark.parametrize("error", [OperationalError, ConnectionDoesNotExist])
+def test_a_task_waits_for_its_database(error, monkeypatch):
+    """It does not start until its row can say so. A node of an earlier release may even lack the alias."""
     mark = task_rows.mark_started
 
     def fail_once(*_):
         monkeypatch.setattr(task_rows, "mark_started", mark)
-        raise OperationalError("the server has closed the connection")
+        raise error
 
     monkeypatch.setattr(task_rows, "mark_started", fail_once)
     node.start()
@@ -442,6 +446,38 @@ def test_a_missing_task_is_searched_and_then_fails(monkeypatch, caplog):
     assert [f"{jobs.__name__}.echo" in each.getMessage() for each in errors_logged(caplog)] == [
         True
     ]
+
+
+@pytest.mark.parametrize("error", [AttributeError, SystemExit])
+def test_a_task_waits_whatever_its_import_raises(error, tmp_path, monkeypatch):
+    """An old node may import a new module, which needs the settings or the models of its own release."""
+    name = f"raises_{error.__name__}"
+    (tmp_path / f"{name}.py").write_text(NEW_MODULE)
+    monkeypatch.syspath_prepend(tmp_path)
+    result = import_module(name).added.enqueue()
+    del sys.modules[name]
+    with override_settings(IMPORT_RAISES=error):
+        node.start()
+        until(is_delivered)
+        until(lambda: has_error(node.show(result.id)))
+    assert (states(result), result.attempts) == ([("SUCCESSFUL",)], 1)
+
+
+NEW_MODULE = """
+from tests.frameworks.tasks.shop.jobs import settings, task
+
+if error := getattr(settings, "IMPORT_RAISES", None):
+    raise error
+
+@task
+def added():
+    pass
+"""
+
+
+def has_error(run):
+    """Return whether a run or one of its attempts has failed."""
+    return run.error is not None or any(each.error for each in run.attempts)
 
 
 def test_stored_tasks_still_run_and_replay():
