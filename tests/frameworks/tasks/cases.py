@@ -313,6 +313,44 @@ def test_everywhere_a_restore_fails_the_tasks_that_had_started(is_encrypted, tmp
     assert states(lost) == [("SUCCESSFUL", "InterruptedError")]
 
 
+def test_everywhere_a_restore_reports_lost_retries_once(tmp_path):
+    """Every retry after that report calls the task once, whether the backup has the task or not."""
+
+    def retry(result):
+        node.retry(result.id)
+        return states(result)[0][-1]
+
+    node.start()
+    older = finished(jobs.fail.enqueue("older"))
+    (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    newer = finished(jobs.fail.enqueue("newer"))
+    for each in (older, newer) * 2:
+        retry(each)
+    until(is_delivered)
+    node.stop()
+    shutil.rmtree(DATA)
+    assert not cli.main(["restore", str(tmp_path / "backup"), "--data", str(DATA)])
+    node.start()
+    until(lambda: len(node.list()) == 2)
+    assert states(newer) == [("FAILED", "InterruptedError")]
+    # The backup shows a failure, but a lost retry may have done the work.
+    assert retry(older) == "InterruptedError"
+    assert Counter(jobs.ledger()) == {"older": 3, "newer": 3}
+    assert [retry(each) for each in (older, newer) * 2] == ["ConnectionRefusedError"] * 4
+    assert Counter(jobs.ledger()) == {"older": 5, "newer": 5}
+
+
+def test_a_retry_after_lost_ones_is_not_repeated():
+    """Its start is recorded like any other."""
+    dying = jobs.fail.using(backend="isolated").enqueue("die")
+    Message.objects.update(version=2)
+    node.start()
+    until(is_delivered)
+    node.retry(finished(dying).id)
+    assert states(dying) == [("FAILED", "InterruptedError", "InterruptedError")]
+    assert jobs.ledger() == ["failed", "die", "failed"]
+
+
 def test_everywhere_two_clusters_run_no_task_twice_and_both_report_it(tmp_path, caplog):
     """Each task reaches one of them."""
     node.start()
