@@ -45,7 +45,7 @@ def check(code: Code) -> Found:
                         and len(code.of(project, helper).bindings.get(name, ())) == 1
                     ):
                         names = DeepNames(project, helper)
-                        names.kinds[name] = "set"
+                        names.set_kind(name, "set")
                         if len(_ordered_sets(names)) > len(
                             _ordered_sets(Names.of(project, helper))
                         ):

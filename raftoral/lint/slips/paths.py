@@ -63,7 +63,7 @@ class _PathNames(DeepNames):
             match node:
                 case ast.For(ast.Name(name), items) | ast.comprehension(ast.Name(name), items):
                     if self.kind(items) == "paths" and len(code.bindings.get(name, ())) < 2:
-                        self.kinds[name] = "path"
+                        self.set_kind(name, "path")
                 case _:
                     pass
 
@@ -71,18 +71,29 @@ class _PathNames(DeepNames):
         match node:
             case ast.Name(name) if self.kinds.get(name) == "path":
                 return "path"  # Also in a comprehension.
-            case ast.Call(callee) if _is_path_class(self.target(callee)):
-                return "path"
-            case ast.Call(ast.Attribute(owner, method)) if method in _TO_PATH:
-                return "path" if self.kind(owner) == "path" else super().kind(node)
-            case ast.Attribute(owner, "parent") if self.kind(owner) == "path":
-                return "path"
-            case ast.BinOp(left, ast.Div(), right) if "path" in map(self.kind, (left, right)):
-                return "path"
             case ast.Subscript(items, ast.Constant() | ast.Name()) if self.kind(items) == "paths":
                 return "path"
             case _:
                 return super().kind(node)
+
+    def _call_kind(self, node: ast.Call) -> Kind | None:
+        match node.func:
+            case callee if _is_path_class(self.target(callee)):
+                return "path"
+            case ast.Attribute(owner, method) if method in _TO_PATH and self.kind(owner) == "path":
+                return "path"
+            case _:
+                return super()._call_kind(node)
+
+    def _attribute_kind(self, owner: Kind | None, name: str) -> Kind | None:
+        if (owner, name) == ("path", "parent"):
+            return "path"
+        return super()._attribute_kind(owner, name)
+
+    def _binop_kind(self, operator: ast.operator, *kinds: Kind | None) -> Kind | None:
+        if isinstance(operator, ast.Div) and "path" in kinds:
+            return "path"
+        return super()._binop_kind(operator, *kinds)
 
     def annotation_kind(self, annotation: ast.expr | None, module: Module) -> Kind | None:
         if isinstance(annotation, ast.Subscript):
