@@ -208,10 +208,14 @@ async def test_only_sigterm_near_a_stop_is_an_interruption(
 
 
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
+@pytest.mark.parametrize("on_worker", [False, True])
 @in_virtual_time
-async def test_no_limit_replaces_a_failure_that_waits_for_a_stop(tmp_path, limit):
+async def test_no_limit_replaces_a_failure_that_waits_for_a_stop(tmp_path, limit, on_worker):
     convert = converting(calls := [], program_error(-15), 2.5)
-    async with cluster(tmp_path, 1, lambda *_: app(convert)) as site:
+    registry = app() if on_worker else app(convert)
+    async with cluster(tmp_path, 1, lambda *_: registry) as site:
+        if on_worker:
+            await site.worker(convert)
         await site.client.start("one", "convert", [], limit, id="r")
         assert (await site.client.wait("r")).error.name == "CalledProcessError"
         assert now() - calls[0] < 3.6
