@@ -2,9 +2,9 @@
 # Build it in the root of the repository: docker build -f deploy/Dockerfile -t orders:1 .
 FROM python:3.13-slim AS build
 
-# The compiler is for Raftoral's optional C module. It stays out of the image.
+# The compiler is for Raftoral's optional C module, and git for dependencies with a git URL. Both stay out of the image.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev
+    && apt-get install --yes --no-install-recommends gcc git libc6-dev
 COPY . /src
 RUN pip install --no-cache-dir --prefix /installed /src
 
