@@ -48,6 +48,14 @@ def test_on_postgres(postgres, tmp_path):
 
 
 @pytest.mark.xdist_group("frameworks")
+def test_with_a_pool(postgres, tmp_path):
+    """It has only one connection."""
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": postgres.new_database()}
+    database |= {"HOST": "127.0.0.1", "PORT": postgres.port, "USER": "test"}
+    run_cases(tmp_path, database | {"OPTIONS": {"pool": {"min_size": 1}}}, "pool")
+
+
+@pytest.mark.xdist_group("frameworks")
 def test_on_mariadb(mariadb, tmp_path):
     """The same."""
     database = {"ENGINE": "django.db.backends.mysql", "NAME": mariadb.new_database()}

@@ -26,7 +26,7 @@ from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import OperationalError, transaction
+from django.db import OperationalError, connection, transaction
 from django.test import TestCase, override_settings
 from django.utils.connection import ConnectionDoesNotExist
 
@@ -537,6 +537,20 @@ def warnings_of_checks(**changes):
         found = [each for each in checks.run_checks() if str(each.id).startswith("raftoral.")]
     assert all(each.level == checks.WARNING for each in found)
     return sorted(each.id for each in found)
+
+
+@pytest.mark.skipif("pool" not in connection.settings_dict["OPTIONS"], reason="needs a pool")
+def test_tasks_and_the_node_leave_the_pool_to_requests(monkeypatch):
+    """So do a failure's report and the first `enqueue`. This thread is the request, and holds the only connection."""
+    results = [jobs.count_rows.enqueue(), jobs.note.enqueue("a")]
+    connection.pool.pop_stats()
+    node.start()
+    until(lambda: len(jobs.ledger()) == 2 or connection.pool.get_stats().get("requests_num"))
+    assert not connection.pool.get_stats().get("requests_num")
+    assert states(*results) == [("SUCCESSFUL",)] * 2
+    monkeypatch.setattr(execution._Execution, "run", lambda _: 1 / 0)
+    assert states(jobs.note.enqueue("b")) == [("FAILED", "WorkflowFailed")]
+    assert not connection.pool.get_stats().get("requests_num")
 
 
 def test_the_system_checks_name_what_would_lose_tasks():

@@ -8,6 +8,8 @@ import django
 from django.conf import settings
 from django.dispatch import receiver
 
+from raftoral.django.models import Message
+
 if django.VERSION >= (6, 0):
     from django.tasks import signals, task
 else:
@@ -46,6 +48,12 @@ def echo(*args, **kwargs):
 async def increment(number):
     """Be a coroutine."""
     return number + 1
+
+
+@task
+async def count_rows():
+    """Use the ORM in a coroutine."""
+    note.call(await Message.objects.acount())
 
 
 @task(takes_context=True)
