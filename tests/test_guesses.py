@@ -172,6 +172,29 @@ def test_a_row_of_an_orm_is_told_to_pass_its_key():
         client.start("welcome", Customer(id=1))
 
 
+@pytest.mark.parametrize("in_branch", [False, True])
+def test_workflow_code_reads_the_released_text_for_a_row(in_branch):
+    """A live run may have passed that text to a step."""
+
+    class Row:
+        __mapper__ = None
+
+    def refusal():
+        try:
+            yield from Compute("send", "send", Row())
+        except Exception as error:
+            return str(error)
+
+    @raftoral.workflow("notify", version=1)
+    def notify():
+        if in_branch:
+            return (yield from raftoral.Parallel("all", refusal()))[0]
+        return (yield from refusal())
+
+    text = raftoral.testing.run(notify).result
+    assert "`Row` cannot be stored; use a dataclass, a model or the like, or say" in text
+
+
 def test_an_activity_as_the_body_of_a_loop_is_not_called():
     """Its work would be unrecorded, and done again at every replay."""
     sent = []

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import Self
 
 from raftoral.errors import InvalidInput
+
+in_workflow_code: ContextVar[bool] = ContextVar("in_workflow_code", default=False)
+"""Such code may catch a refusal and pass its text to a step, so there the wording must never change."""
 
 
 class ValueMismatch(Exception):
