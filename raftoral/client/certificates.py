@@ -24,8 +24,9 @@ class ClientTls:
         self.context = load()
 
     def reload(self) -> None:
-        """Rebuild the context if the files have changed. Keep it while they are unusable, as during a renewal."""
-        if (contents := self._read()) != self._contents:
+        """Rebuild the context if the files have changed. Keep it while one is gone or unusable, as during a renewal."""
+        contents = self._read()
+        if contents != self._contents and contents.keys() >= self._contents.keys():
             with suppress(UsageError):
                 self.context, self._contents = self._load(), contents
 

@@ -19,6 +19,7 @@ import httpx
 import pytest
 
 from raftoral import AsyncClient, Client
+from raftoral.client.network import _resolve_tls
 from raftoral.errors import RaftoralError, Unavailable, UsageError
 from raftoral.security import certificates
 from tests.harness.bench.processes import free_port
@@ -229,6 +230,17 @@ def test_a_client_presents_its_renewed_certificate(connect, tmp_path):
         call = connect(f"https://{server.at}", tls=own, patience=30)
         shutil.copytree(good, own, dirs_exist_ok=True)
         assert call() == []
+
+
+def test_a_client_keeps_a_certificate_whose_files_are_gone(tmp_path):
+    """A program may delete its key once that is loaded."""
+    folder = issued(tmp_path / "own")
+    tls = _resolve_tls(folder, [])
+    loaded = tls.context
+    for name in ("node.key", "node.crt"):
+        (folder / name).unlink()
+        tls.reload()
+        assert tls.context is loaded
 
 
 def test_only_a_refused_connection_advises_to_start_a_node(net, connect, monkeypatch):
