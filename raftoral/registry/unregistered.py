@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
 from inspect import isgeneratorfunction, unwrap
 from types import FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, ForwardRef, get_args, get_origin
 
 from raftoral import slips
 from raftoral.convert.annotations import raw_annotations
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 
     from raftoral.registry.app import Registry
 
+TABLE_ITEMS_MAX: Final = 20_000
+"""How many items of global tables a start reads. What it finds there only leads to warnings."""
+
 
 class Unregistered:
     """The functions whose results a replay may read, and the workflows, that a registry does not have."""
@@ -27,7 +31,7 @@ class Unregistered:
         self.activities: list[str] = []
         """The names of the activities among them that belong in the registry."""
         self.workflows: list[Workflow[Any, Any]] = []
-        for value in reached_from(registry.declared_workflows()):
+        for value in reached_from(registry.declared_workflows(), TABLE_ITEMS_MAX):
             kind = type(value)  # `isinstance` would evaluate lazy objects.
             if issubclass(kind, Workflow):
                 self.workflows.append(value)
@@ -40,6 +44,27 @@ class Unregistered:
             elif kind is FunctionType and _may_be_activity(value):
                 self.functions.append((value.__qualname__, value))
 
+    def types_digest(self) -> str:
+        """Return a digest of the annotations of ``functions`` that is the same in every process."""
+        described = [
+            f"{name} {parameter} {_describe(annotation)}"
+            for name, function in self.functions
+            for parameter, annotation in _annotations(function).items()
+        ]
+        return sha256(ascii(sorted(described)).encode()).hexdigest()
+
+
+def _describe(annotation: Any) -> str:
+    """Return the names and constants in an annotation. Its `repr` could call application code."""
+    kind = type(annotation)
+    if kind in (str, int, bool, ForwardRef):
+        return str(getattr(annotation, "__forward_arg__", annotation))
+    if issubclass(kind, type):
+        return str(annotation.__qualname__)
+    if kind.__module__ in ("types", "typing") and (origin := get_origin(annotation)) is not None:
+        return " ".join(map(_describe, (origin, *get_args(annotation))))
+    return kind.__qualname__
+
 
 def _may_be_activity(function: FunctionType) -> bool:
     is_ours = str(function.__module__).startswith("raftoral.")
@@ -47,11 +72,14 @@ def _may_be_activity(function: FunctionType) -> bool:
 
 
 def _has_result(function: Callable[..., Any]) -> bool:
+    return _describe(_annotations(function).get("return")) not in ("NoneType", "None")
+
+
+def _annotations(function: Callable[..., Any]) -> dict[str, Any]:
     try:
-        result = raw_annotations(_unbound(function)).get("return")
-    except TypeError:  # A callable object.
-        return False
-    return result is not None and result != "None"
+        return raw_annotations(_unbound(function))
+    except Exception:  # A callable object, or a deferred annotation that raises.
+        return {}
 
 
 def _unbound(function: Any) -> Any:

@@ -1,10 +1,13 @@
 """What a starting node says of renamed functions, and of those that its workflows name but its registry lacks."""
 
+from types import SimpleNamespace
+from typing import Annotated, Literal
+
 import pytest
 
 from raftoral import Registry, durable, slips
 from raftoral.registry.apps import load_app, load_file
-from raftoral.registry.unregistered import warn_of_namesake
+from raftoral.registry.unregistered import TABLE_ITEMS_MAX, Unregistered, warn_of_namesake
 from tests.runtime.definitions.editing import DURABLE, WITH_TOUR, Hotel, write_app
 from tests.runtime.executors import run
 
@@ -96,3 +99,43 @@ def test_a_namesake_is_another_function_of_the_program(tmp_path):
         with slips.capture() as found:
             warn_of_namesake(registry, durable(function))
         assert len(found) == count
+
+
+def unregistered_in(*tables):
+    """Return what a start finds in the tables that a workflow names."""
+
+    @durable
+    def job():
+        yield from tables
+
+    return Unregistered(SimpleNamespace(declared_workflows=lambda: [job], activities={}))
+
+
+def returning(annotation):
+    """Return a plain function, which may be an activity."""
+
+    def fee() -> annotation: ...
+
+    return fee
+
+
+def test_a_start_does_not_read_large_data():
+    """A small table beside it is still read."""
+    near, far = returning(int), returning(int)
+    found = unregistered_in([0.5] * TABLE_ITEMS_MAX + [far], {"fee": near})
+    assert [function for _, function in found.functions] == [near]
+
+
+def test_annotations_are_told_apart_without_calling_application_code():
+    """A lazy text of Django raises before the settings are loaded."""
+    calls = []
+
+    class Lazy:
+        def __repr__(self):
+            calls.append("repr")
+            return "lazy"
+
+    kinds = [int, "Row", list[int], list[str], int | None, Literal[1], Literal[2], Lazy()]
+    kinds += [Annotated[int, Lazy()], Annotated[str, [Lazy()]]]
+    digests = {unregistered_in(returning(each)).types_digest() for each in kinds * 2}
+    assert (len(digests), calls) == (len(kinds), [])
