@@ -9,7 +9,7 @@ import shutil
 import sys
 import time
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta, timezone
 from importlib import import_module
 from pathlib import Path
@@ -593,6 +593,22 @@ def test_everywhere_a_row_that_no_node_reads_draws_one_warning(caplog, monkeypat
     assert not is_warned()
     monkeypatch.setattr(setup_warnings, "now", lambda: time.time() * 1000 + 2 * 10**9)
     assert is_warned() == 1
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_the_search_for_a_node_cannot_harm_the_callers_transaction(is_atomic, monkeypatch):
+    """A role may lack the right to read, and serializable transactions conflict by their reads."""
+    in_transaction = []
+
+    def refuse(_database):
+        in_transaction.append(not connection.get_autocommit())
+        raise OperationalError("permission denied")
+
+    monkeypatch.setattr(setup_warnings.outbox, "activity", refuse)
+    setup_warnings._next_checks.clear()
+    with transaction.atomic() if is_atomic else nullcontext():
+        start_in_transaction(order)
+    assert (in_transaction, Message.objects.count()) == ([False], 1)
 
 
 @pytest.mark.parametrize("has_node", [False, True])
