@@ -2,6 +2,7 @@
 
 import inspect
 import traceback
+import typing
 
 import pytest
 
@@ -195,6 +196,25 @@ def test_workflow_code_reads_the_released_text_for_a_row(in_branch):
     assert "`Row` cannot be stored; use a dataclass, a model or the like, or say" in text
 
 
+def test_the_advice_leaves_introspection_and_mixins_working():
+    """A later base class may have a ``__getattr__`` too."""
+
+    class Defaults:
+        def __getattr__(self, name):
+            return f"no {name}"
+
+    class Handle(raftoral.Run, Defaults): ...
+
+    @durable
+    def wait():
+        yield from Sleep("1s")
+
+    assert Handle(None, "r").colour == "no colour"
+    assert {name: getattr(wait, name) for name in dir(wait)}["name"] == "wait"
+    for method in (raftoral.Run.result, Client.run, AsyncClient.run):
+        assert "timeout" in typing.get_type_hints(method)
+
+
 def test_an_activity_as_the_body_of_a_loop_is_not_called():
     """Its work would be unrecorded, and done again at every replay."""
     sent = []
@@ -210,6 +230,21 @@ def test_an_activity_as_the_body_of_a_loop_is_not_called():
     with pytest.raises(UsageError, match="not the activity remind; write `lambda item: Compute"):
         raftoral.testing.run(remind_all)
     assert not sent
+
+
+def test_a_helper_that_is_declared_as_an_activity_is_still_a_body():
+    """Its steps are recorded."""
+
+    @activity("delayed")
+    def delayed(number):
+        yield from Sleep("1s")
+        return number
+
+    @durable
+    def delay_all():
+        return (yield from ForEach("all", [1, 2], delayed))
+
+    assert raftoral.testing.run(delay_all).result == [1, 2]
 
 
 def test_a_policy_in_place_of_a_number_of_attempts_names_the_method_for_it():
