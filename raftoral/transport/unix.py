@@ -5,6 +5,7 @@ The socket is in the data folder, so the folder's path is enough to find the nod
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import stat
@@ -92,4 +93,5 @@ def is_served(path: Path) -> bool:
     if not path.is_socket():
         return False
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-        return sock.connect_ex(str(path)) == 0
+        sock.setblocking(False)  # The backlog of a frozen process fills up.
+        return sock.connect_ex(str(path)) in (0, errno.EAGAIN)
