@@ -68,6 +68,7 @@ PLAIN = [
     (list[str], ["Ann"], ["Ann"]),
     (dict[str, int], {"Ann": 1}, {"Ann": 1}),
     (str | None, "Ann", "Ann"),
+    (int | str | None, "Ann", "Ann"),
     (tuple[int, ...], (1, 2), (1, 2)),
     (Iterator[Effect], "Ann", "Ann"),
     (Iterator[Receipt], {"id": "r"}, Receipt("r")),  # As release 0.9 has read it.
