@@ -304,7 +304,7 @@ def tables(seen: list[Round], hardware: str) -> str:
         f"For tasks, {IN_FLIGHT} callers enqueue {TASKS} with tiny values. The queue runs {IN_FLIGHT} at once. "
         "The time includes enqueuing.\n"
         "The ranges do not show how one start of a cluster differs from another.\n"
-        "Raftoral's workflows have `since` and edition 2, as in a new project.\n"
+        "Raftoral's workflows have the rules of `@durable`, as in a new project.\n"
         f"The Python processes of all systems call `gc.set_threshold({GC_THRESHOLD:_})`, as a new project does.\n"
         "Restate runs with 1, 2 and 8 hypercorn workers, and each figure is that of the best median.\n"
     )
