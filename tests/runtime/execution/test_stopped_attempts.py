@@ -416,6 +416,8 @@ def test_a_program_that_gets_sigterm_with_its_node_fails_no_attempt(monkeypatch,
             (member,) = made.members
             start(made, "r")
             await until_async(member.executor.attempts_in_flight)
+            if taker := taker_of(member.attempts):
+                await until_async(lambda: [*taker.jobs()])
             attempt = executing(member.executor.attempts_in_flight()[0])
             await until_async(lambda: attempt.is_terminated)
             member.executor.stop()
