@@ -37,6 +37,11 @@ def _is_library_frame(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).partition(".")[0] == "raftoral"
 
 
+def is_star_import(caller: FrameType) -> bool:
+    """Return whether the frame that requests a name of the package does so with ``import *``."""
+    return opname[caller.f_code.co_code[caller.f_lasti]] in ("IMPORT_STAR", "CALL_INTRINSIC_1")
+
+
 def resolve_renamed(name: str) -> str:
     """Warn about a deprecated name and return its replacement. Called by the package's ``__getattr__``.
 
@@ -44,8 +49,7 @@ def resolve_renamed(name: str) -> str:
     """
     caller = sys._getframe(2)  # noqa: SLF001
     is_probe = caller.f_code.co_filename.startswith("<frozen importlib")
-    is_star = opname[caller.f_code.co_code[caller.f_lasti]] in ("IMPORT_STAR", "CALL_INTRINSIC_1")
-    if not (is_probe or is_star):
+    if not (is_probe or is_star_import(caller)):
         warn(f"raftoral.{name}", f"use raftoral.{RENAMED[name]}")
     return RENAMED[name]
 
