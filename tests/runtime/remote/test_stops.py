@@ -177,24 +177,25 @@ def program_error(code, *, is_cause=False):
 @pytest.mark.sampled
 @pytest.mark.parametrize("on_worker", [False, True])
 @pytest.mark.parametrize(
-    ("error", "stop_after_s", "status"),
+    ("error", "stop_after_s", "option", "status"),
     [
-        (program_error(-15), 1.5, "completed"),
-        (program_error(143, is_cause=True), 0.5, "completed"),
-        (program_error(-15), 2.2, "failed"),
-        (program_error(1), 0.5, "failed"),
-        (program_error(-9), 0.5, "failed"),
+        (program_error(-15), 1.5, "", "completed"),
+        (program_error(143, is_cause=True), 0.5, "", "completed"),
+        (program_error(-15), 0.5, "once", "failed"),
+        (program_error(-15), 2.2, "", "failed"),
+        (program_error(1), 0.5, "", "failed"),
+        (program_error(-9), 0.5, "", "failed"),
     ],
 )
 @in_virtual_time
 async def test_only_sigterm_near_a_stop_is_an_interruption(
-    tmp_path, error, stop_after_s, status, on_worker
+    tmp_path, error, stop_after_s, option, status, on_worker
 ):
     convert = converting(calls := [], error)
     registry = app() if on_worker else app(convert)
     async with cluster(tmp_path, 1, lambda *_: registry) as site:
         worker = await site.worker(convert) if on_worker else None
-        await site.client.start("one", "convert", [], id="r")
+        await site.client.start("one", "convert", [], option, id="r")
         await eventually(lambda: calls)
         await asyncio.sleep(stop_after_s)
         if worker is not None:
@@ -204,7 +205,10 @@ async def test_only_sigterm_near_a_stop_is_an_interruption(
             await site.engines[0].wind_down()
             await site.stop(0)
             await site.add(0, registry=registry)
-        assert (await site.client.wait("r")).status == status
+        run = await site.client.wait("r")
+        assert run.status == status
+        if status == "failed":
+            assert (run.error.name, len(calls)) == ("CalledProcessError", 1)
 
 
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])

@@ -9,7 +9,10 @@ from typing import Final
 from raftoral.replay.errors.tracebacks import causes_of
 
 PROGRAM_TERMINATED_S: Final = 1.0
-"""How long such a failure is held back. It is short, because activities also end their own programs."""
+"""How long such a failure is held back. It is short, because activities also end their own programs.
+
+For that reason a step with ``at_most_once`` keeps its failure: no further attempt could give it again.
+"""
 
 
 def is_terminated_program(error: BaseException | None) -> bool:
