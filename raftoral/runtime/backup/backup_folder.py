@@ -48,6 +48,11 @@ def newest_backup(folder: Path) -> Path | None:
     return max(files, key=lambda each: _time_of(each) or files[each].st_mtime, default=None)
 
 
+def has_regular_backup(folder: Path) -> bool:
+    """Return whether the setting ``backups`` has written a backup to a folder."""
+    return any(_time_of(each) for each in _files(folder, ".backup"))
+
+
 def outdated(backups: list[Path]) -> set[Path]:
     """Return the backups to delete, given all of them from oldest to newest."""
     kept = set(backups[-KEPT:])

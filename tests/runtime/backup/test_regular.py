@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import BlockingNode, RaftoralError, UsageError, cli
+from raftoral import BlockingNode, RaftoralError, UsageError, cli, settings
 from raftoral.runtime.backup import backup_folder, regular
 from raftoral.runtime.backup.backup_folder import BackupFolder, newest_backup, outdated
 from raftoral.runtime.monitoring import background_tasks
@@ -146,6 +146,30 @@ def test_a_lost_disk_is_restored_from_the_folder(backups, tmp_path):
     command = shlex.split(re.search("`(.*)`", str(refusal.value))[1])
     assert command == ["raftoral", "restore", str(new), "--data", str(data)]
     check_restores(new, data, encryption=keys, backups=backups)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("value", ["s3://shop/backups", "7", "own"])
+def test_a_programs_own_variable_only_warns(tmp_path, monkeypatch, caplog, value):
+    """The same value as an argument refuses the start."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAFTORAL_BACKUPS", value)
+    (tmp_path / "own").mkdir()
+    (tmp_path / "own" / "monday.backup").touch()
+    with pytest.raises(UsageError, match="has no data"):
+        node_of(tmp_path / "data", **settings(backups=value)).start()
+    with node_of(tmp_path / "data", **settings()) as node:
+        node.start(order, id="a")
+    assert "so a new cluster starts" in caplog.text
+
+
+def test_the_variable_refuses_an_empty_start_beside_regular_backups(backups, tmp_path, monkeypatch):
+    """It names the newest backup, whoever wrote it."""
+    monkeypatch.setenv("RAFTORAL_BACKUPS", str(backups))
+    old_files(backups, 1)
+    (backups / "newer.backup").touch()
+    with pytest.raises(UsageError, match=r"raftoral restore \S*newer.backup"):
+        node_of(tmp_path / "data", **settings()).start()
 
 
 @pytest.mark.long
