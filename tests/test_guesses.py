@@ -213,6 +213,7 @@ def test_the_advice_leaves_introspection_and_mixins_working():
     assert {name: getattr(wait, name) for name in dir(wait)}["name"] == "wait"
     for method in (raftoral.Run.result, Client.run, AsyncClient.run):
         assert "timeout" in typing.get_type_hints(method)
+    assert "data" in inspect.getfullargspec(raftoral.Node).kwonlyargs
 
 
 def test_an_activity_as_the_body_of_a_loop_is_not_called():
