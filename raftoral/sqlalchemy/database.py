@@ -20,6 +20,7 @@ from sqlalchemy.util.concurrency import in_greenlet
 from raftoral.errors import UsageError
 from raftoral.sqlalchemy.sessions import Guard, rolled_back_on_error
 from raftoral.sqlalchemy.tables import TYPES
+from raftoral.sqlalchemy.write_lock import defer_write_lock
 from raftoral.transactions.database import (
     MYSQL,
     NODE_WAIT_S,
@@ -227,6 +228,8 @@ class Database:
         with self._connect() as connection:
             if self.vendor in (POSTGRESQL, MYSQL):
                 connection.execution_options(isolation_level="AUTOCOMMIT")
+            elif self.vendor == SQLITE:
+                defer_write_lock(connection)
             with self._begin(connection):
                 yield
 

@@ -116,6 +116,25 @@ def test_signals_in_time_win_after_a_restart(shop, driver, tmp_path):
     deadlines.check_restart_across_deadlines(tmp_path, [sql], shop.send, shop.query)
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_writer_delays_no_timer_under_begin_immediate(shop, is_async, monkeypatch):
+    """The engine's listener would make each read of the outbox wait for SQLite's write lock."""
+    monkeypatch.setattr(outbox_questions, "OUTAGE_CHECKS", 1000)
+    own = listened = sa.create_engine(shop.url, poolclass=sa.NullPool)
+    if is_async:
+        own = create_async_engine(own.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool)
+        listened = own.sync_engine
+    sa.event.listen(listened, "begin", lambda each: each.exec_driver_sql("BEGIN IMMEDIATE"))
+    with node_of([Transactions(own, outbox=True)]) as node:
+        shop.start("first")
+        until(lambda: not questions(node)._is_optional)
+        with shop.engine.begin() as writer:
+            writer.exec_driver_sql("BEGIN IMMEDIATE")
+            node.start(wait, "timeout", id="silent")
+            assert node.wait("silent", 20).status == "completed"
+    assert shop.states() == ["delivered"]
+
+
 def test_a_run_that_waits_for_its_answer_may_be_evicted(shop, monkeypatch):
     """It asks once, and its answer loads it again. A plain sleep does not wait meanwhile."""
     monkeypatch.setattr(engine, "CACHED_RUNS_MAX", 0)
