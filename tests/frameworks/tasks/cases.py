@@ -222,6 +222,18 @@ def test_a_cancelled_task_has_failed():
     assert (states(result), result.attempts) == ([("FAILED", "WorkflowFailed")], 0)
 
 
+def test_a_cancelled_task_in_a_thread_keeps_its_result():
+    """Nothing can end the thread, so its run waits for it."""
+    node.start()
+    result = jobs.blocked.enqueue("running")
+    until(jobs.ledger)
+    node.cancel(result.id)
+    assert node.wait(result.id, 1).ended_at is None
+    jobs.gate.set()
+    assert (states(result), result.return_value) == ([("SUCCESSFUL",)], result.id)
+    assert node.show(result.id).status == "completed"
+
+
 def test_bad_input_gets_the_exceptions_of_django():
     """No row is written."""
     for task in (
