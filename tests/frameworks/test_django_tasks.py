@@ -119,6 +119,20 @@ def test_the_guide_and_a_killed_node(site):  # noqa: F811
     until(lambda: (site.folder / "ledger").read_text() == "slow\nslow\n")
 
 
+def test_the_project_may_give_stop_grace_as_a_duration(site):  # noqa: F811
+    """The command needs it in seconds at the stop."""
+    blocks = follow_guide(site)
+    settings = next(each.title for each in blocks if each.title.endswith("settings.py"))
+    site.add(settings, '\nRAFTORAL["stop_grace"] = "5m"\n')
+    site.run("python manage.py migrate")
+    server = site.serve("python manage.py raftoral start")
+    log = site.folder / "server.log"
+    until(lambda: "serves peers" in log.read_text())
+    os.killpg(server.pid, signal.SIGTERM)
+    assert server.wait() == 0
+    assert "TypeError" not in log.read_text()
+
+
 POOLED = """
 import os, time
 from concurrent.futures import ThreadPoolExecutor
