@@ -43,7 +43,8 @@ def test_all_or_nothing_is_deployed_when_the_leader_dies(tmp_path: Path) -> None
                 file.write_text(text)
             groups = cluster.get(cluster.members[0], "/v1/status")["groups"]
             leader = cluster.members[groups[0]["leader"] - 1]
-            asked = chance.choice(cluster.members)
+            others = [each for each in cluster.members if each is not leader]
+            asked = leader if version % 3 == 0 else chance.choice(others)
             command = [sys.executable, "-m", "raftoral", "deploy", *map(str, files)]
             began = time.monotonic()
             process = subprocess.Popen(
@@ -57,7 +58,6 @@ def test_all_or_nothing_is_deployed_when_the_leader_dies(tmp_path: Path) -> None
             output = process.communicate(timeout=60)[0].decode()
             if version == 1:
                 took = time.monotonic() - began
-            others = [each for each in cluster.members if each is not leader]
             if process.returncode == 0:
                 deployed = version
                 assert output.count(f"version {version} deployed") == len(NAMES), output
