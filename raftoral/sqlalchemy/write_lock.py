@@ -8,6 +8,7 @@ from typing import Any, Final
 import sqlalchemy as sa
 
 _LOCKING_BEGIN: Final = re.compile(r"\s*BEGIN\s+(IMMEDIATE|EXCLUSIVE)\b", re.IGNORECASE)
+_END: Final = re.compile(r"\s*(COMMIT|END|ROLLBACK)\b", re.IGNORECASE)
 
 
 def defer_write_lock(connection: sa.Connection) -> None:
@@ -28,6 +29,8 @@ def defer_write_lock(connection: sa.Connection) -> None:
             elif begin and statement.startswith(("INSERT", "UPDATE", "DELETE")):
                 has_written = True
                 own.exec_driver_sql(begin)
+            elif begin and _END.match(statement):  # From another listener.
+                statement = "-- no transaction to end"
         return statement, parameters
 
     sa.event.listen(connection, "before_cursor_execute", before_statement, retval=True)

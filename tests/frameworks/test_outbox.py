@@ -135,6 +135,17 @@ def test_a_writer_delays_no_timer_under_begin_immediate(shop, is_async, monkeypa
     assert shop.states() == ["delivered"]
 
 
+@pytest.mark.parametrize("lock", ["IMMEDIATE", "exclusive"])
+def test_listeners_may_also_end_their_transactions(shop, lock):
+    """A read takes no lock, but their statement still needs a transaction."""
+    own = sa.create_engine(shop.url, poolclass=sa.NullPool)
+    sa.event.listen(own, "begin", lambda each: each.exec_driver_sql(f"BEGIN {lock}"))
+    sa.event.listen(own, "commit", lambda each: each.exec_driver_sql("COMMIT"))
+    database = Transactions(own, outbox=True)._database()
+    with database.autocommit():
+        assert outbox.last_pending(database) is None
+
+
 def test_a_run_that_waits_for_its_answer_may_be_evicted(shop, monkeypatch):
     """It asks once, and its answer loads it again. A plain sleep does not wait meanwhile."""
     monkeypatch.setattr(engine, "CACHED_RUNS_MAX", 0)
