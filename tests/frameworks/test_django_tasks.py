@@ -133,6 +133,18 @@ def test_the_project_may_give_stop_grace_as_a_duration(site):  # noqa: F811
     assert "TypeError" not in log.read_text()
 
 
+def test_the_projects_backups_refuse_an_empty_start_beside_the_variable(site):  # noqa: F811
+    """A project may read the setting from that variable."""
+    blocks = follow_guide(site)
+    settings = next(each.title for each in blocks if each.title.endswith("settings.py"))
+    site.add(settings, '\nimport os\nRAFTORAL["backups"] = os.environ["RAFTORAL_BACKUPS"] = "gone"')
+    server = site.serve("python manage.py raftoral start")
+    log = site.folder / "server.log"
+    until(lambda: "has no data" in log.read_text())
+    assert "For a new cluster, create that folder" in log.read_text()
+    assert server.wait() == 2
+
+
 POOLED = """
 import os, time
 from concurrent.futures import ThreadPoolExecutor

@@ -164,7 +164,7 @@ def test_a_programs_own_variable_only_warns(tmp_path, monkeypatch, caplog, value
 
 
 def test_the_variable_refuses_an_empty_start_beside_regular_backups(backups, tmp_path, monkeypatch):
-    """It names the newest backup, whoever wrote it."""
+    """It names the newest backup, even a manual one."""
     monkeypatch.setenv("RAFTORAL_BACKUPS", str(backups))
     old_files(backups, 1)
     (backups / "newer.backup").touch()
