@@ -7,7 +7,7 @@ import pytest
 from raftoral import Client, UpdateRefused, WorkflowFailed
 from raftoral.security.keys import create_ring
 from tests.harness.bench.processes import Cluster
-from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with
+from tests.runtime.cluster.releases import LAST, release_environment, restart_with
 from tests.security import rolling_app
 
 CARD = "4111-1111"
@@ -37,7 +37,7 @@ def _use_each_node(cluster, stage):
 def test_retries_migrations_and_refused_updates_cross_releases_during_an_upgrade(tmp_path):
     """With one group, one node owns all runs, and the others pass their requests on to it."""
     create_ring(keys := tmp_path / "keys.json")
-    old = release_environment(EARLIER[max(EARLIER)], tmp_path / "release")
+    old = release_environment(LAST, tmp_path / "release")
     arguments = ("--encryption", str(keys), "--groups", "1")
     app = Path(rolling_app.__file__)
     with Cluster(tmp_path, app=app, environment=old, arguments=arguments) as cluster:

@@ -7,7 +7,7 @@ import pytest
 from raftoral import Client
 from raftoral.convert.fast import native
 from tests.harness.bench.processes import Cluster
-from tests.runtime.cluster.releases import EARLIER, release_environment
+from tests.runtime.cluster.releases import LAST, release_environment
 from tests.values import failover_app
 from tests.values.failover_app import STEPS, collect, line_of
 
@@ -32,7 +32,7 @@ def _fail_over(cluster, owner, environment):
 @pytest.mark.skipif(not native.is_on, reason=f"the C module is {native.status}")
 def test_a_run_of_models_fails_over_between_three_kinds_of_node(tmp_path):
     """Each new owner reads the earlier results, and must compute the same fingerprints of the arguments."""
-    released = release_environment(EARLIER[max(EARLIER)], tmp_path / "release")
+    released = release_environment(LAST, tmp_path / "release")
     kinds = {"native": {}, "pure": {native.VARIABLE: "1"}, "released": released}
     first, *later = (kinds[each] | {"NODE_KIND": each} for each in OWNERS)
     app, ledger = Path(failover_app.__file__), tmp_path / "ledger"

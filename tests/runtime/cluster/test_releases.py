@@ -26,6 +26,9 @@ from tests.harness.bench import app
 from tests.harness.bench.processes import Cluster, free_port
 from tests.runtime.cluster.releases import (
     EARLIER,
+    LAST,
+    LAST_FORMAT,
+    LAST_NAME,
     release_environment,
     restart_with,
     run_upgrade,
@@ -148,17 +151,21 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
                 cluster.get(reader, f"/v1/{path}")
 
 
-@pytest.mark.in_ci("0.9")
+@pytest.mark.in_ci("last")
 @pytest.mark.long
-@pytest.mark.parametrize("old_format", EARLIER, ids=lambda number: RELEASES[number])
+@pytest.mark.parametrize(
+    ("old_format", "commit"),
+    [*EARLIER.items(), (LAST_FORMAT, LAST)],
+    ids=[*map(RELEASES.get, EARLIER), "last"],
+)
 def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_finished(
-    tmp_path: Path, old_format: int
+    tmp_path: Path, old_format: int, commit: str
 ) -> None:
     """No run is lost, replicas stay identical, and a node can be rolled back until `--finish`.
 
     With four nodes, each group is missing from one of them, so reads cross between releases.
     """
-    old, new = release_environment(EARLIER[old_format], tmp_path / "release"), {}
+    old, new = release_environment(commit, tmp_path / "release"), {}
     cluster = Cluster(tmp_path, size=4, environment=old)
     # On a busy machine, the first deploy can outlast the usual timeout.
     cluster.client = httpx.Client(transport=Resending(), timeout=120)
@@ -172,6 +179,8 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
             refused = run_upgrade(second, "--finish")
             assert (refused.returncode, "node 1 (node-1) runs" in refused.stderr) == (2, True)
         release = "before 0.3" if old_format == OLDEST else f"{RELEASES[old_format]}.0"
+        if commit == LAST:
+            release = LAST_NAME
         shown = run_upgrade(second)
         assert f"node 1 (node-1) runs release {release}: stop it, install" in shown.stdout, shown
         restart_with(cluster, first, new, "--zone", "a")
@@ -269,7 +278,7 @@ def test_releases_with_one_format_are_compared_by_their_numbers() -> None:
     """As text, 0.10 would come before 0.9."""
     names = ["0.10.0", "1.0.0", "before 0.3", "0.9.1", "0.9.0"]
     assert sorted(names, key=release_order) == ["before 0.3", "0.9.0", "0.9.1", "0.10.0", "1.0.0"]
-    assert Release("0.9.0", 8).order < Release("0.10.0", 8).order
+    assert Release("0.9.0", 8).order < Release("0.10.0", 8).order < Release("1.0.0", 8).order
 
 
 def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:
