@@ -8,7 +8,6 @@ from typing import Any, Final
 import sqlalchemy as sa
 
 _LOCKING_BEGIN: Final = re.compile(r"\s*BEGIN\s+(IMMEDIATE|EXCLUSIVE)\b", re.IGNORECASE)
-_END: Final = re.compile(r"\s*(COMMIT|END|ROLLBACK)\b", re.IGNORECASE)
 
 
 def defer_write_lock(connection: sa.Connection) -> None:
@@ -29,8 +28,16 @@ def defer_write_lock(connection: sa.Connection) -> None:
             elif begin and statement.startswith(("INSERT", "UPDATE", "DELETE")):
                 has_written = True
                 own.exec_driver_sql(begin)
-            elif begin and _END.match(statement):  # From another listener.
-                statement = "-- no transaction to end"
         return statement, parameters
 
+    def before_end(own: sa.Connection) -> None:
+        """Start an empty transaction, which takes no lock, since the application's listener may end one."""
+        if begin and not own.invalidated:
+            driver = own.connection.driver_connection
+            if not getattr(driver, "in_transaction", False):
+                own.exec_driver_sql("BEGIN")
+
     sa.event.listen(connection, "before_cursor_execute", before_statement, retval=True)
+    # A connection's listeners run before those of its engine.
+    sa.event.listen(connection, "commit", before_end)
+    sa.event.listen(connection, "rollback", before_end)
