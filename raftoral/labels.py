@@ -13,8 +13,6 @@ if TYPE_CHECKING:
 
 DJANGO_TASK: Final = "django.task"
 """The workflow of all tasks of Django's Tasks API. The label ``task`` names a run's function."""
-DJANGO_TASK_IN_THREAD: Final = "django.task.call"
-"""Its activity that nothing can interrupt. A cancellation waits for it, so that the task's result is true."""
 
 
 def encode_labels(labels: Mapping[str, str]) -> str:

@@ -5,14 +5,22 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-if TYPE_CHECKING:
-    from raftoral.django.task_backend import Backend
+
+class TaskBackend(Protocol):
+    """The settings of a `raftoral.django.tasks.Backend` that the rest of a project depends on."""
+
+    database: str
+    limits: dict[str, int]
+
+    @property
+    def has_sqlite(self) -> bool:
+        """Whether the tasks' rows are in SQLite."""
 
 
 def setting(source: Any = settings) -> dict[str, Any]:
@@ -25,7 +33,7 @@ def setting(source: Any = settings) -> dict[str, Any]:
     return {str(key).lower(): each for key, each in value.items()}
 
 
-def task_backends() -> list[Backend]:
+def task_backends() -> list[TaskBackend]:
     """Return the backends in ``TASKS`` that are, or derive from, `raftoral.django.tasks.Backend`."""
     found, configured = [], getattr(settings, "TASKS", {})
     # Before Django 6, a project may have a setting of its own with this name.
