@@ -46,7 +46,7 @@ _STRING_CLASSES: Final = frozenset(
 """Qualified names of the classes whose objects can be rebuilt from their string form."""
 
 
-@functools.cache
+@functools.lru_cache(maxsize=16_384)
 def is_stored_as_string(kind: Any) -> bool:
     """Return whether objects of a class are stored as strings and rebuilt from them."""
     bases = getattr(kind, "__mro__", ())

@@ -334,7 +334,7 @@ def _check_subset(whole: Any, part: Any, place: str = "") -> None:
         )
 
 
-@functools.cache
+@functools.lru_cache(maxsize=16_384)
 def validate_options(kind: Any) -> tuple[str, ...]:
     """Return the options of ``model_validate`` that the installed Pydantic supports."""
     names = signature_of(kind.model_validate).parameters
