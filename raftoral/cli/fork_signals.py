@@ -6,26 +6,40 @@ A fork inherits asyncio's signal handling: it would ignore ``SIGTERM``, and befo
 from __future__ import annotations
 
 import mmap
+import os
 import signal
 import threading
 import time
+from functools import partial
+from typing import Any
 
 from raftoral.runtime.execution.activities.sigterm import PROGRAM_TERMINATED_S
 from raftoral.system import around_fork
 
 
 class ForkSignals:
-    """Replaces the present ``SIGTERM`` handler in every later fork of this process."""
+    """Replaces the present ``SIGTERM`` handler in every later fork of this process.
+
+    Create it after the event loop has installed the handlers that stop the process.
+    """
 
     def __init__(self) -> None:
-        self._inherited = signal.getsignal(signal.SIGTERM)
         self._is_stopping = mmap.mmap(-1, 1)  # Shared with the forks.
+        self._process = os.getpid()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, partial(self._note_stop, signal.getsignal(number)))
+        self._inherited = signal.getsignal(signal.SIGTERM)
         self._thread = threading.local()
         around_fork(self._block, self._unblock, self._in_fork)
 
-    def note_stop(self) -> None:
-        """Let the forks use the grace period, although a service manager may have signalled them too."""
-        self._is_stopping[0] = 1
+    def _note_stop(self, loop_handler: Any, number: int, frame: object) -> None:
+        """Let the forks use the grace period, although a service manager may have signalled them too.
+
+        A callback of the loop would be too late if an async activity blocks that.
+        """
+        if os.getpid() == self._process:
+            self._is_stopping[0] = 1
+        loop_handler(number, frame)
 
     def _block(self) -> None:
         """Delay a signal that would arrive before the fork has its handler."""
