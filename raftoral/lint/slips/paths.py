@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from raftoral.lint.names import Kind, Target
     from raftoral.lint.slips.code import Code
 
-_ONLY_OF_PATHS: Final = frozenset(
-    {"exists", "is_dir", "is_file", "iterdir", "mkdir", "read_bytes", "read_text", "rglob", "write_bytes", "write_text"}
-)  # fmt: skip
-"""The methods that are reported even if the type of their object is unknown."""
+_COLLECTIONS: Final = frozenset(
+    {"collection", "deque", "frozenset", "iterable", "iterator", "list", "sequence", "set", "tuple"}
+)
+"""In lower case, which also matches the aliases in `typing`."""
 _TO_PATH: Final = ("joinpath", "relative_to", "with_name", "with_stem", "with_suffix")
 
 
@@ -30,15 +30,7 @@ def check_paths(code: Code, uses: list[ast.Attribute], findings: Findings) -> No
         return
     names, module = _PathNames(code), code.function.module
     for node in uses:
-        kind = names.kind(node.value)
-        is_likely = (
-            kind is None
-            and node.attr in _ONLY_OF_PATHS
-            and isinstance(code.parents[node], ast.Call)
-            and names.target(node) is None
-            and all(each.node.name != node.attr for each in module.functions)
-        )
-        if node in findings.reported or (kind != "path" and not is_likely):
+        if node in findings.reported or names.kind(node.value) != "path":
             continue
         message = f"`{source_text(module, node)}` {rules.IO.does}"
         calls = (each.func for each in ast.walk(node) if isinstance(each, ast.Call))
@@ -88,6 +80,8 @@ class _PathNames(DeepNames):
     def _attribute_kind(self, owner: Kind | None, name: str) -> Kind | None:
         if (owner, name) == ("path", "parent"):
             return "path"
+        if (owner, name) == ("path", "parents"):
+            return "paths"
         return super()._attribute_kind(owner, name)
 
     def _binop_kind(self, operator: ast.operator, *kinds: Kind | None) -> Kind | None:
@@ -97,13 +91,15 @@ class _PathNames(DeepNames):
 
     def annotation_kind(self, annotation: ast.expr | None, module: Module) -> Kind | None:
         if isinstance(annotation, ast.Subscript):
-            first = getattr(annotation.slice, "elts", [annotation.slice])[:1]
-            if [self.annotation_kind(each, module) for each in first] == ["path"]:
-                return (
-                    "path"
-                    if ast.unparse(annotation.value).endswith(("Optional", "Annotated"))
-                    else "paths"
-                )
+            origin = ast.unparse(annotation.value).rpartition(".")[2].lower()
+            parts = getattr(annotation.slice, "elts", [annotation.slice])
+            kinds = [
+                self.annotation_kind(each, module) for each in parts if ast.unparse(each) != "..."
+            ]
+            if origin in ("optional", "annotated", "final") and kinds[:1] == ["path"]:
+                return "path"
+            if origin in _COLLECTIONS and {*kinds} == {"path"}:
+                return "paths"
         if _is_path_class(self.top(module, annotation)):
             return "path"
         return super().annotation_kind(annotation, module)

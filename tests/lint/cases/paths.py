@@ -39,7 +39,7 @@ def with_comments_of_earlier_releases(name: str):
 
 
 @workflow("reads", version=1)
-def reads(file: Path, scan: Scan, unknown):
+def reads(file: Path, scan: Scan):
     file.stat()  ### RPY38: `file.stat` performs I/O
     (file.parent / "a").with_suffix(".b").resolve()  ### RPY38: `(file.parent
     scan.file.open()  ### RPY38: `scan.file.open`
@@ -48,8 +48,20 @@ def reads(file: Path, scan: Scan, unknown):
     fetched.unlink()  ### RPY38: `fetched.unlink`
     (yield from ReceiveSignal("file", Path)).touch()  ### RPY38: `(yield from
     INBOX.glob("*")  ### RPY38: `INBOX.glob`
-    unknown.read_bytes()  ### RPY38: `unknown.read_bytes`
-    unknown.resolve()
+    file.parents[1].is_dir()  ### RPY38: `file.parents[1].is_dir`
+
+
+@workflow("not_known_to_be_paths", version=1)
+def not_known_to_be_paths(
+    unknown, pair: tuple[Path, str], titles: dict[Path, str], scan: Scan, either: Path | str
+):
+    yield from Compute("a", "tell", unknown[0].exists, unknown.read_bytes(), unknown.resolve())
+    yield from Compute("b", "tell", pair[1].replace("a", "b"), titles[INBOX].replace("a", "b"))
+    yield from Compute("c", "tell", [x.name for x in scan.pages], [x.exists for x in unknown])
+    if isinstance(either, str):
+        either.replace("a", "b")
+    unknown.is_dir()  # raftoral: allow RPY38 because it is an entry of an archive
+    unknown.get(Path("a")).is_dir()  # raftoral: allow RPY12 because it is an entry of an archive
 
 
 @workflow("refused", version=1)
