@@ -74,12 +74,19 @@ class ExitHook:
 
             self._finalizer = Finalize(None, self._run_last, exitpriority=0)
 
-    def run_before_executors_close(self) -> None:
-        """Call ``stop`` as soon as the main thread has returned, while every `ThreadPoolExecutor` still works."""
-        import_module("concurrent.futures.thread")  # Such hooks run in reverse order.
+    def run_before_executors_close(self, callback: Callable[[], None]) -> None:
+        """Call ``callback`` as soon as the main thread has returned, while every executor still works."""
+
+        def run() -> None:
+            if os.getpid() == self._process:
+                callback()
+
+        # Their hooks must be registered first, since hooks run in reverse order.
+        import_module("concurrent.futures.thread")
+        import_module("concurrent.futures.process")
         # CPython has no public hook for that moment.
         if (register := getattr(threading, "_register_atexit", None)) and not is_exiting():
-            register(self._run)
+            register(run)
 
     def cancel(self) -> None:
         """Remove the hook."""
@@ -111,6 +118,16 @@ class _LastThread(threading.Thread):
         ]:
             others[0].join()
         super().run()
+
+
+def has_application_threads() -> bool:
+    """Return whether a thread keeps this process running, besides the main thread and those that the exit ends."""
+    for thread in threading.enumerate():
+        if not thread.daemon and thread is not threading.main_thread():
+            module = getattr(getattr(thread, "_target", None) or thread, "__module__", "")
+            if module not in (__name__, "concurrent.futures.thread", "concurrent.futures.process"):
+                return True
+    return False
 
 
 # ------------------------------------------------------------------ the processes of one server

@@ -1,0 +1,74 @@
+"""Lets uninterruptible attempts finish after the main thread has returned, before Python closes its executors.
+
+The node stops only after that. Any other attempt that meets a closed executor is repeated; these would have failed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.runtime.base.tasks import poll_until
+from raftoral.runtime.execution.activities.runners import Runner
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.runtime.execution.activities.attempt import Attempt
+    from raftoral.runtime.execution.activities.runners import Sink
+
+REOPEN_AFTER_S: Final = 5.0
+"""How long the gate waits for the node's stop. An executor's last job or an `atexit` hook may need the attempts."""
+GRACE_MIN_S: Final = 0.5
+"""What a stop keeps of its grace period, to hand runs over."""
+
+
+class ExitGate(Runner):
+    """Has the uninterruptible attempts that would start while the process exits. The stop withdraws them."""
+
+    def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
+        """``withdraw`` returns an unstarted attempt to its run, which decides again."""
+        super().__init__(sink)
+        self.closed_at: float | None = None
+        self._return_to_run = withdraw
+        self._waiting: set[Attempt] = set()
+
+    async def finish(self, in_flight: list[Attempt], grace_s: float, *, close: bool) -> None:
+        """Wait for the uninterruptible attempts. With ``close``, start no further ones meanwhile."""
+        attempts = [each for each in in_flight if each.effect.call.uninterruptible]
+        if close:
+            self.closed_at = self._sink.loop.time()
+            for attempt in attempts:
+                self._return_to_run(attempt)
+        await poll_until(lambda: all(each.over for each in attempts), grace_s)
+        self._sink.loop.call_later(REOPEN_AFTER_S, self._open)
+
+    def remaining_grace_s(self, in_flight: list[Attempt], grace_s: float) -> float:
+        """Return a stop's grace period, without the part that all its attempts have had since the gate closed."""
+        if self.closed_at is None:
+            return grace_s
+        now = self._sink.loop.time()
+        starts = [each.begun_at or now for each in in_flight if each not in self._waiting]
+        used_s = now - max(self.closed_at, max(starts, default=now))
+        return max(grace_s - used_s, min(grace_s, GRACE_MIN_S))
+
+    def _open(self) -> None:
+        self.closed_at = None
+        for attempt in [*self._waiting]:
+            self._return_to_run(attempt)
+
+    def run(self, attempt: Attempt, prepared: Any) -> None:
+        """Keep an attempt from its runner."""
+        attempt.runner = self
+        self._waiting.add(attempt)
+
+    def waits_for(self, attempt: Attempt) -> str:
+        """See `Runner.waits_for`."""
+        return "thread"
+
+    def withdraw(self, attempt: Attempt) -> bool:
+        """See `Runner.withdraw`."""
+        if attempt not in self._waiting:
+            return False
+        self._waiting.remove(attempt)
+        self._sink.report_exit(attempt)
+        return True
