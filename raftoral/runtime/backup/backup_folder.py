@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from shutil import disk_usage
 from typing import TYPE_CHECKING, Final
 
+from raftoral.errors import RaftoralError
 from raftoral.storage.backup import BackupReader
 from raftoral.storage.disk_space import GIB, MIB
 from raftoral.system import sync_file, sync_folder
@@ -42,10 +43,22 @@ _TIME: Final = "%Y%m%d-%H%M%S"
 _NAME: Final = re.compile(r"auto-(\d{8}-\d{6})-\d+\..+")
 
 
-def newest_backup(folder: Path) -> Path | None:
-    """Return the newest backup in a folder, whoever wrote it."""
+def newest_backups(folder: Path) -> dict[str, Path]:
+    """Return the newest backup of each cluster in a folder, whoever wrote it. The newest of all comes first."""
     files = _files(folder, ".backup")
-    return max(files, key=lambda each: _time_of(each) or files[each].st_mtime, default=None)
+    newest: dict[str, Path] = {}
+    for file in sorted(files, key=lambda each: -(_time_of(each) or files[each].st_mtime)):
+        newest.setdefault(_cluster_of(file), file)
+    return newest
+
+
+def _cluster_of(backup: Path) -> str:
+    """Return the cluster of a backup; empty if that cannot be read."""
+    if _time_of(backup):
+        return backup.name.split(".")[1]
+    with suppress(OSError, RaftoralError), backup.open("rb") as file:
+        return BackupReader(file, str(backup)).head.cluster
+    return ""
 
 
 def has_regular_backup(folder: Path) -> bool:

@@ -16,7 +16,7 @@ import pytest
 
 from raftoral import BlockingNode, RaftoralError, UsageError, cli, settings
 from raftoral.runtime.backup import backup_folder, regular
-from raftoral.runtime.backup.backup_folder import BackupFolder, newest_backup, outdated
+from raftoral.runtime.backup.backup_folder import BackupFolder, newest_backups, outdated
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.security.keys import create_ring
 from tests.ports import next_port
@@ -116,7 +116,7 @@ def test_a_file_from_the_future_delays_no_backup(backups):
     """Nor does one whose name has no date. The newest is chosen by its name, since a copy changes its time."""
     first, last = old_files(backups, 2)
     os.utime(last, (1, 1))
-    assert newest_backup(backups) == last != first
+    assert newest_backups(backups)["own"] == last != first
     for name in ("29990101-000000", "20209999-000000"):
         (backups / f"auto-{name}-1.own.backup").touch()
     assert BackupFolder(backups, "own", 1).age_s() > 365 * 86400
