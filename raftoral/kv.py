@@ -74,7 +74,7 @@ class MemoryKeyValue:
         self, prefix: bytes, start: bytes = b"", *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs under ``prefix``; see `Reader.scan`."""
-        low, high = _scan_bounds(prefix, start, reverse=reverse)
+        low, high = scan_bounds(prefix, start, reverse=reverse)
         return self.between(low, high, reverse=reverse)
 
     def between(
@@ -136,7 +136,7 @@ class Overlay:
         first = bisect_left(order, prefix)
         if first == len(order) or not order[first].startswith(prefix):
             return stored
-        written_keys = _keys_between(order, *_scan_bounds(prefix, start, reverse=reverse))
+        written_keys = _keys_between(order, *scan_bounds(prefix, start, reverse=reverse))
         if reverse:
             written_keys.reverse()
         return self._merge(written_keys, self.writes, stored, reverse=reverse)
@@ -192,7 +192,7 @@ class Overlay:
         self._order = []
 
 
-def _scan_bounds(prefix: bytes, start: bytes, *, reverse: bool) -> tuple[bytes, bytes | None]:
+def scan_bounds(prefix: bytes, start: bytes, *, reverse: bool) -> tuple[bytes, bytes | None]:
     """Return the inclusive lower and exclusive upper bound of a scan. The upper bound is None if unbounded."""
     end = prefix_end(prefix)
     if not start:

@@ -183,14 +183,30 @@ def delete_now(context: CommandContext, run: Run, limit: int) -> int:
 def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool = False) -> int:
     may_need_bars = deleted and run.status == runs.TERMINATED
     history = (*runs.history(context.txn, run.id),) if may_need_bars else ()
-    search.clear(context.txn, run)
-    runs.remove(context.txn, run)
-    keeps_sent = context.supports("inputs_as_sent")
-    purged_runs.add_tombstone(context.txn, run, deleted=deleted, keeps_sent=keeps_sent)
-    generation_counters.keep(context.txn, run)
-    lineage.note_purge(context.txn, run)
+    _remove_record(context.txn, run, deleted=deleted, keeps_sent=context.supports("inputs_as_sent"))
     context.events.append(Forgotten(run.id, history))
     return 1 + _delete_prefix(context.txn, keyspace.run_prefix(run.id), limit - 1)
+
+
+def _remove_record(txn: Transaction, run: Run, *, deleted: bool, keeps_sent: bool) -> None:
+    """Replace a run's record and indexes with what reserves its id."""
+    search.clear(txn, run)
+    runs.remove(txn, run)
+    purged_runs.add_tombstone(txn, run, deleted=deleted, keeps_sent=keeps_sent)
+    generation_counters.keep(txn, run)
+    lineage.note_purge(txn, run)
+
+
+def drop_unreadable(txn: Transaction, run: Run) -> None:
+    """In a recovery, outside any log: delete an ended run whose own keys may be missing from ``txn``."""
+    _remove_record(txn, run, deleted=True, keeps_sent=True)
+    keyspace.clear(txn, prefix := keyspace.run_prefix(run.id))
+    if (txn.get(keyspace.PARTIAL_DELETE) or b"").startswith(prefix):
+        txn.delete(keyspace.PARTIAL_DELETE)
+    # Its checkpoints and generations are unknown, so search these indexes. Their keys have 16 bytes before the id.
+    for index in (keyspace.LISTS, keyspace.REMOVABLE):
+        for key in [key for key, _ in txn.scan(index) if key[len(index) + 16 :] == run.id.encode()]:
+            txn.delete(key)
 
 
 def continue_deletion(txn: Transaction, limit: int) -> int:

@@ -51,7 +51,7 @@ class Damage:
         """Return the warning for `doctor`, if there is one."""
         if (problem := seen_damage.get(self._path)) is None:
             return []
-        text = f"the store in {self._path} is damaged: {problem}"
+        text = f"expiry and deletion are suspended, since the store in {self._path} is damaged: {problem}"
         return [WarningView("store_damaged", "error", text, DAMAGE_ADVICE)]
 
     async def _watch(self) -> None:

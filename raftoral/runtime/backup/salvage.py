@@ -1,0 +1,116 @@
+"""Finds the damaged runs in a single node's copy of a group, and drops them for `raftoral.runtime.backup.recovery`.
+
+The store is only read. Every key outside the dropped runs must be readable, so nothing else can go missing.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.errors import CorruptionError
+from raftoral.ids import RunId
+from raftoral.kv import Overlay, prefix_end, scan_bounds
+from raftoral.machines import keyspace
+from raftoral.machines.records import runs
+from raftoral.machines.runs import retention
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.storage.range_cache import StoredKeys
+
+
+class DamagedRun(NamedTuple):
+    """A run with unreadable data. ``obstacle`` says why it cannot be dropped, and is empty if it can."""
+
+    id: RunId
+    about: str = ""
+    obstacle: str = ""
+
+    def __str__(self) -> str:
+        text = f"run {self.id} ({self.about})" if self.about else f"run {self.id}"
+        return f"{text} is damaged, and {self.obstacle}" if self.obstacle else f"{text} is damaged"
+
+
+class Salvage:
+    """The ``state`` of an execution group, as writes in memory on top of its stored keys."""
+
+    def __init__(self, stored: StoredKeys) -> None:
+        self._stored = _Masked(stored)
+        self.state = Overlay(self._stored)
+        self.damaged: list[DamagedRun] = []
+        self.has_damage = False
+        """Also true if it is only in data that was being deleted."""
+
+    def drop_damaged(self) -> None:
+        """List the `damaged` runs, and drop those without an obstacle. Raises `CorruptionError` if damage remains."""
+        if self._is_readable(b""):
+            return
+        self.has_damage = True
+        unfinished = self.state.get(keyspace.PARTIAL_DELETE)
+        if unfinished is not None and not self._is_readable(unfinished):
+            self._stored.hide(unfinished)  # No reader sees these keys any more.
+        id_offset = len(keyspace.list_key(keyspace.EVERYTHING, 0, ""))
+        listed = self.state.scan(keyspace.LISTS + keyspace.EVERYTHING)
+        for run_id in [RunId(key[id_offset:].decode()) for key, _ in listed]:
+            if not self._is_readable(keyspace.run_prefix(run_id)):
+                self.damaged.append(self._drop(run_id))
+        self._read(b"")
+
+    def _drop(self, run_id: RunId) -> DamagedRun:
+        try:
+            run = runs.find(self.state, run_id)
+        except CorruptionError:
+            run = None
+        if run is None:
+            return DamagedRun(run_id, obstacle="its record cannot be read")
+        about = f"{run.name}, {run.status}"
+        if run.live:
+            return DamagedRun(run_id, about, "it has not ended")
+        if run.is_referenced:
+            return DamagedRun(run_id, about, "its parent or schedule could start it again")
+        self._stored.hide(keyspace.run_prefix(run_id))
+        retention.drop_unreadable(self.state, run)
+        return DamagedRun(run_id, about)
+
+    def _read(self, prefix: bytes) -> None:
+        for _ in self._stored.scan(prefix):
+            pass
+
+    def _is_readable(self, prefix: bytes) -> bool:
+        try:
+            self._read(prefix)
+        except CorruptionError:
+            return False
+        return True
+
+
+class _Masked:
+    """A `Reader` of stored keys that never touches the hidden ones."""
+
+    def __init__(self, stored: StoredKeys) -> None:
+        self._stored = stored
+        self._hidden: tuple[bytes, ...] = ()
+
+    def hide(self, prefix: bytes) -> None:
+        self._hidden = tuple(sorted((*self._hidden, prefix)))
+
+    def get(self, key: bytes) -> bytes | None:
+        return None if key.startswith(self._hidden) else self._stored.get(key)
+
+    def scan(
+        self, prefix: bytes, start: bytes = b"", *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        ranges = [*self._visible(*scan_bounds(prefix, start, reverse=reverse))]
+        for low, high in reversed(ranges) if reverse else ranges:
+            if high is None or low < high:
+                yield from self._stored.between(low, high, reverse=reverse)
+
+    def _visible(self, low: bytes, high: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the parts of a range between the hidden prefixes. Some may be empty."""
+        for prefix in self._hidden:
+            yield low, prefix if high is None else min(prefix, high)
+            end = prefix_end(prefix)
+            assert end is not None, "the keys of a run start with a letter"
+            low = max(low, end)
+        yield low, high
