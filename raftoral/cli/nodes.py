@@ -258,7 +258,7 @@ def print_nodes(views: Iterable[NodeView]) -> None:
                 v.address,
                 v.http,
                 _state_label(v),
-                v.role,
+                f"{v.role}, storage-only" if v.storage_only else v.role,
                 str(len(v.groups)),
                 format_share(v),
                 str(v.owned_runs),

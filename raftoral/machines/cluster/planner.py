@@ -109,11 +109,14 @@ def replica_counts(reader: Reader, responsive: Collection[NodeId]) -> Counter[No
     return counts
 
 
-def leaders(targets: Mapping[GroupId, Collection[NodeId]]) -> dict[GroupId, NodeId]:
+def leaders(
+    targets: Mapping[GroupId, Collection[NodeId]], storage_only: Collection[NodeId] = ()
+) -> dict[GroupId, NodeId]:
     """Return the preferred leader of each group, spread as evenly as the memberships allow.
 
     The result depends only on the memberships, so a crash does not affect groups that the node is not in.
     """
+    targets = {group: {*members}.difference(storage_only) for group, members in targets.items()}
     replicas = Counter(node for members in targets.values() for node in members)
     leads: Counter[NodeId] = Counter()
     chosen: dict[GroupId, NodeId] = {}
@@ -136,13 +139,16 @@ def leaders(targets: Mapping[GroupId, Collection[NodeId]]) -> dict[GroupId, Node
     return chosen
 
 
-def expected_shares(reader: Reader, up: Collection[NodeId]) -> dict[NodeId, float]:
+def expected_shares(
+    reader: Reader, up: Collection[NodeId], storage_only: Collection[NodeId] = ()
+) -> dict[NodeId, float]:
     """Return each node's fraction of all new runs, once the groups have their target members and leaders.
 
-    Nodes that are not ``up`` own none.
+    Nodes that are ``storage_only``, or not ``up``, own none.
     """
+    up = {*up}.difference(storage_only)
     members = management.target_members(reader)
-    weights = shares.planned(reader) or _leaders_shares(reader, up)
+    weights = shares.planned(reader) or _leaders_shares(reader, up, storage_only)
     return shares.by_node(
         {
             group: shares.normalized({n: w for n, w in weights[group].items() if n in up})
@@ -151,10 +157,12 @@ def expected_shares(reader: Reader, up: Collection[NodeId]) -> dict[NodeId, floa
     )
 
 
-def _leaders_shares(reader: Reader, up: Collection[NodeId]) -> shares.Shares:
+def _leaders_shares(
+    reader: Reader, up: Collection[NodeId], storage_only: Collection[NodeId]
+) -> shares.Shares:
     """Return the shares where leaders own new runs: each learner has an even share, and the leader has the rest."""
     targets, learners = management.groups(reader), management.learners(reader)
-    preferred = leaders(targets)
+    preferred = leaders(targets, storage_only)
     found: shares.Shares = {}
     for group, voters in targets.items():
         living = [node for node in voters if node in up]

@@ -59,7 +59,7 @@ class Drafts:
         drafts, group_zero = self._drafts, self._host.groups[MANAGEMENT]
         for draft, nodes in zip(drafts, await self._versions.missing(drafts), strict=True):
             with_code = [NodeId(node) for node, reason in nodes.items() if not reason]
-            if _has_majority(group_zero.state, with_code):
+            if _has_majority(group_zero.state, with_code, self._host.storage_only):
                 command = Enact(draft.name, draft.version).encode()
                 await self._host.propose(MANAGEMENT, command, timeout=2.0)
 
@@ -68,12 +68,14 @@ class Drafts:
         self._tasks.close()
 
 
-def _has_majority(topology: Reader, with_code: Collection[NodeId]) -> bool:
-    """Return whether ``with_code`` includes a majority of each group's replicas, or all members of a smaller group."""
+def _has_majority(
+    topology: Reader, with_code: Collection[NodeId], storage_only: set[NodeId]
+) -> bool:
+    """Return whether ``with_code`` includes a majority of each group's replicas, or all its application nodes."""
     majority = management.replicas(topology) // 2 + 1
     learners = management.learners(topology)
     for group, members in management.groups(topology).items():
-        replicas = {*members, *learners.get(group, ())}
+        replicas = {*members, *learners.get(group, ())} - storage_only
         if len(replicas.intersection(with_code)) < min(majority, len(replicas)):
             return False
     return bool(with_code)

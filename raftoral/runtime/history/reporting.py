@@ -97,6 +97,7 @@ class EndedRunReporter:
         if ended.at < cutoff or not self._routing.is_here(ended.group):
             return
         reachable = {me, *self._routing.peers()} & {*self._routing.members(ended.group)} - {lost}
+        reachable -= self._routing.storage_only  # They have no interceptors.
         if (ended.owner if ended.owner in reachable else min(reachable)) == me:
             if len(self._pending) == PENDING_MAX:
                 self._drop("are too slow")

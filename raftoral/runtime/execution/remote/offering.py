@@ -117,9 +117,8 @@ class Offering:
     # -------------------------------------------------------------- for workers
     def directory(self) -> protocol.Directory:
         """Return the nodes with which a worker needs sessions."""
-        return protocol.Directory(
-            [each.id for each in management.nodes(self._routing.topology)], self._digest, []
-        )
+        nodes = {each.id for each in management.nodes(self._routing.topology)}
+        return protocol.Directory([*sorted(nodes - self._routing.storage_only)], self._digest, [])
 
     async def announce(self, request: protocol.Announcement) -> None:
         """Declare a worker's queues, then record those of its offers that are new."""

@@ -1,0 +1,93 @@
+"""What a storage-only node does in its groups: it catches up, and hands over leadership and runs.
+
+Such a node stores and votes, but has neither the application nor its settings. It never publishes itself in an
+execution group, so `apply` assigns it no run. It does campaign, because it may be the only live member with the whole
+log. As a leader it only replicates that log and changes members, until an application node can take over.
+
+The role is not stored. Peers learn it from the node's report; see `node_reports`.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.commands import TakeOver
+from raftoral.machines.records import runs
+from raftoral.runtime.base.tasks import BackgroundTasks
+from raftoral.runtime.cluster.manager import TAKE_OVER_LIMIT
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.ids import GroupId, NodeId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.cluster.node_reports import NodeReports
+
+
+class StorageOnly:
+    """The duties of a storage-only node. Call all methods on the node's loop."""
+
+    def __init__(self, host: Host, routing: Routing, reports: NodeReports) -> None:
+        self._host = host
+        self._routing = routing
+        self._reports = reports
+        self._tasks = BackgroundTasks(host)
+        self._stopped = host.store.last_stopped()
+        self._caught_up: set[GroupId] = set()
+
+    def tick(self) -> None:
+        """Take the steps that are due in each group."""
+        self._caught_up.intersection_update(self._host.groups)
+        for group in [*self._host.groups]:
+            self.hand_over_leadership(group)
+            if group == MANAGEMENT or not self._routing.is_here(group):
+                continue
+            if group in self._caught_up:
+                self._hand_over_runs(group)
+            else:
+                self._tasks.once(group, "catch-up", partial(self._catch_up, group))
+
+    def has_caught_up(self, group: GroupId) -> bool:
+        """Return whether this node has applied all that a group had committed when this process started."""
+        return group in self._caught_up
+
+    async def _catch_up(self, group: GroupId) -> None:
+        await self._host.read_barrier(group, timeout=self._routing.timeout_s)
+        self._caught_up.add(group)
+
+    def hand_over_leadership(self, group: GroupId) -> None:
+        """If this node leads a group, transfer that to an application node. Raft first sends it what it lacks."""
+        replica = self._host.groups[group]
+        is_due = replica.raw.is_leader and not replica.raw.status().transferee
+        if is_due and (successor := replica.successor(self._can_take_over)):
+            self._host.transfer_leadership(group, successor)
+
+    def _can_take_over(self, node: NodeId) -> bool:
+        return (
+            node not in self._host.storage_only
+            and self._host.can_lead(node)
+            and not self._reports.has_stopped(node)
+        )
+
+    def _hand_over_runs(self, group: GroupId) -> None:
+        """Undo the `Publish` of an application node that has had this data folder, and give away its runs."""
+        node, reader = self._host.node, self._host.groups[group].state
+        if (member := runs.members(reader).get(node)) is None:
+            return
+        incarnation, is_up = member
+        successors = [each for each in runs.members_up(reader) if each != node]
+        if is_up or (successors and any(runs.owned_ids(reader, node))):
+            # Without successors, move no runs: they would be parked, even if a `Publish` commits just before.
+            limit = TAKE_OVER_LIMIT if successors else 0
+            if self._routing.supports("takeover.planned"):
+                command = TakeOver(
+                    node, successors, limit, incarnation == self._stopped, incarnation
+                )
+            else:
+                command = TakeOver(node, successors, limit)
+            self._tasks.propose_now(group, "inherited", command.encode())
+
+    def close(self) -> None:
+        """Cancel the steps in flight."""
+        self._tasks.close()
