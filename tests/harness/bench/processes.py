@@ -43,6 +43,7 @@ class Member:
     """A program that runs it, such as a tracer that becomes no parent of it."""
     in_memory: bool = False
     process: subprocess.Popen[bytes] | None = None
+    storage_only: bool = False
 
     @property
     def url(self) -> str:
@@ -58,7 +59,7 @@ class Member:
         """Start the process; `wait_ready` tells when it serves."""
         command = [*self.under, sys.executable, "-m", "raftoral", "start"]
         command += ["--listen", self.listen, "--http", self.http]
-        command += ["--app", f"{self.app}:registry"]
+        command += ["--storage-only"] if self.storage_only else ["--app", f"{self.app}:registry"]
         if not self.in_memory:
             command += ["--data", str(self.folder / f"node-{self.number}")]
         for seed in self.join:
@@ -157,6 +158,19 @@ class Cluster:
                 member.process.kill()
                 member.process.wait()
         self.client.close()
+
+    def serving(self) -> list[Member]:
+        """Return the members that have the application."""
+        return [each for each in self.members if not each.storage_only]
+
+    def open_storage_only(self) -> None:
+        """Restart storage-only members with the application, so that their copies of the runs can be read."""
+        for member in self.members:
+            if member.storage_only:
+                member.stop()
+                member.storage_only = False
+                self._start([member])
+                self.wait_full(60)
 
     def grow(self, size: int) -> None:
         """Start more nodes, until there are so many; return once they serve."""

@@ -35,7 +35,13 @@ APP = Path(__file__).with_name("app.py")
 
 
 def run(
-    seconds: float, seed: int, folder: Path, layer: str = "consensus", peers: str = ""
+    seconds: float,
+    seed: int,
+    folder: Path,
+    layer: str = "consensus",
+    peers: str = "",
+    *,
+    storage_only: bool = False,
 ) -> Findings:
     """Do it for so long and print what was measured; return what was found. ``peers`` is a URL scheme."""
     mix = layer == "workflows"
@@ -50,8 +56,10 @@ def run(
     # Stopped nodes lose their runs too, so that the fencing of an owner that wakes up is tested.
     options = ("--takeover-after", "0")
     new_cluster = partial(ProxiedCluster, scheme=peers) if peers else Cluster
-    with new_cluster(folder, app=app, environment=environment, arguments=options) as cluster:
-        urls = [member.url for member in cluster.members]
+    cluster = new_cluster(folder, app=app, environment=environment, arguments=options)
+    cluster.members[-1].storage_only = storage_only
+    with cluster:
+        urls = [member.url for member in cluster.serving()]
         kind = mixed.MixedCaller if mix else Caller
         callers = [kind(number, urls, ids, record, over) for number in range(CLIENTS)]
         trouble = Trouble(cluster, Random(seed), proxy=cluster.proxy if peers else None)
@@ -61,10 +69,12 @@ def run(
         cluster.wait_full(40)
         if mix:
             runs = mixed.finish(cluster, ids, record)
+            cluster.open_storage_only()
             findings = mixed.verify(cluster, record, runs, journal)
             found = mixed.divergences(cluster)
         else:
             runs = finish(cluster.members[0].url, ids, record)
+            cluster.open_storage_only()
             findings = verify(cluster, record, runs, journal)
     report(trouble, record, findings, ended)
     if mix:
@@ -105,9 +115,9 @@ def report(trouble: Trouble, record: Record, findings: Findings, ended: float) -
     print(findings.summary)
 
 
-def storm(seconds: float, seed: int, folder: Path) -> Findings:
-    """Let five nodes on a bad network have trouble, and print what was found."""
-    brought, record, findings = weather(seconds, seed, folder)
+def storm(seconds: float, seed: int, folder: Path, *, storage_only: bool = False) -> Findings:
+    """Let nodes on a bad network have trouble, and print what was found."""
+    brought, record, findings = weather(seconds, seed, folder, storage_only=storage_only)
     troubles = ", ".join(f"{count} {name}" for name, count in sorted(brought.count.items()))
     gaps = [after - before for before, after in pairwise(sorted(record.writes))]
     print(
@@ -156,6 +166,11 @@ def main() -> int:
         choices=SCHEMES,
         help="consensus, workflows: connect the nodes through nginx, and kill that too",
     )
+    parser.add_argument(
+        "--storage-only",
+        action="store_true",
+        help="consensus, workflows, --netns: two application nodes and a storage-only one",
+    )
     parser.add_argument("--keep", action="store_true", help="keep the folder of the cluster")
     chosen = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
@@ -175,9 +190,8 @@ def main() -> int:
             return 0
         if chosen.scale:
             return 0 if grow_and_shrink(chosen.seed, folder) else 1
-        if chosen.netns:
-            return 0 if storm(chosen.minutes * 60, chosen.seed, folder).holds else 1
-        findings = run(chosen.minutes * 60, chosen.seed, folder, chosen.layer, chosen.peers)
+        check = storm if chosen.netns else partial(run, layer=chosen.layer, peers=chosen.peers)
+        findings = check(chosen.minutes * 60, chosen.seed, folder, storage_only=chosen.storage_only)
         return 0 if findings.holds else 1
     finally:
         if chosen.keep:

@@ -161,9 +161,16 @@ class Network:
 
 
 class Spread(Cluster):
-    """A cluster with each node in a namespace of its own."""
+    """A cluster with each node in a namespace of its own: five nodes, or two and a storage-only one."""
 
-    def __init__(self, folder: Path, network: Network, environment: dict[str, str]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        network: Network,
+        environment: dict[str, str],
+        *,
+        storage_only: bool = False,
+    ) -> None:
         self.client = httpx.Client(timeout=15, trust_env=False)
         self._own = False
         self.members = [
@@ -174,12 +181,14 @@ class Spread(Cluster):
                 f"{network.address(number)}:7480",
                 (f"{network.address(number - 1)}:7400",) if number > 1 else (),
                 APP,
-                ("--insecure", "--trust", "all", "--name", f"n{number}", "--groups", "1"),
+                ("--insecure", "--trust", "all", "--name", f"n{number}"),
                 {**environment, "RAFTORAL_TAKEOVER_AFTER": "0"},  # Shorter than any cut.
                 ("ip", "netns", "exec", network.name(number)),
             )
-            for number in range(1, NODES + 1)
+            for number in range(1, (3 if storage_only else NODES) + 1)
         ]
+        self.members[0].arguments += ("--groups", "1")
+        self.members[-1].storage_only = storage_only
 
     def leader(self, group: int) -> Member | None:
         """Return who leads a group, as any node that answers soon believes."""

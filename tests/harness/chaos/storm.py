@@ -122,21 +122,25 @@ class Holders:
 
 
 def weather(
-    seconds: float, seed: int, folder: Path, kinds_min: int = 3
+    seconds: float, seed: int, folder: Path, kinds_min: int = 3, *, storage_only: bool = False
 ) -> tuple[Storm, Record, Findings]:
-    """Let five nodes in five namespaces have trouble for so long; return all that was found."""
+    """Let nodes in their own namespaces have trouble for so long; return all that was found."""
     journal = folder / "journal"
     journal.touch()
     record, ids, over = Record(), Ids(seed), threading.Event()
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
-    with Network(seed) as network, Spread(folder, network, environment) as cluster:
-        urls = [member.url for member in cluster.members]
+    with (
+        Network(seed) as network,
+        Spread(folder, network, environment, storage_only=storage_only) as cluster,
+    ):
+        urls = [member.url for member in cluster.serving()]
         callers = [Caller(number, urls, ids, record, over) for number in range(CLIENTS)]
         storm = Storm(cluster, network, Random(seed))
         with asking(callers, over):
             storm.until(time.monotonic() + seconds, kinds_min)
         cluster.wait_full(HEALED_SECONDS_MAX)
         runs = finish(cluster.members[0].url, ids, record)
+        cluster.open_storage_only()
         holders = Holders(cluster.holders(1), cluster.client)
         findings = verify(holders, record, runs, journal)
     return storm, record, findings

@@ -68,9 +68,11 @@ class Trouble:
         """Kill or stop the leader of group 1 or the owner of most runs; bring it back."""
         why = self.random.choice(("leader", "owner"))
         victim = self._leader() if why == "leader" else self._owner()
+        if self.cluster.members[-1].storage_only and self.random.random() < 0.2:
+            why, victim = "storage-only", self.cluster.members[-1]
         if victim is None:
             return
-        helper = next(each for each in self.cluster.members if each is not victim)
+        helper = next(each for each in self.cluster.serving() if each is not victim)
         orphans = {
             run["id"]: run["epoch"]
             for run in self._runs(helper)

@@ -18,6 +18,7 @@ from tests.harness.sim.stack.layer import GROUPS, MARKS, ROUTINE, SLICES, WORKFL
 from tests.harness.sim.stack.links import LINKS
 from tests.harness.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
 from tests.harness.sim.stack.operating import OPERATION_MUTANTS, OPERATIONS
+from tests.harness.sim.stack.paired import PAIR, PAIR_MUTANTS
 from tests.harness.sim.stack.seated import SEAT_MUTANTS, SEATS
 from tests.harness.sim.stack.streaming import STREAM_MUTANTS, STREAMS
 from tests.harness.sim.stack.working import WORKER_LAYER, WORKER_MUTANTS
@@ -40,6 +41,7 @@ LAYERS = {
         ZONES,
         GROWTH,
         WORKER_LAYER,
+        PAIR,
     )
 }
 
@@ -61,7 +63,7 @@ def main(arguments: list[str] | None = None) -> int:
         help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
         "long activities under planned work; pauses, restored runs and keys; doctor under lasting faults; "
         "more nodes than replicas; long delays and little bandwidth; streams; replays that pause; zones; "
-        "added groups; workers",
+        "added groups; workers; a storage-only node",
     )
     parser.add_argument(
         "--spread",
@@ -84,6 +86,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned += [(each, ZONES) for each in ZONE_MUTANTS]
         planned += [(each, WORKER_LAYER) for each in WORKER_MUTANTS]
         planned += [(each, GROWTH) for each in GROWTH_MUTANTS]
+        planned += [(each, PAIR) for each in PAIR_MUTANTS]
         return 0 if hunt_all(planned, 1 if asked.seed is None else seed, _say) else 1
     if asked.spread is not None:
         _say(f"seed {seed}")

@@ -116,13 +116,17 @@ class StackProcess(Process):
             lambda: NodeStore(node.disk, clock=self.loop.time),
         )
         try:
-            engine = self.engine = SimEngine(config, cluster.registry(), self.loop, parts)
+            engine = self.engine = self.new_engine(config, cluster.registry(), parts)
         except BaseException as error:
             self._escaped(error)
             return
         engine.wired = self._wired
         engine.failed.add_done_callback(lambda failed: self._failed(failed.result()))
         self._starting = self.loop.create_task(self._start(engine))
+
+    def new_engine(self, config, registry, parts) -> SimEngine:
+        """Return the engine of this process."""
+        return SimEngine(config, registry, self.loop, parts)
 
     async def _start(self, engine: SimEngine) -> None:
         try:
