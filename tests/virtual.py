@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -51,3 +52,13 @@ def run(work: Coroutine[Any, Any, None]) -> None:
     """Run ``work`` on a loop of its own."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(work)
+
+
+def in_virtual_time(test):
+    """Decorate an async test, so that it runs on a loop of its own."""
+
+    @wraps(test)
+    def running(*args, **kwargs):
+        run(test(*args, **kwargs))
+
+    return running
