@@ -69,6 +69,7 @@ class Machines:
         script = serve if alone else f"{own}\n{join}\n{serve}"
         if machine == 3:
             script = re.search("ExecStart=(.*)", UNIT.text.replace("\\\n", ""))[1]
+        (self.project / f"disk{machine}").mkdir(exist_ok=True)
         log = self.project / f"{machine}.log"
         with log.open("a") as output:
             process = self.processes[machine] = self._spawn(machine, script, output)

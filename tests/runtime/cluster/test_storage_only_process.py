@@ -140,7 +140,7 @@ def test_without_a_key_it_holds_no_readable_value_but_can_back_up_all(tmp_path, 
 
     async def book_and_back_up(stack):
         first = await stack.enter_async_context(node("first", listen=seed, groups=3))
-        second = await stack.enter_async_context(node("second", join=seed))
+        second = await stack.enter_async_context(node("second", listen="127.0.0.1:0", join=seed))
         third.start()
         stack.callback(third.kill)
 
