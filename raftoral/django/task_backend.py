@@ -104,6 +104,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         labels = {"task": call.path[-_NAME_MAX:]}
         start = outbox.start_message(DJANGO_TASK, {"call": call}, run_id, labels, times)
         task_rows.insert(database, start, call.queue, call.queue_priority)
+        database.hint_on_commit(for_tasks=True)
         setup_warnings.check_delivery(database)
         result = outcomes.task_result(run_id, call, task, outcomes.Outcome())
         api.signals.task_enqueued.send(type(self), task_result=result)

@@ -53,6 +53,7 @@ class Database:
     """One call's access to an engine. ``tables`` has the keys ``results`` and ``outbox``."""
 
     is_savepoint = False
+    hints_before_commit = True
     migration = "call `Transactions.create_table()`, or generate a migration with Alembic"
 
     _connection: sa.Connection
@@ -91,6 +92,11 @@ class Database:
     @property
     def label(self) -> str:
         return _address(self.engine)
+
+    @property
+    def hint_address(self) -> str:
+        # Through the application's only connection, an early poll would read the row before its commit.
+        return "" if isinstance(self.engine.pool, sa.StaticPool) else self.label
 
     @property
     def vendor(self) -> str:

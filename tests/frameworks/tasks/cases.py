@@ -31,12 +31,14 @@ from django.test import TestCase, override_settings
 from django.utils.connection import ConnectionDoesNotExist
 
 from raftoral import BlockingNode, UnknownDefinition, activity, cli, durable, slips
+from raftoral.api import roles
 from raftoral.convert import EXACT_VALUES
 from raftoral.django import (
     node,
     project,
     registry,
     setup_warnings,
+    signal_in_transaction,
     start_in_transaction,
     start_on_commit,
     with_lifespan,
@@ -49,7 +51,7 @@ from raftoral.replay import history
 from raftoral.runtime import engine
 from raftoral.security.keys import create_ring
 from raftoral.testing.histories import find_divergence, load
-from raftoral.transactions import other_clusters, purging, task_rows
+from raftoral.transactions import hints, other_clusters, purging, task_relay, task_rows
 from tests.frameworks.tasks.shop import jobs
 from tests.frameworks.tasks.shop.workflows import order
 from tests.waiting import until
@@ -115,6 +117,50 @@ def errors_logged(caplog):
         for each in caplog.records
         if each.levelno == logging.ERROR and each.name in ("django.tasks", "django_tasks")
     ]
+
+
+# ------------------------------------------------------------------ delivery
+@pytest.mark.parametrize("is_testing", [False, True])
+def test_a_hint_is_sent_at_the_commit_except_in_tests(monkeypatch, is_testing):
+    """A rollback sends none."""
+    sent = []
+    monkeypatch.setattr(roles, "is_testing", lambda: is_testing)
+    monkeypatch.setattr(hints, "send", lambda _, for_tasks: sent.append(for_tasks))
+    for is_rolled_back in (True, False):
+        with transaction.atomic():
+            jobs.note.enqueue("a")
+            signal_in_transaction("a", "paid")
+            transaction.set_rollback(is_rolled_back)
+            assert not sent
+    jobs.note.enqueue("without a transaction")
+    assert sent == ([] if is_testing else [True, False, True])
+
+
+@pytest.mark.parametrize("autocommit", [True, False])
+def test_everywhere_a_hinted_relay_commits_each_statement(monkeypatch, autocommit):
+    """Otherwise a connection that goes silent would keep its locks. The node does not poll."""
+    execute, commits = Database.execute, []
+
+    def watched(self, sql, **parameters):
+        if sql.startswith("UPDATE"):
+            commits.append(connection.get_autocommit())
+        return execute(self, sql, **parameters)
+
+    connection.ensure_connection()  # This thread keeps its mode.
+    monkeypatch.setitem(
+        connection.settings_dict, "AUTOCOMMIT", autocommit or connection.vendor == "sqlite"
+    )
+    monkeypatch.setattr(roles, "is_testing", lambda: False)
+    monkeypatch.setattr(task_relay, "POLL_S", 3600 if sys.platform == "linux" else 0.02)
+    monkeypatch.setattr(Database, "execute", watched)
+    jobs.note.enqueue("first")
+    node.start()
+    until(is_delivered)
+    with transaction.atomic():
+        results = [jobs.note.enqueue(str(number)) for number in range(3)]
+    until(is_delivered)
+    assert {node.wait(each.id, 60).status for each in results} == {"completed"}
+    assert {*commits} == {True}
 
 
 # ------------------------------------------------------------------ results

@@ -1,0 +1,115 @@
+"""Wakes a relay on the same machine when a row is written to its outbox, so that the row need not wait for a poll.
+
+A *hint* is an empty datagram to a socket that is named after the outbox. A relay polls regardless, so a lost hint costs
+only time. The socket is in Linux's abstract namespace: it needs no shared folder, and any local process can reach it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+import sys
+from contextlib import ExitStack, suppress
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from raftoral.at_fork import close_in_forks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.transactions.database import Database
+
+COMMIT_S: Final = 0.002
+"""The first wait for the commit of a row whose hint was sent at its insert. Each further wait is twice as long."""
+
+EMPTY_POLLS_PER_S: Final = 20
+EMPTY_POLLS_BURST: Final = 10
+"""The limit of the hinted polls that deliver nothing."""
+
+HINTS_READ_MAX: Final = 1_000
+
+_IS_SUPPORTED: Final = sys.platform == "linux"
+
+
+def _socket_name(database: Database, *, for_tasks: bool) -> str | None:
+    if not (_IS_SUPPORTED and (address := database.hint_address)):
+        return None
+    outbox = ascii((address, database.plain_name("outbox"), for_tasks))
+    return f"\0raftoral-outbox-{sha256(outbox.encode()).hexdigest()[:32]}"
+
+
+def send(database: Database, *, for_tasks: bool = False) -> None:
+    """Send a hint to the relay of workflows, or to that of Django's tasks. This never blocks or raises."""
+    with suppress(Exception):  # No relay listens, its queue is full, or a sandbox forbids sockets.
+        if name := _socket_name(database, for_tasks=for_tasks):
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.setblocking(False)
+                sender.sendto(b"", name)
+
+
+class Listener:
+    """The pauses between one relay's polls. Of several relays on a machine, one at a time gets the hints."""
+
+    def __init__(self, database: Callable[[], Database], *, for_tasks: bool = False) -> None:
+        self._database, self._for_tasks = database, for_tasks
+        self._loop = asyncio.get_running_loop()
+        self._socket: socket.socket | None = None
+        self._commit_s = math.inf
+        """The last wait for the commit of a hinted row; infinite if none is expected."""
+        self._spent_until = -math.inf
+        """When the recent hinted polls would have ended at `EMPTY_POLLS_PER_S`."""
+
+    async def pause(self, seconds: float) -> None:
+        """Wait for ``seconds``, or less after a hint. Zero means that the last poll has delivered rows."""
+        listening = self._socket or self._listen()
+        if not seconds or listening is None:
+            self._commit_s, self._spent_until = math.inf, -math.inf
+            await asyncio.sleep(seconds)
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._wait_for_turn()
+                await self._wait_for_row(listening, seconds)
+                self._spent_until = (
+                    max(self._spent_until, self._loop.time()) + 1 / EMPTY_POLLS_PER_S
+                )
+
+    async def _wait_for_turn(self) -> None:
+        wait_s = self._spent_until - EMPTY_POLLS_BURST / EMPTY_POLLS_PER_S - self._loop.time()
+        if wait_s > 0:
+            await asyncio.sleep(wait_s)
+
+    async def _wait_for_row(self, listening: socket.socket, poll_s: float) -> None:
+        """Return after a hint, or when the row of an earlier hint may have been committed."""
+        self._commit_s *= 2
+        try:
+            async with asyncio.timeout(self._commit_s if self._commit_s < poll_s else None):
+                await self._loop.sock_recv(listening, 1)
+        except TimeoutError:
+            return
+        if self._database().hints_before_commit:
+            self._commit_s = COMMIT_S
+            await asyncio.sleep(COMMIT_S)
+        with suppress(BlockingIOError):
+            for _ in range(HINTS_READ_MAX):
+                listening.recv(1)
+
+    def _listen(self) -> socket.socket | None:
+        with suppress(Exception), ExitStack() as on_failure:  # Usually, another relay has the name.
+            if name := _socket_name(self._database(), for_tasks=self._for_tasks):
+                listening = on_failure.enter_context(
+                    socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+                )
+                listening.setblocking(False)
+                listening.bind(name)
+                close_in_forks(listening.fileno())
+                on_failure.pop_all()
+                self._socket = listening
+        return self._socket
+
+    def close(self) -> None:
+        """Leave the hints to another relay."""
+        if self._socket is not None:
+            self._socket.close()

@@ -1,0 +1,77 @@
+"""Records what has become of the outbox's rows, for the relay of workflows and that of tasks.
+
+Call these functions under `Database.autocommit`. A node that went silent inside a transaction would keep its row locks,
+and so stop the delivery on every node.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from raftoral.transactions import text
+from raftoral.transactions.database import MYSQL, POSTGRESQL, SQLITE, error_code, listed, now
+from raftoral.transactions.outbox import DELIVERED
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.transactions.database import Database
+
+ROWS_PER_UPDATE: Final = 32
+SHARED_PAYLOAD_BYTES_MAX: Final = 8 * 1024
+"""A larger encrypted payload gets its own statement, since servers limit the size of one."""
+
+_CONFLICTS: Final = ("40P01", "40001", 1213)
+"""The values of `error_code` for a deadlock or a serialization failure."""
+
+Changes: TypeAlias = dict[int, dict[str, Any]]
+"""The new values of columns, by the id of their row."""
+
+
+def update_all(database: Database, changes: Changes) -> None:
+    """Change rows in this order, except those whose delivery another node has recorded."""
+    size = ROWS_PER_UPDATE if database.vendor in (POSTGRESQL, MYSQL, SQLITE) else 1
+    for batch in _batches(changes, size):
+        try:
+            _update(database, batch)
+        except Exception as error:
+            if error_code(error) not in _CONFLICTS:
+                raise
+            for id, values in batch.items():  # Another node is recording the same rows.
+                _update(database, {id: values})
+
+
+def _batches(changes: Changes, size: int) -> Iterator[Changes]:
+    """Group consecutive receipts that have the same columns. Every other change is alone."""
+    batch: Changes = {}
+    columns = None
+    for id, values in changes.items():
+        is_small = len(values.get("payload", b"")) <= SHARED_PAYLOAD_BYTES_MAX
+        shared = [*values] if is_small and values.get("state") == DELIVERED else None
+        if batch and (shared is None or shared != columns or len(batch) == size):
+            yield batch
+            batch = {}
+        batch[id], columns = values, shared
+    if batch:
+        yield batch
+
+
+def _update(database: Database, batch: Changes) -> None:
+    at = now()
+    rows = [{"updated_at": at, **values} for values in batch.values()]
+    if text.unfit(database, "outbox", {"error": rows[0].get("error")}):
+        rows[0]["error"] = text.in_ascii(rows[0]["error"])
+    among, parameters = listed("id", [*batch])
+    assignments = []
+    for name, first in rows[0].items():
+        if all(row[name] == first for row in rows):
+            parameters[name] = first
+            assignments.append(f"{name} = :{name}")
+        else:
+            parameters |= listed(name, [row[name] for row in rows])[1]
+            cases = " ".join(f"WHEN :id{each} THEN :{name}{each}" for each in range(len(rows)))
+            assignments.append(f"{name} = CASE id {cases} ELSE {name} END")
+    # Any other plan would wait for the rows that the application's open transactions have inserted.
+    index = " FORCE INDEX (PRIMARY)" if database.vendor == MYSQL else ""
+    sql = f"UPDATE {{outbox}}{index} SET {', '.join(assignments)} WHERE id IN {among} AND state <> :state1"
+    database.execute(sql, state1=DELIVERED, **parameters)
