@@ -1,9 +1,4 @@
-"""The backend for Django's tasks beside django-tasks-db, on PostgreSQL.
-
-    python -m tests.harness.bench.django_tasks [--backlog 20000]
-
-It needs the package django-tasks-db. Each backend has one worker process with its default options.
-"""
+"""The delay of an urgent task of Django after a bulk of others, on PostgreSQL."""
 
 import argparse
 import os
@@ -23,13 +18,10 @@ from tests.waiting import until
 
 SETTINGS = """
 SECRET_KEY = "benchmark"
-INSTALLED_APPS = ["raftoral.django", "django_tasks_db"]
+INSTALLED_APPS = ["raftoral.django"]
 DATABASES = {{"default": {database!r}}}
 RAFTORAL = {{"data": "data", "listen": "127.0.0.1:0", "purge_after": "7d"}}
-TASKS = {{
-    "default": {{"BACKEND": "raftoral.django.tasks.Backend"}},
-    "table": {{"BACKEND": "django_tasks_db.DatabaseBackend"}},
-}}
+TASKS = {{"default": {{"BACKEND": "raftoral.django.tasks.Backend"}}}}
 """
 JOBS = """
 import time
@@ -44,12 +36,7 @@ def note(ledger):
     with open(ledger, "a") as file:
         file.write(f"{time.time():.4f}\\n")
 """
-WORKERS = {
-    "default": ["raftoral", "start"],
-    "table": ["db_worker", "--backend", "table", "--no-reload", "-v0"],
-}
-NAMES = {"default": "Raftoral", "table": "django-tasks-db"}
-SAMPLES, BATCH, ROUNDS = 20, 1_000, 3
+SAMPLES = 20
 
 
 def starts(ledger):
@@ -57,16 +44,10 @@ def starts(ledger):
     return [*map(float, ledger.read_text().split())] if ledger.exists() else []
 
 
-def cpu_s(process):
-    """Return the CPU time of a process."""
-    fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 @contextmanager
-def worker(alias):
-    """Run a backend's worker."""
-    command = [sys.executable, "-m", "django", *WORKERS[alias]]
+def worker():
+    """Run a node."""
+    command = [sys.executable, "-m", "django", "raftoral", "start"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             yield process
@@ -102,29 +83,18 @@ def spread(values, digits=0):
     return f"{median:,.{digits}f} ({least:,.{digits}f} to {most:,.{digits}f})"
 
 
-def compare(task, alias, backlog):
-    """Print one backend's figures."""
-    task = task.using(backend=alias)
-    with worker(alias) as process:
-        delays_ms(task, Path(f"{alias}-warm"), 1)
-        delays, rates, costs = delays_ms(task, Path(f"{alias}-delay"), SAMPLES), [], []
-        for number in range(ROUNDS):
-            ledger, before = Path(f"{alias}-{number}"), cpu_s(process)
-            enqueue_all(task, ledger, BATCH)
-            until(lambda: len(starts(ledger)) == BATCH, 600)  # noqa: B023
-            rates.append(BATCH / (starts(ledger)[-1] - starts(ledger)[0]))
-            costs.append(1000 * (cpu_s(process) - before) / BATCH)
-        figures = f"{spread(delays)} ms, {spread(rates)} tasks/s, CPU {spread(costs, 1)} ms"
-        print(f"{NAMES[alias]}: delay {figures}")
-        if backlog and alias == "default":
-            enqueue_all(task.using(priority=-100), Path("bulk"), backlog)
-            urgent = delays_ms(task.using(priority=100), Path("urgent"), SAMPLES)
-            left = backlog - len(starts(Path("bulk")))
-            print(f"urgent after {backlog:,} tasks: {spread(urgent)} ms; {left:,} still wait")
+def measure(task, backlog):
+    """Print the delays."""
+    with worker():
+        delays_ms(task, Path("warm"), 1)
+        enqueue_all(task.using(priority=-100), Path("bulk"), backlog)
+        urgent = delays_ms(task.using(priority=100), Path("urgent"), SAMPLES)
+        left = backlog - len(starts(Path("bulk")))
+        print(f"urgent after {backlog:,} tasks: {spread(urgent)} ms; {left:,} still wait")
 
 
 def main():
-    """Measure both backends, one after the other."""
+    """Measure in a new project."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--backlog", type=int, default=20_000)
     backlog = parser.parse_args().backlog
@@ -141,8 +111,7 @@ def main():
         django.setup()
         from bench_jobs import note
 
-        for alias in ("table", "default"):
-            compare(note, alias, backlog)
+        measure(note, backlog)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`make bench RIVALS=1`: the same ten steps on Raftoral, Restate and DBOS.
+"""`make bench RIVALS=1`: the same ten steps on Raftoral, Restate and DBOS, and then the short `jobs`.
 
 Writes the figures of docs/start/comparison.md and of the README.
 Needs npm, ``unshare``, ``ip`` and the programs of a PostgreSQL server. All systems listen on loopback only, sync to
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.convert.fast import native
 from tests.harness.bench.processes import free_port
 from tests.harness.bench.ten import PYDANTIC, Program, environment, running
-from tests.harness.bench.ten.load import GC_THRESHOLD, IN_FLIGHT, TASKS, TEXTS_IN_FLIGHT, WORKERS
+from tests.harness.bench.ten.load import GC_THRESHOLD, IN_FLIGHT, TEXTS_IN_FLIGHT, WORKERS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -53,15 +53,12 @@ FIGURES = {
 }
 """The title and the number format of each figure."""
 
-TASK_RATE = "tasks_per_s tiny"
-
 PURE = "Pure"
 PURE_SHAPES = ("tiny", "list_json", "list_model")
 """Raftoral without its C module also takes turns, but only for the steps a second with these shapes."""
 
 PHASES = (
     [f"{figure} {shape}" for figure in reversed(FIGURES) for shape in SHAPES if shape != "text"],
-    [TASK_RATE],
     [f"{figure} text" for figure in reversed(FIGURES)],
 )
 """All rounds of one phase precede the next, so that compacting gigabytes of text slows no other figure."""
@@ -173,8 +170,6 @@ def missing_turns(rounds: list[Round], phase: list[str]) -> list[tuple[Round, st
         order = reversed if number % 2 else iter
         for name in phase:
             takers = variants(each["nodes"])
-            if name == TASK_RATE:
-                takers = [variant for variant in takers if not variant.startswith("Restate")]
             if name in (f"steps_per_s {shape}" for shape in PURE_SHAPES):
                 takers.insert(1, PURE)
             if any(name not in each.get(variant, ()) for variant in takers):
@@ -232,27 +227,10 @@ def ratio_row(label: str, rounds: list[Round], figure: str, rival: str) -> list[
     return [label, *(spread(each, ".2f") for each in columns)]
 
 
-def task_cells(rounds: list[Round]) -> list[str]:
-    """Return the tasks a second of Raftoral and of DBOS, and their ratio."""
-    ours = [each["Raftoral"][TASK_RATE] for each in rounds]
-    if "DBOS" not in rounds[0]:
-        return [spread(ours, ",.0f"), "", ""]
-    theirs = [each["DBOS"][TASK_RATE] for each in rounds]
-    ratios = [one / other for one, other in zip(ours, theirs, strict=True)]
-    return [spread(ours, ",.0f"), spread(theirs, ",.0f"), spread(ratios, ".2f")]
-
-
 def table(title: str, rows: list[list[str]], columns: Collection[str] = SHAPES.values()) -> str:
     """Return a Markdown table, by default with a column for each shape."""
     head = [[title, *columns], ["---", *["---:"] * len(columns)]]
     return "".join(f"| {' | '.join(cells)} |\n" for cells in head + rows)
-
-
-def task_table(seen: list[Round]) -> str:
-    """Return the table of tasks a second."""
-    rows = [[size(nodes), *task_cells(of_size(seen, nodes))] for nodes in SYSTEMS]
-    columns = ("Raftoral", "DBOS", "Raftoral divided by DBOS")
-    return table("tasks a second, through a queue", rows, columns)
 
 
 def pure_table(seen: list[Round]) -> str:
@@ -301,14 +279,12 @@ def tables(seen: list[Round], hardware: str) -> str:
         "and lasts until they have ended.\n"
         f"With text, it is {TEXTS_IN_FLIGHT} runs for {slice_s('steps_per_s text', seconds):g} s, "
         f"or one for {slice_s('median_ms text', seconds):g} s: a burst, not a sustained load.\n"
-        f"For tasks, {IN_FLIGHT} callers enqueue {TASKS} with tiny values. The queue runs {IN_FLIGHT} at once. "
-        "The time includes enqueuing.\n"
         "The ranges do not show how one start of a cluster differs from another.\n"
         "Raftoral's workflows have the rules of `@durable`, as in a new project.\n"
         f"The Python processes of all systems call `gc.set_threshold({GC_THRESHOLD:_})`, as a new project does.\n"
         "Restate runs with 1, 2 and 8 hypercorn workers, and each figure is that of the best median.\n"
     )
-    return "\n".join([*parts, pure_table(seen), task_table(seen), method])
+    return "\n".join([*parts, pure_table(seen), method])
 
 
 def headline(seen: list[Round], hardware: str) -> str:
@@ -319,18 +295,18 @@ def headline(seen: list[Round], hardware: str) -> str:
         for name in (f"steps_per_s {shape}" for shape in SHAPES):
             rate = median(each["Raftoral"][name] for each in rounds)
             ratio = median(each["Raftoral"][name] / each["Restate"][name] for each in rounds)
-            cells.append(f"{rate:,.0f} ({ratio:.2f})")
+            cells.append(f"{rate:,.0f} ({ratio:.1f}× Restate)")
         rows.append([size(nodes), *cells])
     return (
-        "Steps a second, each synced to disk, and their ratio to Restate's; below 1, Restate wins. "
-        f"Medians on {hardware}, with the C module:\n\n{table('steps pass on', rows)}"
+        f"{table('steps a second, each synced to disk', rows)}\n"
+        f"These are medians for workflows of ten steps, on {hardware}, with the C module.\n"
     )
 
 
-def with_figures(page: str, figures: str) -> str:
+def with_figures(page: str, figures: str, mark: str = MARK) -> str:
     """Return a page with other text between its two marks."""
-    before, _, after = page.split(MARK)
-    return MARK.join([before, f"\n{figures}\n", after])
+    before, _, after = page.split(mark)
+    return mark.join([before, f"\n{figures}\n", after])
 
 
 def main() -> None:
@@ -365,6 +341,8 @@ def main() -> None:
     if not args.no_write:
         for page, figures in texts.items():
             page.write_text(with_figures(page.read_text(), figures))
+    options = ["--no-write"] if args.no_write else []
+    sys.exit(subprocess.call([sys.executable, "-m", "tests.harness.bench.jobs", *options]))
 
 
 if __name__ == "__main__":

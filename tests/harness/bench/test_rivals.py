@@ -9,13 +9,12 @@ ROOT = Path(__file__).parents[3]
 
 
 def figures_of(rate):
-    """Return a system's part of a round, in which only the throughputs of JSON and of tasks vary."""
+    """Return a system's part of a round, in which only the throughput of JSON varies."""
     names = [f"{figure} {shape}" for figure in rivals.FIGURES for shape in rivals.SHAPES]
     return {
         "version": "1",
         **dict.fromkeys(names, 10),
         "steps_per_s list_json": rate,
-        rivals.TASK_RATE: rate,
     }
 
 
@@ -33,12 +32,10 @@ def test_ratios_are_taken_within_rounds_and_fit_into_both_pages():
         rivals.README: rivals.headline(seen, "2 cores"),
     }
     figures = texts[rivals.PAGE]
-    assert "| 1 node | 3,000 (2,000 to 4,000) | 2,000 (1,000 to 3,000) | 2.00 (1.00" in figures
-    assert "| 3 nodes | 3,000 (2,000 to 4,000) |  |  |" in figures
     assert "| 10 (10 to 10) | 3,000 (2,000 to 4,000) | 10 (10 to 10) |" in figures
     assert "| 1.00 (1.00 to 1.00) | 2.00 (1.00 to 2.00) | 1.00 (1.00 to 1.00) |" in figures
     assert "| divided by Restate | 1.00 (1.00 to 1.00) | 1.00 (0.50 to 1.00) |" in figures
-    assert "| 1 node | 10 (1.00) | 3,000 (2.00) | 10 (1.00) |" in texts[rivals.README]
+    assert "| 1 node | 10 (1.0× Restate) | 3,000 (2.0× Restate) |" in texts[rivals.README]
     for page, figures in texts.items():
         assert "| tiny values | 5 KB of JSON | 5 KB as models | 1 MB of text |" in figures
         written = rivals.with_figures((ROOT / page).read_text(), figures)
@@ -64,10 +61,10 @@ def test_restate_gets_the_number_of_workers_with_the_best_median():
 
 def test_a_resumed_measurement_repeats_an_incomplete_figure_for_all_systems():
     """A ratio needs turns that followed each other."""
-    complete = {"nodes": 1, "Raftoral": figures_of(1), "DBOS": figures_of(1)}
+    complete = {"nodes": 1} | dict.fromkeys(rivals.variants(1), figures_of(1))
     partial = {"nodes": 1, "DBOS": figures_of(1)}
-    turns = rivals.missing_turns([complete, partial], [rivals.TASK_RATE])
-    assert turns == [(partial, rivals.TASK_RATE, each) for each in ("DBOS", "Raftoral")]
+    turns = rivals.missing_turns([complete, partial], ["median_ms tiny"])
+    assert turns == [(partial, "median_ms tiny", each) for each in reversed(rivals.variants(1))]
 
 
 def test_each_shape_has_the_size_that_the_pages_name():

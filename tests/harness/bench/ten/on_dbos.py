@@ -3,16 +3,12 @@
 import asyncio
 import gc
 import os
-import time
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
 
 import load
 import shapes
 from dbos import DBOS, SetWorkflowID
-
-POLL_S = 0.05
-"""How often the queue is polled in a turn. The default, 1 s, suits a queue that is mostly idle."""
 
 
 @DBOS.step()
@@ -63,39 +59,11 @@ def run(name: str, shape: str) -> int:
         return ten(name) if shape == "tiny" else ten_large(shape)
 
 
-@DBOS.workflow()
-def job(number: int) -> dict:
-    """Return a small record. A step would cost another commit."""
-    return load.output("task", number, 0)
-
-
-def tasks_per_s(callers: ThreadPoolExecutor) -> float:
-    """Return the rate of tasks, until the queue is empty. Polling for each result would slow them down."""
-    # In one process this limit equals a global one, which needs serializable transactions.
-    queue = DBOS.register_queue(
-        f"jobs-{time.monotonic_ns()}",
-        worker_concurrency=load.IN_FLIGHT,
-        polling_interval_sec=POLL_S,
-    )
-    # A new queue is noticed only after a while.
-    queue.enqueue(job, 0).get_result(polling_interval_sec=POLL_S)
-    start = time.perf_counter()
-    handles = [*callers.map(lambda number: queue.enqueue(job, number), range(load.TASKS))]
-    while DBOS.list_queued_workflows(queue_name=queue.name, limit=1, load_input=False):
-        time.sleep(POLL_S)
-    took = time.perf_counter() - start
-    load.check_tasks([each.get_result() for each in handles])
-    DBOS.delete_queue(queue.name)  # Its polling would slow the other systems down.
-    return load.TASKS / took
-
-
 async def main() -> None:
     """Measure; the caller ends the process."""
     loop, threads = asyncio.get_running_loop(), ThreadPoolExecutor(load.IN_FLIGHT)
     runs = load.Load(lambda name, shape: loop.run_in_executor(threads, run, name, shape))
-    await load.serve(
-        runs, version("dbos"), tasks_per_s=lambda *_: asyncio.to_thread(tasks_per_s, threads)
-    )
+    await load.serve(runs, version("dbos"))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import load
 import shapes
 from shapes import Chat, Claim, Order
 
-from raftoral import Compute, Flow, Node, Queue, Registry, __version__, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, __version__, activity, workflow
 
 
 def known_to(function: Callable[..., object], **options: object) -> dict[str, object]:
@@ -25,9 +25,6 @@ def known_to(function: Callable[..., object], **options: object) -> dict[str, ob
 # As in the projects of `raftoral init`.
 WORKFLOW = known_to(workflow, since=1, edition=2)
 ACTIVITY = known_to(activity, idempotent=True)
-TASK = known_to(
-    activity, idempotent=True, task=True, queue=Queue("jobs", concurrency=load.IN_FLIGHT)
-)
 
 
 @activity("step", **ACTIVITY)
@@ -64,12 +61,6 @@ async def chat_step(number: int, last: Chat | None) -> Chat:
 async def text_step(number: int, last: dict | None) -> dict:
     """Pass on the text."""
     return shapes.edit_text(last, number)
-
-
-@activity("job", **TASK)
-async def job(number: int) -> dict:
-    """Return a small record."""
-    return load.output("task", number, 0)
 
 
 @workflow("ten", version=1, **WORKFLOW)
@@ -171,21 +162,6 @@ async def entries(runs: load.Load, node: Node, shape: str, seconds: float) -> fl
     return (await committed() - before) / steps
 
 
-async def tasks_per_s(node: Node) -> float:
-    """Return the rate of tasks, from the first start to the last result."""
-    callers, start = asyncio.Semaphore(load.IN_FLIGHT), time.perf_counter()
-
-    async def result(number: int) -> object:
-        async with callers:
-            handle = await node.start(job.task, number)
-        return await handle.result()
-
-    results = await asyncio.gather(*map(result, range(load.TASKS)))
-    took = time.perf_counter() - start
-    load.check_tasks(results)
-    return load.TASKS / took
-
-
 async def main(size: int) -> None:
     """Measure; the caller ends the processes."""
     listen, *free = load.addresses(2 * size - 1)  # At once, so that they differ.
@@ -209,7 +185,6 @@ async def main(size: int) -> None:
         await load.serve(
             runs,
             __version__,
-            tasks_per_s=lambda *_: tasks_per_s(node),
             cpu_us=lambda shape, seconds: cpu_us(runs, pids, shape, seconds),
             entries=lambda shape, seconds: entries(runs, node, shape, seconds),
             idle_ms_per_s=lambda _, seconds: idle_ms_per_s(pids, seconds),
