@@ -19,6 +19,8 @@ from raftoral.errors import Unavailable
 from raftoral.registry.screening import INPUT_WARNINGS, warn_caller
 from raftoral.runtime.operations import arguments, runs
 from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
+from raftoral.runtime.operations.responses import ONLY_ID
+from raftoral.system import IS_PYODIDE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
@@ -55,6 +57,9 @@ class HttpTransport:
                 timeout_ms=math.ceil(1000 * min(arguments.seconds(self.http.timeout), POLL_SECONDS))
             )
         if not (timeout := getattr(op, "timeout", 0)):
+            # A browser would need each node's permission for the header.
+            if isinstance(sent, runs.Start) and not IS_PYODIDE:
+                return cast("R", await self._start(sent))
             return op.result_of(await self._queued(sent, lane_of(op), SLOW_SECONDS * op.slow))
         deadline, pause, lane = time.monotonic() + timeout, BRIEF_WAIT_S, WORK
         while True:
@@ -72,6 +77,17 @@ class HttpTransport:
             if now - started_at < PAUSE_MAX_SECONDS:
                 await self.http.sleep(min(pause, deadline - now))
                 pause = min(2 * pause, PAUSE_MAX_SECONDS)
+
+    async def _start(self, op: runs.Start) -> str:
+        """Start a run and return its id. Neither side spends time on the run's view."""
+        slots = self.http.traffic().lanes[lane_of(op)]
+        await slots.acquire()
+        try:
+            body = await HttpTransport(self.http, {**self._headers, ONLY_ID: "1"}).body_of(op)
+        finally:
+            slots.release()
+        _pass_on_warnings(body)
+        return cast("str", from_plain(body.get("id"), str, "id"))
 
     async def start_and_wait(self, op: runs.Start, seconds: float) -> RunView:
         """Start a run and return its view. If a slot is free, the request waits up to ``seconds`` for its end."""
@@ -119,8 +135,7 @@ class HttpTransport:
     async def response(self, op: Call, extra_s: float) -> Any:
         """Send one request, with ``extra_s`` added to its timeout, and return its typed response."""
         body = await self.body_of(op, extra_s)
-        for warning in body.get(INPUT_WARNINGS, ()):
-            warn_caller(warning)
+        _pass_on_warnings(body)
         return body["text"] if op.spec.response is str else from_plain(body, op.spec.response)
 
     async def body_of(self, op: Call, extra_s: float = 0.0) -> dict[str, Any]:
@@ -154,6 +169,11 @@ class HttpTransport:
         if op.spec.response is bytes:
             return self.http.download(_format_path(op, request.path))
         return self.http.stream(_format_path(op, request.path), request.query, exact=exact)
+
+
+def _pass_on_warnings(body: dict[str, Any]) -> None:
+    for warning in body.get(INPUT_WARNINGS, ()):
+        warn_caller(warning)
 
 
 def _format_path(op: Call, segments: list[str]) -> str:

@@ -87,7 +87,7 @@ def test_a_backup_that_ends_early_is_an_error():
 
 
 class _Recording(httpx.HTTPTransport):
-    """Notes the requests; as ``old`` it drops the header that release 0.3 does not know."""
+    """Notes the requests; as ``old`` it drops the headers that release 0.3 does not know."""
 
     def __init__(self, *, old=False):
         super().__init__()
@@ -97,6 +97,7 @@ class _Recording(httpx.HTTPTransport):
         self.seen.append(request.method)
         if self.old:
             request.headers.pop("raftoral-result-ms", None)
+            request.headers.pop("raftoral-only-id", None)
         return super().handle_request(request)
 
 
@@ -118,6 +119,17 @@ def buggy() -> Flow[int]:
     """Is parked."""
     yield from ()
     return 1 // 0
+
+
+@pytest.mark.parametrize("old", [False, True])
+def test_a_start_asks_only_for_the_id(node, old, monkeypatch):
+    """A node of an earlier release responds with the whole view."""
+    lookup, shown = node.node._engine.services.lookup, []
+    show = lookup.show
+    monkeypatch.setattr(lookup, "show", lambda id, **more: shown.append(id) or show(id, **more))
+    with Client(node.url, transport=_Recording(old=old)) as client:
+        assert client.start(idle, id=f"only-{old}").id == f"only-{old}"
+    assert len(shown) == old
 
 
 def test_run_is_one_request(node):

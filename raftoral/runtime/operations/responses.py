@@ -6,7 +6,7 @@ the scope ``values``; `Public` ones are kept. The class docstrings appear in the
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace
-from typing import Annotated, Any, TypeVar, dataclass_transform
+from typing import Annotated, Any, Final, TypeVar, dataclass_transform
 
 from raftoral.runtime.marks import Public, PublicKeys, Secret
 from raftoral.runtime.views import (
@@ -23,11 +23,21 @@ from raftoral.runtime.worker_views import WorkerCheckView
 
 K = TypeVar("K")
 
+ONLY_ID: Final = "raftoral-only-id"
+"""The header with which a client asks for `Started` instead of a new run's view. Earlier releases ignore it."""
+
 
 @dataclass_transform(field_specifiers=(field,))
 def _response(kind: type[K]) -> type[K]:
     """Create a dataclass that inherits `__eq__` and `__repr__`. Compiling them would slow down every CLI command."""
     return dataclass(eq=False, repr=False)(kind)
+
+
+@_response
+class Started(SimpleNamespace):
+    """The id of the run that a request has started or joined."""
+
+    id: Public[str]
 
 
 @_response

@@ -102,7 +102,7 @@ def ten_texts(steps: int) -> Flow[int]:
 
 registry = Registry(
     workflows=[ten, ten_json, ten_models, ten_texts],
-    activities=[step, json_step, order_step, claim_step, chat_step, text_step, job],
+    activities=[step, json_step, order_step, claim_step, chat_step, text_step],
     **known_to(Registry, arguments="converted"),
 )
 
