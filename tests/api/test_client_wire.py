@@ -127,7 +127,7 @@ def test_a_start_asks_only_for_the_id(node, old, monkeypatch):
     lookup, shown = node.node._engine.services.lookup, []
     show = lookup.show
     monkeypatch.setattr(lookup, "show", lambda id, **more: shown.append(id) or show(id, **more))
-    with Client(node.url, transport=_Recording(old=old)) as client:
+    with Client(node.url, token=node.create_token("all"), transport=_Recording(old=old)) as client:
         assert client.start(idle, id=f"only-{old}").id == f"only-{old}"
     assert len(shown) == old
 
