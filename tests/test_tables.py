@@ -23,18 +23,16 @@ def test_every_dotted_name_in_the_architecture_exists() -> None:
         resolve_name(f"raftoral.{name}")
 
 
-@pytest.mark.parametrize(
-    ("heading", "folder"),
-    [
-        ("Packages", PACKAGE),
-        ("The layout of `machines/`", PACKAGE / "machines"),
-        ("The layout of `runtime/`", PACKAGE / "runtime"),
-    ],
-)
-def test_the_map_lists_every_package_and_module(heading, folder) -> None:
-    """The first column of each table has exactly what is in its folder."""
-    table = ARCHITECTURE.split(f"## {heading}\n")[1].split("\n## ")[0]
-    cells = " ".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
+@pytest.mark.parametrize("package", ["", "machines", "runtime"])
+def test_the_map_lists_every_package_and_module(package) -> None:
+    """The table of packages, and the list in a package's docstring, have exactly what is in the folder."""
+    folder = PACKAGE / package
+    if package:
+        rows = re.findall(r"^- (`.*?):", resolve_name(f"raftoral.{package}").__doc__, re.MULTILINE)
+    else:
+        table = ARCHITECTURE.split("## Packages\n")[1].split("\n## ")[0]
+        rows = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
+    cells = " ".join(rows)
     modules = {path.stem for path in folder.glob("*.py") if not path.name.startswith("__")}
     packages = {f"{path.parent.name}/" for path in folder.glob("*/__init__.py")}
     assert {*re.findall(r"`(\w+/?)`", cells)} == modules | packages

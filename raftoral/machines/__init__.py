@@ -1,1 +1,20 @@
-"""Replicated state machines: `apply` turns a committed command into state and events."""
+"""Replicated state machines: `apply` turns a committed command into state and events.
+
+The modules of each item import only those of later items.
+
+- `execution`, `rebootstrap`, `reused_ids`: the machine of an execution group; a new cluster from the states of
+  another.
+- `settling`, `migrating`, `ask_delivery`, `legacy/`: an owner's settlements; migrations; asks at their target; states
+  and entries of release 0.1.0.
+- `starts/`: start, continue as new, retry, fork, messages with start; the table of what each keeps.
+- `schedules/`: schedules and their runs.
+- `runs/`: an existing run: history, messages, callbacks, owner, retention, deletion.
+- `children/`, `asks/`, `queues/`: parents and children; steps on other runs; limits and permits.
+- `retry/`: what a retry keeps and what it repeats.
+- `outbox`, `deduplication`: messages between groups; request ids.
+- `context`: what a handler receives.
+- `records/`, `cluster/`: stored runs and their indexes; the machine of group 0, and the planner.
+- `entry_format`: the format in which an entry was proposed.
+- `commands`, `events`: the input and the output of `apply`.
+- `base`, `command_codec`, `keyspace`, `group_time`, `placement`: the interface, encodings, keys, time and hashing.
+"""

@@ -1,1 +1,31 @@
-"""The embedded orchestrator: a node that starts runs and executes their activities."""
+"""The embedded orchestrator: a node that starts runs and executes their activities.
+
+The package is arranged by feature. The modules of each item import only those of later items, and an import contract
+rejects a module that has no place in this order.
+
+- `blocking`, `node`, `facade`, `runs`: the public methods, and the node's thread.
+- `handlers`: which service executes each operation; the local transport.
+- `engine`, `group_port`, `wiring`: assembly: start, ticks and stop.
+- `monitoring/`: status, readiness, health, metrics, comparison of replicas.
+- `schedules/`, `cluster/`, `backup/`: calendars and firing; bootstrap, membership, upgrades, tokens; backup and
+  recovery.
+- `control/`: start, signal, query, cancel; `retry/` retries and forks, `delivery/` carries messages between groups,
+  and `sweeps/` finds runs that would wait forever.
+- `services/`: only an earlier import path of a public type.
+- `history/`: reading, export, replay.
+- `definitions/`: deploys, versions, drafts; `checking/` decides whether edited code may be released.
+- `visibility/`, `redaction`, `environment`: show, list, count, filters; hiding values; clock, randomness, network and
+  disk.
+- `migration`: data folders of release 0.1.0.
+- `execution/`: live runs: `driver/` schedules them, `replays/` runs their code, `activities/` their steps, and
+  `remote/` gives steps to takers; `restores/` guards restored ones.
+- `queues/`: limits and permits.
+- `base/`: locating ids, routing to groups, subscriptions, encryption, the records of background tasks.
+- `unused_settings`, `config`, `explanations`, `remembering`: a node's configuration and its warnings, explanations of
+  a run's state, `remember`.
+- `operations/`: the declarations of all calls.
+- `pagination`: cursors.
+- `views`, `canary_views`, `worker_views`, `settings`: results as plain values; the table of settings.
+- `marks`, `park_codes`, `peer_records`: which fields are secret; why a run is parked; reading and writing responses
+  across releases.
+"""
