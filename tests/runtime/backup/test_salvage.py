@@ -23,6 +23,7 @@ from raftoral import (
 from raftoral.errors import CorruptionError, RaftoralError
 from raftoral.machines import keyspace
 from raftoral.runtime.backup.recovery import Recovery
+from raftoral.runtime.cluster import manager
 from raftoral.storage.opening import FolderStore
 from tests.waiting import until
 
@@ -158,3 +159,19 @@ def test_a_damaged_node_refuses_deletions(data):
             client.delete("intact")
         assert command("bulk", "delete", "--where", "version > 0", "--yes", "--node", node.url) == 1
         assert len(node.list()) == 5
+
+
+def test_a_damaged_node_lets_no_run_expire(data, monkeypatch):
+    """`doctor` says so."""
+    damage(data, "intact")
+    with node_in(data, retention="1ms") as node:
+        with pytest.raises(CorruptionError):
+            node.history("intact")
+        node.run(album, "brief", id="brief")
+        monkeypatch.setattr(manager, "FORGET_EVERY_TICKS", 1)
+        monkeypatch.setattr(manager, "RECONCILE_EVERY_TICKS", 1)
+        ticking = node.node._engine._manager
+        ticks = ticking._ticks
+        until(lambda: ticking._ticks > ticks + 3)
+        assert node.show("brief").result == 150_000
+        assert any("expiry and deletion are suspended" in w.text for w in node.status().warnings)
