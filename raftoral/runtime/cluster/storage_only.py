@@ -59,16 +59,16 @@ class StorageOnly:
     def hand_over_leadership(self, group: GroupId) -> None:
         """If this node leads a group, transfer that to an application node. Raft first sends it what it lacks."""
         replica = self._host.groups[group]
-        is_due = replica.raw.is_leader and not replica.raw.status().transferee
-        if is_due and (successor := replica.successor(self._can_take_over)):
-            self._host.transfer_leadership(group, successor)
+        if not replica.raw.is_leader or replica.raw.status().transferee:
+            return
+        # A node with a wrong clock is the last resort. The group's time still follows the median.
+        best = replica.successor(lambda node: self._is_serving(node) and self._host.can_lead(node))
+        if successor := best or replica.successor(self._is_serving):
+            replica.raw.transfer_leadership(successor)
+            self._host.schedule(replica)
 
-    def _can_take_over(self, node: NodeId) -> bool:
-        return (
-            node not in self._host.storage_only
-            and self._host.can_lead(node)
-            and not self._reports.has_stopped(node)
-        )
+    def _is_serving(self, node: NodeId) -> bool:
+        return node not in self._host.storage_only and not self._reports.has_stopped(node)
 
     def _hand_over_runs(self, group: GroupId) -> None:
         """Undo the `Publish` of an application node that has had this data folder, and give away its runs."""

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from copy import copy
 from datetime import timedelta
 from uuid import uuid4
 
@@ -159,6 +160,23 @@ async def test_it_brings_a_lagging_node_up_to_date_whose_settings_then_apply(tmp
         for each in children:
             with pytest.raises(UnknownRun):
                 await second.show(each.id)
+
+
+@in_virtual_time
+async def test_application_nodes_lead_although_only_its_clock_is_right(tmp_path):
+    """One is ahead, and the other is late. The doctor names both."""
+    async with Pods(tmp_path) as pods:
+        for pod, ahead_ms in enumerate((30_000, -30_000, 0)):
+            pods._clock = copy(pods._clock)
+            pods._clock.ahead_ms = ahead_ms
+            await pods.add(
+                pod, registry=application() if ahead_ms else None, storage_only=not ahead_ms
+            )
+        await asyncio.sleep(70)
+        first = at(pods, FIRST)
+        await finish(first, await start_parents(first))
+        found = (await first.status()).warnings
+        assert [each.node for each in found if each.code == "clock_wrong"] == [1, 2]
 
 
 @in_virtual_time
