@@ -75,13 +75,14 @@ class Divergence:
     """The first point at which code diverges from a history.
 
     - ``cause``: ``inserted``, ``removed``, ``moved``, ``renamed``, ``arguments``, ``kind``, ``returned``, ``goes
-      on``, ``raised`` or ``unreadable``.
+      on``, ``raised``, ``unreadable`` or ``other``.
     - ``words``: the explanation for users.
     - ``differences``: the values that differ.
     - ``rows``: the whole table, in which ``at`` is the index of the divergent row.
     - ``line``: the location in the code.
     - ``ended``: the code ran to its end, so any missing step was really removed.
     - ``error``: the exception that kept the code from a recorded step.
+    - ``position``: that of the first event of the recorded step, if the steps were compared.
     """
 
     cause: str
@@ -92,6 +93,7 @@ class Divergence:
     line: str
     ended: bool
     error: BaseException | None = field(default=None, compare=False)
+    position: int | None = None
 
     def __str__(self) -> str:
         return "\n".join(render(self))
@@ -104,6 +106,7 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
     """
     events = [decode(data) for data in history]
     hints: Sequence[str] = ()
+    unexplained = None
     try:
         advance(run_id, begin, history)
     except ChangedCall as error:
@@ -112,9 +115,11 @@ def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence
         return Divergence("unreadable", str(error), (), (), 0, "", ended=False)
     except NonDeterminismError as error:
         hints = getattr(error, "__notes__", ())  # Comparing the steps explains the rest better.
+        # But each branch may take the same steps, and only a race have another winner.
+        unexplained = Divergence("other", str(error), (), (), 0, error.where, ended=False)
     yielded, ended, bugs = yielded_steps(run_id, begin, history)
     found = compare(recorded_steps(events), yielded, ended=ended, bugs=bugs)
-    return found and replace(found, words="; ".join((found.words, *hints)))
+    return replace(found, words="; ".join((found.words, *hints))) if found else unexplained
 
 
 def compare(
@@ -163,7 +168,9 @@ def compare(
             cause, message = "raised", f"before {_label(old)}, the code raises {bug}"
     rows, at = _build_table(recorded, yielded, old, now[0] if now else None)
     line = now[0].line if now else ""
-    return Divergence(cause, message, tuple(differences), rows, at, line, ended, error)
+    return Divergence(
+        cause, message, tuple(differences), rows, at, line, ended, error, old.position
+    )
 
 
 def _first_difference(recorded: Sequence[Step], yielded: Sequence[Step]) -> int | None:
