@@ -1,0 +1,121 @@
+"""Replays a tree of recorded runs on edited code, and keeps its events up to the first that does not replay.
+
+A simulation cannot decide that: a node settles several results together, and the end of a child arrives late.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeAlias
+
+from raftoral.errors import NonDeterminismError
+from raftoral.replay import history as h
+from raftoral.replay.checking.divergence import explain
+from raftoral.replay.interpreter import Replay
+from raftoral_repl.fork_run import start_on
+from raftoral_repl.forks import cut_points
+from raftoral_repl.history import NEXT
+from raftoral_repl.trace import Trace, path_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from raftoral.ids import RunId
+    from raftoral_repl.code import Code
+    from raftoral_repl.forks import Switches
+    from raftoral_repl.history import History, Route
+
+Difference: TypeAlias = "tuple[Route, int]"
+"""The route of a run, and the number of its first event that edited code does not repeat."""
+
+
+def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | None:
+    """Return the earliest difference, given how many events each run repeats. Children win ties."""
+    differences = [
+        (run.times[at], run.sequence[at] if run.sequence else -len(route), route, at)
+        for route, at in counts.items()
+        if at < len((run := old.at(route)).times)
+    ]
+    return min(differences)[2:] if differences else None
+
+
+class Replayed:
+    """The result of replaying ``old`` on ``code`` from the event ``started``, and its descendants on their code."""
+
+    def __init__(self, old: History, code: Code, started: h.RunStarted) -> None:
+        self._old = old
+        self._runs: dict[Route, tuple[Code, list[bytes]]] = {}
+        self._counts: dict[Route, int] = {}
+        self.is_same_code = True
+        """Whether every run has the hash that it had, and no bug that an edit of other code may have fixed."""
+        self._replay((), code, started)
+        self.difference = first_difference(old, self._counts)
+
+    def _replay(self, route: Route, code: Code, started: h.RunStarted) -> None:
+        run = self._old.at(route)
+        events = [start_on(code, started), *run.trace.history[1:]]
+        self._runs[route] = code, events
+        self._counts[route] = _replaying_count(code, run.trace.run_id, events)
+        if started.meaning_hash != code.definition.meaning_hash or run.is_parked:
+            self.is_same_code = False
+        requested = {e.path: e.version for e in run.trace.events if isinstance(e, h.ChildRequested)}
+        for path, child in run.children.items():
+            name, version = child.started.name, requested.get(path, 0)
+            edited = code.sibling(name, child.started.version) or code.sibling(name, version)
+            if edited is None and name in self._old.real:
+                edited = code.imported(name, version)
+            self._replay((*route, path), edited or child.trace.code, child.started)
+
+    def kept(self, switches: Switches) -> History:
+        """Return the tree on the new code, as it was before the difference. Its later events are kept for reuse."""
+        if self.difference is None:
+            return self._truncated((), lambda run: len(run.times))
+        route, cut = self.difference[0], max(1, self.difference[1])
+        clock = self._old.at(route).times[cut - 1]
+        cut_of = cut_points(
+            self._old, route, cut, clock, switches["delivers"], switches["whole_run"]
+        )
+        return replace(self._truncated((), cut_of), clock=clock)
+
+    def _truncated(self, route: Route, cut_of: Callable[[History], int]) -> History:
+        run, (code, events) = self._old.at(route), self._runs[route]
+        cut = max(1, min(cut_of(run), self._counts[route]))
+        for position, event in enumerate(run.trace.events[:cut]):
+            child = run.children.get(event.path) if isinstance(event, h.ChildEnded) else None
+            below = child.tree((*route, path_of(event))) if child else ()
+            if any(self._counts[at] < len(each.times) for at, each in below):
+                cut = min(cut, position)  # The child may now have another result.
+        started = {e.path for e in run.trace.events[:cut] if isinstance(e, h.ChildRequested)}
+        children, unused = {}, {**run.unused_children}
+        for path, child in run.children.items():
+            if path in started or (path == NEXT and cut == len(events)):
+                children[path] = self._truncated((*route, path), cut_of)
+            else:
+                unused[path] = child
+        return replace(
+            run,
+            trace=Trace(code, run.trace.run_id, events[:cut]),
+            times=run.times[:cut],
+            sequence=run.sequence[:cut],
+            derived=frozenset(each for each in run.derived if each < cut),
+            unused_events=[*run.external_events(cut)],
+            children=children,
+            unused_children=unused,
+        )
+
+
+def _replaying_count(code: Code, run_id: RunId, events: Sequence[bytes]) -> int:
+    """Return how many events replay on the code.
+
+    Like `raftoral replay`, this also compares the steps, since a replay notices an inserted checkpoint only later.
+    """
+    found = explain(run_id, code.begin(), events)
+    end = len(events) if found is None or found.position is None else found.position
+    with closing(Replay(run_id, code.begin(), lockstep=True, known=events)) as replay:
+        for count, data in enumerate(events[:end]):
+            try:
+                replay.feed(data)
+            except NonDeterminismError:
+                return count
+    return end
