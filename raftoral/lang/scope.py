@@ -114,6 +114,11 @@ class Scope:
         """Return the names in scope."""
         return [name for block in self.blocks for name in block]
 
+    def declares_elsewhere(self, name: str) -> bool:
+        """Return whether a name that is not in scope is declared later, or in a block that has ended."""
+        is_later = any(name in names for names in self.declared_later)
+        return is_later or any(variable.name.text == name for variable in self.variables)
+
     def report_unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
         """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended.
 
