@@ -1,0 +1,73 @@
+"""Find the source of the code that a test has executed, and lint it if registration has not."""
+
+from __future__ import annotations
+
+import ast
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.lint.check import check_workflow, function_of_code
+from raftoral.lint.findings import findings_of
+from raftoral.lint.modules import Function, Project
+from raftoral.lint.traps import TRAPS
+
+if TYPE_CHECKING:
+    from pathlib import Path
+    from types import CodeType
+
+    from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lint.modules import Module
+    from raftoral.replay.effects import Workflow
+
+_IDIOMS: Final = {("__hash__", "RPY19"), ("__deepcopy__", "RPY19")}
+"""Python's protocols expect `hash` and `id` in these methods."""
+
+_project: Final = Project()
+
+
+def project_module(home: Path, name: str, file: Path) -> Module | None:
+    """Return the module ``name`` in ``file``, if it belongs to the project of the file ``home``."""
+    try:
+        importer = _project.module_at(home)
+    except (OSError, SyntaxError):
+        return None
+    if file == home:
+        return importer
+    found = _project.find(name, importer)
+    return found[0] if found and not found[1] else None
+
+
+@lru_cache(maxsize=4096)
+def missed_diagnostics(
+    workflow: Workflow[Any, Any], module: Module, code: CodeType
+) -> list[Diagnostic]:
+    """Return the errors and traps of one function or lambda, unless the lint of the workflow has reached it."""
+    is_lambda = code.co_name == "<lambda>"
+    function = _lambda_of_code(module, code) if is_lambda else function_of_code(module, code)
+    if function is None:
+        return []
+    found = [
+        each
+        for each in findings_of(_project, function, False).diagnostics
+        if (each.severity == "error" or each.code in TRAPS)
+        and (code.co_name, each.code) not in _IDIOMS
+    ]
+    reached = [each.function for each in check_workflow(workflow, _project).read] if found else []
+    return [] if (function.outer if is_lambda else function) in reached else found
+
+
+def _lambda_of_code(module: Module, code: CodeType) -> Function | None:
+    """Return a function whose only statement is the lambda that a code object was compiled from."""
+    end = max((line or 0, column or 0) for _, line, _, column in code.co_positions())
+
+    def contains_code(node: ast.expr | ast.stmt) -> bool:
+        return (node.lineno, node.col_offset) < end <= (node.end_lineno, node.end_col_offset)
+
+    lambdas = [n for n in ast.walk(module.tree) if isinstance(n, ast.Lambda) and contains_code(n)]
+    if not lambdas:
+        return None
+    node = ast.parse("def function(): ...").body[0]
+    assert isinstance(node, ast.FunctionDef)
+    node.body = [ast.copy_location(ast.Return(lambdas[-1]), lambdas[-1])]
+    outer = next((each for each in reversed(module.functions) if contains_code(each.node)), None)
+    return Function(module, ast.copy_location(node, lambdas[-1]), code.co_qualname, outer, None)

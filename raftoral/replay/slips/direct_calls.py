@@ -1,0 +1,64 @@
+"""Tell from the stack whether workflow code has made a call, and warn if that was a call of an activity."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral import slips
+from raftoral.replay.muting import current_log_fields
+from raftoral.replay.slips.reporting import definition_of, location_of, module_of, running_workflow
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import FrameType
+
+DIRECT_CALL: Final = "RPY05"
+
+_OTHER_CALLERS: Final = tuple(
+    f"raftoral.replay.{each}"
+    for each in ("calls", "display", "errors", "slips", "effects.activities")
+)
+"""The parts of a replay that call the application only to handle a value, or for a direct call of an activity."""
+
+
+def workflow_stack(frame: FrameType | None) -> list[FrameType] | None:
+    """Return the frames from one frame up to the replay, innermost first; None if it is not workflow code.
+
+    Log handlers, imports, finalizers, the conversion of stored values and activities are not workflow code.
+    """
+    if current_log_fields.get() is None:
+        return None
+    stack: list[FrameType] = []
+    while frame is not None:
+        module = module_of(frame)
+        if module in ("logging", "weakref") or frame.f_code.co_name in ("<module>", "__del__"):
+            break
+        if module.startswith("raftoral.replay.") and not module.startswith(_OTHER_CALLERS):
+            return stack
+        if module.startswith(("raftoral.", "raftoral_repl.")):
+            break
+        stack.append(frame)
+        frame = frame.f_back
+    return None
+
+
+def is_allowed_in(stack: list[FrameType], code: str) -> bool:
+    """Return whether a comment allows a lint code on the current line of any frame."""
+    return any(slips.is_allowed(at, code) for at in map(location_of, stack) if at)
+
+
+def check_caller(caller: FrameType | None, name: str, function: Callable[..., Any]) -> None:
+    """Warn if the caller of an activity is workflow code. The call must go ahead, or live runs would not replay."""
+    stack = workflow_stack(caller)
+    if stack is None or inspect.isgeneratorfunction(function) or is_allowed_in(stack, DIRECT_CALL):
+        return
+    is_async = inspect.iscoroutinefunction(function)
+    outcome = "nothing awaits it" if is_async else "it runs again in each replay"
+    message = (
+        f"the activity `{name}` is called directly, so it is not recorded, and {outcome}; "
+        f'call it as a step: `yield from Compute("key", activity, ...)`. {slips.how_to_allow()}'
+    )
+    # The stack is empty if the activity itself is an update's handler, for example.
+    at = next(filter(None, map(location_of, stack)), None) or definition_of(function)
+    slips.warn(message, at, workflow=running_workflow())

@@ -1,0 +1,131 @@
+"""In a strict test, lint the project's functions as workflow code calls them.
+
+This watches a run's first execution, since a later replay skips cached calls and the handlers that change nothing.
+`sys.setprofile` affects one thread, and coverage tools and debuggers do not use it.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from contextlib import contextmanager
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftoral import slips
+from raftoral.lint.check import function_of_code
+from raftoral.lint.executed import missed_diagnostics, project_module
+from raftoral.lint.rules import rule_of
+from raftoral.registry import definition
+from raftoral.replay.interpreter import Replay
+from raftoral.replay.slips.direct_calls import DIRECT_CALL, is_allowed_in, workflow_stack
+from raftoral.replay.slips.reporting import location_of, module_of, running_workflow
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from types import CodeType, FrameType
+
+    from raftoral.lint.modules import Module
+    from raftoral.replay.effects import Workflow
+
+
+class ExecutedCode:
+    """Watches the code of the ``workflows`` of one `World`, which are keyed by name."""
+
+    def __init__(self) -> None:
+        self.workflows: dict[str, Workflow[Any, Any]] = {}
+        self._done: dict[int, CodeType] = {}
+        """The code with nothing left to report, by `id`: code objects of different files can be equal."""
+        self._reported: set[tuple[slips.Location, str]] = set()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Lint the workflow code that the block executes."""
+        if (profiler := sys.getprofile()) is not None:
+            if profiler != self._on_event:
+                slips.note(
+                    "the lint of the executed code was skipped, because a profiler is active"
+                )
+            yield
+            return
+        collects = gc.isenabled()
+        gc.disable()  # The finalizers of other code would run on the workflow's stack.
+        sys.setprofile(self._on_event)
+        try:
+            yield
+        finally:
+            sys.setprofile(None)
+            if collects:
+                gc.enable()
+
+    def _on_event(self, frame: FrameType, event: str, _argument: object) -> None:
+        if event == "call" and id(code := frame.f_code) not in self._done and self._check(frame):
+            self._done[id(code)] = code
+
+    def _check(self, frame: FrameType) -> bool:
+        """Report the findings in a frame's function. Return whether its later calls can be ignored."""
+        if location_of(frame) is None:
+            return True
+        stack = workflow_stack(frame)
+        if stack is None or (workflow := self.workflows.get(running_workflow())) is None:
+            return False
+        code, home = frame.f_code, Path(definition.location_of(workflow).file)
+        module = _module(frame, home)
+        if module is None or not (found := missed_diagnostics(workflow, module, code)):
+            return True
+        if any(_is_fake(each.f_code, workflow, home) for each in stack) or _is_hook(stack, home):
+            return False
+        for each in found:
+            at = slips.Location(code.co_filename, module.source.place(each.span.start)[0])
+            is_allowed = slips.is_allowed(at, each.code) or is_allowed_in(stack[1:], each.code)
+            # An activity reports its direct calls itself.
+            if is_allowed or each.code == DIRECT_CALL or (at, each.code) in self._reported:
+                continue
+            self._reported.add((at, each.code))
+            finding = "; ".join((f"{each.message} ({each.code})", *each.help[:1]))
+            message = (
+                f"it calls `{code.co_qualname}`, where {finding}. {slips.how_to_allow(each.code)}"
+            )
+            slips.warn(message, at, workflow=workflow.name)
+        return not any(is_allowed_in(stack[1:], each.code) for each in found)
+
+
+class WatchedReplay(Replay):
+    """A replay whose code is linted. The owner calls update handlers itself, in `World.guarded`."""
+
+    executed: ExecutedCode
+
+    def feed_all(self, history: Iterable[bytes]) -> None:
+        """Process events, and lint the code that they resume."""
+        with self.executed.watching():
+            super().feed_all(history)
+
+
+def _module(frame: FrameType, home: Path) -> Module | None:
+    return project_module(home, module_of(frame), Path(frame.f_code.co_filename))
+
+
+def _is_fake(code: CodeType, workflow: Workflow[Any, Any], home: Path) -> bool:
+    """Return whether code belongs to the tests. A test's file or folder may define the workflow too."""
+    file = Path(code.co_filename)
+    if file == home:
+        scope, is_local, _ = code.co_qualname.partition(".<locals>.")
+        is_in_test = bool(is_local) and scope.lower().startswith("test") and slips.is_test(file)
+        return is_in_test and not workflow.function.__qualname__.startswith(scope)
+    folders = {each.name for each in file.parents if each not in home.parents}
+    return slips.is_test(file) or not folders.isdisjoint({"test", "tests"})
+
+
+def _is_hook(stack: list[FrameType], home: Path) -> bool:
+    """Return whether an unvetted library calls the project, as for a log sink, and not as a decorator.
+
+    The comment that allows a library covers its hooks.
+    """
+    for callee, caller in pairwise(stack):
+        module = _module(callee, home)
+        if module and rule_of(module_of(caller)) and not _module(caller, home):
+            function = function_of_code(module, callee.f_code)
+            if function is None or not function.node.decorator_list:
+                return True
+    return False
