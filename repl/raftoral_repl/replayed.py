@@ -10,16 +10,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeAlias
 
 from raftoral.errors import NonDeterminismError
+from raftoral.machines.outbox import CLOSED
 from raftoral.replay import history as h
 from raftoral.replay.checking.divergence import explain
 from raftoral.replay.interpreter import Replay
 from raftoral_repl.fork_run import start_on
 from raftoral_repl.forks import cut_points
 from raftoral_repl.history import NEXT
-from raftoral_repl.trace import Trace, path_of
+from raftoral_repl.trace import Trace
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from raftoral.ids import RunId
     from raftoral_repl.code import Code
@@ -51,6 +52,8 @@ class Replayed:
         """Whether every run has the hash that it had, and no bug that an edit of other code may have fixed."""
         self._replay((), code, started)
         self.difference = first_difference(old, self._counts)
+        while self.difference and (lower := dict(self._first_consequences())):
+            self._counts |= lower
 
     def _replay(self, route: Route, code: Code, started: h.RunStarted) -> None:
         run = self._old.at(route)
@@ -67,6 +70,31 @@ class Replayed:
                 edited = code.imported(name, version)
             self._replay((*route, path), edited or child.trace.code, child.started)
 
+    def _first_consequences(self) -> Iterator[tuple[Route, int]]:
+        """Yield each run's first kept event whose cause in another run is not kept. Their times may be equal."""
+        runs = dict(self._old.tree())
+        dropped = {route: run.trace.events[self._counts[route] :] for route, run in runs.items()}
+        unsent = {e.id for events in dropped.values() for e in events if isinstance(e, h.RunAsked)}
+
+        def lacks_cause(route: Route, event: h.Event) -> bool:
+            match event:
+                case h.ChildEnded(path) if path in runs[route].children:
+                    return bool(dropped[self._old.newest_route((*route, path))])
+                case h.CancelRequested(reason) | h.RunEnded("terminated", [_, reason, *_]) if route:
+                    before = runs[route[:-1]].trace.events[: self._counts[route[:-1]]]
+                    closed = {e.path for e in before if isinstance(e, h.ChildAbandoned)}
+                    return (
+                        reason == CLOSED and route[-1] not in closed and bool(dropped[route[:-1]])
+                    )
+                case _:
+                    return isinstance(event, h.MailReceived) and event[1] in unsent
+
+        for route, run in runs.items():
+            for position, event in enumerate(run.trace.events[: self._counts[route]]):
+                if lacks_cause(route, event):
+                    yield route, position
+                    break
+
     def kept(self, switches: Switches) -> History:
         """Return the tree on the new code, as it was before the difference. Its later events are kept for reuse."""
         if self.difference is None:
@@ -81,11 +109,6 @@ class Replayed:
     def _truncated(self, route: Route, cut_of: Callable[[History], int]) -> History:
         run, (code, events) = self._old.at(route), self._runs[route]
         cut = max(1, min(cut_of(run), self._counts[route]))
-        for position, event in enumerate(run.trace.events[:cut]):
-            child = run.children.get(event.path) if isinstance(event, h.ChildEnded) else None
-            below = child.tree((*route, path_of(event))) if child else ()
-            if any(self._counts[at] < len(each.times) for at, each in below):
-                cut = min(cut, position)  # The child may now have another result.
         started = {e.path for e in run.trace.events[:cut] if isinstance(e, h.ChildRequested)}
         children, unused = {}, {**run.unused_children}
         for path, child in run.children.items():

@@ -18,7 +18,7 @@ from raftoral_repl.drafts import Draft
 from raftoral_repl.opening import Cluster, Sources
 from raftoral_repl.session import Session
 from tests.harness.runs.virtual_stage import VirtualStage
-from tests.repl.workbench import typed
+from tests.repl.workbench import opened, typed
 
 LEAVES = {
     "step": ("compute {key} = kiln.fire({n})", 'yield from Compute("{key}", "kiln.fire", {n})'),
@@ -158,3 +158,26 @@ def test_a_reload_diverges_exactly_when_a_replay_does(seed, language):
         elif not any(found[1:]):
             kept = int(output.split("diverges at event ")[1].split(",")[0]) - 1
             assert new["r"][:kept] == recorded["r"][:kept]
+
+
+RACE = """activity kiln.fire(n: int) -> int timeout 1m
+workflow pot version 1 () -> int { sleep 5s return 5 }
+workflow batch version 1 (n: int) -> int {
+  race as first {
+    branch slow { call made = pot() give made }
+    branch quick { compute fired = kiln.fire(1) give fired }
+  }
+  return first
+}
+test "a race" { mock kiln.fire returns 1 run batch(n: 1) }
+"""
+
+
+@pytest.mark.long
+def test_a_child_is_not_closed_if_the_edited_parent_still_awaits_it():
+    """In a test's run, the recorded cancellation has the same time as the difference."""
+    Path("race.rwf").write_text(RACE)
+    session = opened("race.rwf")
+    Path("race.rwf").write_text(RACE.replace("give fired", "sleep 1m give fired"))
+    assert "diverges" in typed(session, "reload")
+    assert session.run.root.trace.events[-1][:2] == ("completed", 5)
