@@ -162,14 +162,14 @@ def test_a_reload_diverges_exactly_when_a_replay_does(seed, language):
 
 RACE = """activity kiln.fire(n: int) -> int timeout 1m
 workflow pot version 1 () -> int { sleep 5s return 5 }
-workflow batch version 1 (n: int) -> int {
+workflow batch version 1 () -> int {
   race as first {
     branch slow { call made = pot() give made }
     branch quick { compute fired = kiln.fire(1) give fired }
   }
   return first
 }
-test "a race" { mock kiln.fire returns 1 run batch(n: 1) }
+test "a race" for batch { mock kiln.fire returns 1 }
 """
 
 
