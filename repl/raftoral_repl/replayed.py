@@ -17,7 +17,7 @@ from raftoral.replay.interpreter import Replay
 from raftoral_repl.fork_run import start_on
 from raftoral_repl.forks import cut_points
 from raftoral_repl.history import NEXT
-from raftoral_repl.trace import Trace
+from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -137,6 +137,9 @@ def _replaying_count(code: Code, run_id: RunId, events: Sequence[bytes]) -> int:
     end = len(events) if found is None or found.position is None else found.position
     with closing(Replay(run_id, code.begin(), lockstep=True, known=events)) as replay:
         for count, data in enumerate(events[:end]):
+            wait = replay.waits.get(path_of(event := h.decode(data)))
+            if found and wait and getattr(event, "ok", True) and not code.accepts(wait, event):
+                return count  # Its declared type has changed, which the code notices only later.
             try:
                 replay.feed(data)
             except NonDeterminismError:

@@ -181,3 +181,14 @@ def test_a_child_is_not_closed_if_the_edited_parent_still_awaits_it():
     Path("race.rwf").write_text(RACE.replace("give fired", "sleep 1m give fired"))
     assert "diverges" in typed(session, "reload")
     assert session.run.root.trace.events[-1][:2] == ("completed", 5)
+
+
+@pytest.mark.long
+def test_a_result_of_another_type_is_the_first_difference():
+    """Its step waits for a new result."""
+    Path("race.rwf").write_text(RACE)
+    session = opened("race.rwf")
+    edited = RACE.replace("int timeout", "string timeout").replace("give fired", "give len(fired)")
+    Path("race.rwf").write_text(edited.replace("returns 1", 'returns "a"'))
+    assert "which was ActivityEnded" in typed(session, "reload")
+    assert not session.run.root.is_parked
