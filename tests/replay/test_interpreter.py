@@ -368,6 +368,8 @@ def test_what_a_workflow_did_not_mean_to_raise_is_a_bug_with_its_line() -> None:
 
         line = body.__code__.co_firstlineno + 2
         message = str(error) if type(error) is not GeneratorExit else "x"
+        if type(error) is ValueError:
+            message += " (to fail the run on purpose, raise `WorkflowFailed` or list the class in `raises`)"
         assert bug_of(begun(body)) == f"{type(error).__name__}: {message} at {__file__}:{line}"
 
 
