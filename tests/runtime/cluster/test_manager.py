@@ -51,6 +51,7 @@ class FakeHost:
         self.state = MemoryKeyValue()
         raw = SimpleNamespace(is_leader=True, conf=SimpleNamespace(voters=NODES, learners=[]))
         self.groups = {GROUP: SimpleNamespace(state=self.state, raw=raw)}
+        self.store = SimpleNamespace(is_damaged=False)
         self.silent: set[NodeId] = set()
         self.drops = False
         self.now = 1_000_000
