@@ -14,7 +14,7 @@ class Approval:
 
 @activity("card.charge")
 def charge(id: str, amount: int) -> str:
-    """Return the id of a payment."""
+    """Return the id of a payment. A real one must send `current_attempt().idempotency_key`."""
     return f"{id} paid {amount}"
 
 

@@ -117,3 +117,8 @@ def quote(count: int) -> Money:
 def pay(email: str, total: Money) -> str:
     """Take the money."""
     return "p-1"
+
+
+@registry.activity("card.refund")
+def pay_back(payment: str) -> None:
+    """Return the money."""

@@ -54,7 +54,7 @@ def test_a_run_of_a_cluster_is_debugged_and_followed_until_the_cluster_dies(
         def answer(line: str) -> str:
             return "\n".join(each.text for each in execute(session, line))
 
-        assert answer("runs failed checkout") == "o-7719  checkout@2  failed  TooRisky"
+        assert answer("runs failed checkout") == "o-7719  checkout@3  failed  TooRisky"
         answer("open o-2")
         client.signal("o-2", "approved", {"by": "eve"})
         assert 'RunEnded completed "p-1"' in answer("follow")
