@@ -30,7 +30,7 @@ def load(tmp_path):
 def test_the_guides_own_tests_pass(load):
     """One crashes an agent, and one approves a call."""
     guide = load()
-    guide["test_no_crash_books_twice"]()
+    guide["test_no_crash_repeats_a_finished_tool"]()
     guide["test_an_approved_refund_is_made"]()
 
 
@@ -38,9 +38,9 @@ def test_its_crash_test_accepts_a_varying_prompt_only_with_by(load):
     """Each prompt is new, as with the time in it."""
     varying = "desk.run(question,", "desk.run(f'{next(ticks)}',"
     ticks = "import asyncio", "import asyncio\nticks = iter(range(1000))"
-    load(varying, ticks)["test_no_crash_books_twice"]()
+    load(varying, ticks)["test_no_crash_repeats_a_finished_tool"]()
     with pytest.raises(UserWarning, match="stored more parts"):
-        load(varying, ticks, ('by="deps"', ""))["test_no_crash_books_twice"]()
+        load(varying, ticks, ('by="deps"', ""))["test_no_crash_repeats_a_finished_tool"]()
 
 
 @pytest.mark.release

@@ -1,12 +1,13 @@
 """With one failing step, the translations on the "coming from" pages do what their pages say."""
 
+import re
 import runpy
 
 import pytest
 
-from raftoral import RunHeld, WorkflowFailed
+from raftoral import Registry, RunHeld, WorkflowFailed
 from raftoral.cli import main
-from raftoral.testing import Signal, run
+from raftoral.testing import Signal, replay, run
 from tests.docs.check import ROOT, blocks_of
 
 
@@ -49,6 +50,51 @@ def test_a_failing_refund_has_five_attempts_and_is_then_held(engine, tmp_path):
     with pytest.raises(RunHeld):
         run(page["refund"], "o-1", signals=[Signal("decided", True)], mocks={page["pay"]: pay})
     assert calls == ["o-1"] * 5
+
+
+def _ported(file, body):
+    """Return the names of the page on Temporal, with a workflow ``ported`` that has this body."""
+    workflow = f"@durable\ndef ported(name: str = '', order: str = '', total: int = 0):\n    {body}"
+    file.write_text(f"{_translation('temporal')}\n{workflow}\n")
+    return runpy.run_path(str(file))
+
+
+def _code_in_row(subject):
+    page = (ROOT / "docs/start/from-temporal.md").read_text()
+    return re.search(rf"(?m)^\| {subject} \|.*?`(.*?)`", page)[1]
+
+
+@pytest.mark.long
+def test_a_loop_replaces_wait_condition(tmp_path):
+    """It ends with the signal that makes the condition true."""
+    ported = _ported(tmp_path / "loop.py", _code_in_row("`wait_condition`"))["ported"]
+    assert run(ported, signals=[Signal("paid", 60)]).status == "running"
+    assert run(ported, signals=[Signal("paid", 60), Signal("paid", 40)]).status == "completed"
+
+
+@pytest.mark.long
+def test_an_activity_is_called_by_a_name_from_the_input(tmp_path):
+    """The step is not idempotent, so a lost response holds it."""
+    body = f"return (yield from {_code_in_row('a dynamic activity')})"
+    page = _ported(tmp_path / "dynamic.py", body)
+    ported, registry = page["ported"], Registry.of(page["ported"], page["pay"])
+    assert run(ported, "pay", "o-1", registry=registry, real=True).result == "refunded o-1"
+    lost = {"pay": ConnectionResetError()}
+    held = run(ported, "pay", "o-1", registry=registry, mocks=lost, allow_held=True)
+    assert (len(held.held), len(held.calls)) == (1, 1)
+
+
+@pytest.mark.long
+def test_a_reworded_argument_replays_only_if_that_is_allowed(tmp_path):
+    """The history has the old text."""
+    step = "yield from Compute('ask', pay, '{}')"
+    old = _ported(tmp_path / "old.py", step.format("Be brief"))
+    run(old["ported"], real=True).save(history := tmp_path / "run.rhx")
+    reworded = step.format("Be short")
+    with pytest.raises(AssertionError, match="different arguments"):
+        replay(history, _ported(tmp_path / "new.py", reworded)["ported"])
+    allowed = _ported(tmp_path / "allowed.py", f"{reworded}.allow_changed_arguments()")
+    replay(history, allowed["ported"])
 
 
 def test_a_failing_charge_is_held_and_ships_nothing(tmp_path):

@@ -97,6 +97,8 @@ def chat(recent: list[Turn]) -> Flow[None]:
     while True:
         question = yield from ReceiveSignal("question", str, unattended=True)
         number = recent[-1].number + 1 if recent else 1
+        # Give up only if all tools just read: asking again repeats them with new idempotency keys.
+        # For a tool that pays or writes, see "Before you ship it" in the guide.
         turn = Compute(None, respond, number, question, recent).best_effort().retry(5).timeout("5m")
         try:
             response = yield from turn
