@@ -94,7 +94,7 @@ def test_a_history_whose_version_is_gone_opens_on_a_file(raftoral: Raftoral) -> 
     """The session says what to do, and goes on."""
     raftoral("repl checkout.rwf", "export a.rhx")
     Path("a.rhx").write_bytes(write_rhx(replace(load("a.rhx"), kind="", source="", ir=b"")))
-    assert "version 2 is no longer stored" in raftoral("repl a.rhx", "", 1)
+    assert "version 3 is no longer stored" in raftoral("repl a.rhx", "", 1)
     assert "raises TooRisky" in raftoral("repl a.rhx", "open a.rhx on checkout.rwf")
 
 
