@@ -351,6 +351,7 @@ def test_the_example_has_the_dockerfile_of_a_new_project(tmp_path):
     """Only the application differs."""
     assert main(["init", str(tmp_path / "shop")]) == 0
     shared = (tmp_path / "shop/Dockerfile").read_text().partition("shop.app:registry")[0]
+    shared = shared.replace(" /src/vendor/*.whl", "")
     assert f"{shared}app.py:registry\n" in (DEPLOY / "Dockerfile").read_text()
 
 

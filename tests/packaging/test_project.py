@@ -4,14 +4,17 @@ import os
 import pty
 import shutil
 import subprocess
+import sys
 import sysconfig
 import time
 import venv
 from contextlib import contextmanager, suppress
+from zipfile import ZipFile
 
 import httpx
 import pytest
 
+from raftoral.cli.origin import VENDORED_WHEEL
 from tests.harness.bench.processes import free_port
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
@@ -140,3 +143,16 @@ def test_a_new_project_is_tested_developed_and_installed(shell, language, tmp_pa
         until(lambda: http.get("/trials/c-2").json()["result"] == "subscribed to team")
         shell.folder = project
         assert "already" in shell.run(f"raftoral deploy --node {data}")
+
+
+def test_the_vendored_wheel_is_the_installed_one_without_its_c_module(shell, wheel, tmp_path):
+    """Pip accepts it."""
+    shell.folder = tmp_path
+    shell.run("python -m raftoral.cli.vendor")
+    with ZipFile(wheel) as built, ZipFile(tmp_path / VENDORED_WHEEL) as packed:
+        (module,) = {*built.namelist()} ^ {*packed.namelist()}
+        changed = [name for name in packed.namelist() if packed.read(name) != built.read(name)]
+        assert os.fsencode(sys.base_prefix) not in built.read(module)
+    assert module.endswith(".so")
+    assert [name.rpartition("/")[2] for name in changed] == ["WHEEL", "RECORD"]
+    shell.run(f"{INSTALL} --target site {VENDORED_WHEEL}")

@@ -1,0 +1,64 @@
+"""``python -m raftoral.cli.vendor`` puts a pure wheel of this Raftoral into ``vendor/``."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+from base64 import urlsafe_b64encode
+from hashlib import sha256
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
+
+from raftoral import __version__
+from raftoral.cli import origin
+
+_INFO: Final = f"raftoral-{__version__}.dist-info"
+_CONTENTS: Final = (
+    *("raftoral/", "raftoral_repl/"),
+    *(f"{_INFO}/METADATA", f"{_INFO}/entry_points.txt", f"{_INFO}/licenses/"),
+)
+_WHEEL: Final = (
+    f"Wheel-Version: 1.0\nGenerator: raftoral\nRoot-Is-Purelib: true\nTag: {origin.PURE_TAG}\n"
+)
+
+
+def write_wheel(wheel: Path) -> None:
+    """Pack the installed files, since their source may have changed or gone. Only a clone is built."""
+    wheel.parent.mkdir(exist_ok=True)
+    distribution = origin.installed_distribution()
+    if distribution is None or not distribution.files:
+        _build(wheel.parent)
+        return
+    files = {
+        str(file): file.read_binary()
+        for file in distribution.files
+        if str(file).startswith(_CONTENTS) and file.suffix not in (".pyc", ".so")
+    }
+    files[f"{_INFO}/WHEEL"] = _WHEEL.encode()
+    record = ""
+    with ZipFile(wheel, "w") as archive:
+        for name, data in files.items():
+            archive.writestr(ZipInfo(name), data, ZIP_DEFLATED)
+            digest = urlsafe_b64encode(sha256(data).digest()).decode().rstrip("=")
+            record += f"{name},sha256={digest},{len(data)}\n"
+        archive.writestr(ZipInfo(f"{_INFO}/RECORD"), f"{record}{_INFO}/RECORD,,\n", ZIP_DEFLATED)
+
+
+def _build(folder: Path) -> None:
+    # An environment of uv has no pip.
+    pip = [sys.executable, "-m"] if find_spec("pip") else ["uvx", "--python", sys.executable]
+    command = [*pip, "pip", "wheel", "-q", "--no-deps", "-w", str(folder), str(origin.ROOT)]
+    subprocess.run(command, env=os.environ | {"RAFTORAL_PURE_PYTHON": "1"}, check=True)  # noqa: S603
+
+
+if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    try:
+        write_wheel(Path(origin.VENDORED_WHEEL))
+    except (OSError, subprocess.CalledProcessError) as error:
+        sys.exit(f"raftoral: cannot write {origin.VENDORED_WHEEL}: {error}")
+    print(f"wrote {origin.VENDORED_WHEEL}; commit it")
