@@ -1,0 +1,67 @@
+name: release
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch: # Builds and checks, and publishes nothing.
+permissions:
+  contents: read
+jobs:
+  source:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make dist REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY"
+      - name: Check that the tag names the version
+        if: github.event_name == 'push'
+        run: ls "dist/raftoral-${GITHUB_REF_NAME#v}.tar.gz"
+      - uses: actions/upload-artifact@v6
+        with:
+          name: source
+          path: |
+            dist/*.tar.gz
+            dist/*-none-any.whl
+  wheels:
+    needs: source
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - uses: actions/download-artifact@v7
+        with:
+          name: source
+          path: dist
+      - run: pip install --constraint constraints.txt cibuildwheel twine
+      - run: cibuildwheel --output-dir wheelhouse dist/*.tar.gz
+      - run: twine check --strict wheelhouse/*.whl
+      - uses: actions/upload-artifact@v6
+        with:
+          name: wheels-${{ matrix.runner }}
+          path: wheelhouse/*.whl
+  publish:
+    if: github.event_name == 'push'
+    needs: [source, wheels]
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    environment: pypi
+    permissions:
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          path: dist
+          merge-multiple: true
+      - uses: pypa/gh-action-pypi-publish@release/v1
