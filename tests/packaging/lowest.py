@@ -37,9 +37,9 @@ def main(arguments: list[str]) -> int:
     """Install and test; return the exit code."""
     pinned = pins()
     tools = [Requirement(line) for line in PROJECT["dependency-groups"]["dev"]]
-    # Each release of grpcio-tools needs that of grpcio, so the pin selects it.
+    # Each release of grpcio-tools needs that of grpcio, and FastAPI a range of Starlette, so the pins select them.
     others = [
-        each.name if each.name == "grpcio-tools" else str(each)
+        each.name if each.name in ("grpcio-tools", "fastapi") else str(each)
         for each in tools
         if each.name not in (*pinned, *UNUSED)
     ]
