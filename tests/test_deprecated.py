@@ -303,6 +303,7 @@ def pinned() -> raftoral.Flow[None]:
     yield from raftoral.Sleep("1h")
 
 
+@pytest.mark.long
 def test_a_version_beside_a_function_of_another_is_ignored_with_a_warning() -> None:
     """The function's own version causes none."""
     with raftoral.BlockingNode(raftoral.Registry(workflows=[pinned]), listen="127.0.0.1:0") as node:

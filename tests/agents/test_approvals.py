@@ -91,6 +91,7 @@ def deciding(verdict):
     return HandleDeferredToolCalls(decide)
 
 
+@pytest.mark.sampled
 @both_rules
 @pytest.mark.parametrize("order", [("book", "pay"), ("pay", "book")])
 def test_approved_calls_are_found_in_any_order(rules, order):
@@ -120,6 +121,7 @@ def test_a_run_of_release_0_5_keeps_its_names():
     )
 
 
+@pytest.mark.sampled
 @both_rules
 @pytest.mark.parametrize(
     ("start", "error"),
@@ -151,6 +153,7 @@ def test_a_rejected_call_stays_rejected(start, error):
     assert trip.keys == []
 
 
+@pytest.mark.sampled
 @both_rules
 @pytest.mark.parametrize(
     "change",

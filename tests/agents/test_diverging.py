@@ -77,6 +77,7 @@ def down_at_first(_messages):
 
 
 # ------------------------------------------------------------------ within a turn
+@pytest.mark.long
 @pytest.mark.parametrize("instructions", ["Old.", "New."])
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_a_finished_call_is_not_handed_out_for_approval(instructions, is_streamed):
@@ -99,6 +100,7 @@ def test_a_finished_call_is_not_handed_out_for_approval(instructions, is_streame
     check_parks(work, "need approval" if instructions == "Old." else "instructions")
 
 
+@pytest.mark.long
 def test_a_finished_call_that_is_now_rejected_is_not_made_again():
     """Its sibling is still found, and no later request was stored. The hook is outside `Durable`."""
 
@@ -117,7 +119,7 @@ def test_a_finished_call_that_is_now_rejected_is_not_made_again():
 
 
 # ------------------------------------------------------------------ between turns
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("via", ["deps", "prompt"])
 def test_a_sub_agent_parks_if_a_stored_sibling_had_changed_deps(via):
     """No later request of the parent shows the change."""
@@ -140,6 +142,7 @@ def test_a_sub_agent_parks_if_a_stored_sibling_had_changed_deps(via):
     check_parks(lambda: desk.run("go", deps=Deps()), "agent 'desk' has another outcome")
 
 
+@pytest.mark.long
 def test_a_hand_off_parks_if_its_response_was_replaced():
     """The output function had not returned, and the model words the task differently."""
     helper, numbers = buyer(), count()
@@ -179,6 +182,7 @@ def test_an_agent_parks_if_the_one_before_it_ends_differently(cause, shape):
     check_parks(work, "agent 'planner' has another outcome")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_triage", [False, True])
 def test_other_items_of_a_batch_park_nothing(has_triage):
     """Ann's turn fails at first. Bob's is skipped in the next attempt, and Carl's is new there."""
@@ -201,6 +205,7 @@ def test_other_items_of_a_batch_park_nothing(has_triage):
     assert len(BOUGHT) == len({*BOUGHT}) == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("then", "requests"),
     [("agent", 1), ("agent in handler", 1), ("part", 1), ("raise again", 2), ("other error", 2)],
@@ -227,6 +232,7 @@ def test_an_unusable_response_stays_if_the_activity_continued_after_it(then, req
     assert (len(model.requests), len(BOUGHT)) == (requests, then != "other error")
 
 
+@pytest.mark.long
 def test_an_agent_that_was_already_running_keeps_no_unusable_response():
     """It cannot depend on the error."""
     model, has_failed = Scripted("no number"), asyncio.Event()
@@ -304,6 +310,7 @@ def test_an_output_function_runs_once_and_its_result_keeps_its_classes(result, m
     assert (world.result(), repr(seen), len(BOUGHT)) == (None, repr([result] * 2), 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("result", [threading.Lock(), "x" * LARGE_BYTES_MAX], ids=["lock", "large"])
 def test_an_output_that_cannot_be_stored_works_once_and_then_parks(result):
     """The function is not called again."""

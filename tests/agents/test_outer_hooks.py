@@ -54,6 +54,7 @@ def _new_process(monkeypatch):
     monkeypatch.setattr(outer_hooks, "_warned", set())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("capabilities", "named"),
     [

@@ -127,6 +127,7 @@ def test_a_change_that_would_repeat_a_tool_parks_until_it_is_undone(shop, what):
     assert len({*map(id, model.requests + new_model.requests)}) == 3
 
 
+@pytest.mark.long
 def test_a_new_name_starts_the_turn_again(shop):
     """That is the way to accept the repetition."""
     model = Scripted(["refund"], "done")
@@ -137,6 +138,7 @@ def test_a_new_name_starts_the_turn_again(shop):
     assert len({*shop.keys}) == 2
 
 
+@pytest.mark.long
 def test_a_change_after_the_last_finished_tool_asks_again(shop):
     """The steps before it are reused."""
     model = Scripted(["refund"], lambda _: "done" if is_first() else ["other"], "done")
@@ -154,6 +156,7 @@ def test_a_change_whose_response_calls_no_tool_repeats_none(shop):
     assert play(twice(shop.agent(Scripted(["refund"], "done")), new)) == "sorry"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_caught", [False, True])
 @pytest.mark.parametrize("changed", ["lead", "helper"])
 def test_the_finished_tools_of_a_sub_agent_count(shop, changed, is_caught):
@@ -185,6 +188,7 @@ def test_the_finished_tools_of_a_sub_agent_count(shop, changed, is_caught):
     assert len(shop.keys) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("runs", [1, 2])
 def test_deps_that_a_stored_tool_had_changed_repeat_no_tool(shop, runs):
     """Whether the instructions of the same run depend on them, or a later run."""
@@ -218,6 +222,7 @@ def test_deps_that_a_stored_tool_had_changed_repeat_no_tool(shop, runs):
     assert len(shop.keys) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_remembered", [False, True])
 def test_a_history_processor_that_differs_between_attempts_needs_a_part(shop, is_remembered):
     """Each request has its own scope for the parts of its hooks."""
@@ -237,6 +242,7 @@ def test_a_history_processor_that_differs_between_attempts_needs_a_part(shop, is
     assert len(shop.keys) == 1
 
 
+@pytest.mark.long
 def test_a_hook_that_now_rejects_a_response_repeats_no_tool(shop):
     """The model would call the tools again."""
 
@@ -252,6 +258,7 @@ def test_a_hook_that_now_rejects_a_response_repeats_no_tool(shop):
 
 
 # ------------------------------------------------------------------ useless responses
+@pytest.mark.long
 @pytest.mark.parametrize("sibling", ["none", "finished", "in flight"])
 def test_a_tool_without_retries_left_repeats_no_sibling(shop, sibling, monkeypatch):
     """Alone, its response is requested again. Otherwise only the tool is called again."""
@@ -275,6 +282,7 @@ def test_a_tool_without_retries_left_repeats_no_sibling(shop, sibling, monkeypat
     assert (len({*shop.keys}), len(model.requests)) == ((0, 3) if sibling == "none" else (1, 2))
 
 
+@pytest.mark.long
 def test_a_useless_response_of_a_sub_agent_is_the_only_one_requested_again(shop):
     """Its error passes through the tool of the agent that delegated."""
     inner = Scripted(["refund"], lambda _: ["unknown"] if is_first() else "done")
@@ -302,6 +310,7 @@ def test_a_response_for_which_a_hook_raises_is_requested_again(shop, error, requ
     assert len(model.requests) == requests
 
 
+@pytest.mark.long
 def test_a_response_that_a_hook_supplies_is_stored(shop):
     """Its calls keep their ids."""
 
@@ -343,6 +352,7 @@ def test_a_stream_is_stored_although_its_reader_fails_on_the_last_event(shop):
 
 
 # ------------------------------------------------------------------ tools that steer the run
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["async", "waits", "thread", "hook"])
 def test_a_cancellation_by_a_tool_holds_in_the_next_attempt(shop, kind):
     """The check does not run again, and the tool after it never starts."""
@@ -414,6 +424,7 @@ def test_a_deferred_call_is_not_started_twice(shop):
     assert len(shop.keys) == 1
 
 
+@pytest.mark.long
 def test_a_capability_that_the_model_loaded_stays_loaded(shop):
     """With its tools and its instructions."""
     requests = []
@@ -436,6 +447,7 @@ def test_a_capability_that_the_model_loaded_stays_loaded(shop):
     assert (play(twice(agent)), len(shop.keys), len(requests)) == ("done", 1, 3)
 
 
+@pytest.mark.long
 def test_messages_of_parallel_tools_keep_their_order(shop):
     """The first call enqueues last."""
 
@@ -453,6 +465,7 @@ def test_messages_of_parallel_tools_keep_their_order(shop):
     assert len(model.requests) == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", ["note", "price"])
 def test_a_race_between_a_message_and_an_output_ends_as_it_did(shop, first):
     """An output is refused after a message, whatever the order of the calls in the response."""
@@ -505,6 +518,7 @@ def test_what_cannot_be_stored_works_once_and_then_parks(shop, obstacle):
     assert len(shop.keys) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", ["result", "response", "stream"])
 def test_what_is_too_large_is_done_once(shop, what):
     """The step fails without another attempt."""
@@ -539,6 +553,7 @@ def limited(seconds):
     return Scripted(respond, name=f"limited-{seconds}")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fallback", ["none", "model", "capability"])
 def test_the_next_attempt_waits_for_the_provider(shop, fallback):
     """Of several providers, for the one that is ready first."""

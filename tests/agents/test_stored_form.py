@@ -55,7 +55,7 @@ def test_a_run_of_release_0_4_gets_parts_that_its_nodes_can_read():
     assert all("signed" in value[0] for value in parts.values() if len(value) == 2)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "value", [*VALUES, set(), {1: float("inf")}, 2**70], ids=lambda each: f"{each!r:.20}"
 )

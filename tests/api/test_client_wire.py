@@ -132,6 +132,7 @@ def test_a_start_asks_only_for_the_id(node, old, monkeypatch):
     assert len(shown) == old
 
 
+@pytest.mark.long
 def test_run_is_one_request(node):
     """The request that starts it also waits."""
     wire = _Recording()

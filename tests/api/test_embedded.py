@@ -95,6 +95,7 @@ def test_commands_reach_a_node_in_a_service(
         assert capsys.readouterr().out.endswith('"sent to Bob"\n')
 
 
+@pytest.mark.long
 def test_other_nodes_are_told_the_ports_that_were_given_out(service: str) -> None:
     """Port 0 lets the system choose, and no node could reach another one there."""
     with Client(f"{service}/raftoral") as client:

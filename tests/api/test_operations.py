@@ -48,12 +48,14 @@ def new():
     return uuid.uuid4().hex
 
 
+@pytest.mark.long
 def test_each_operation_has_a_handler(callers):
     """The type checker compares their types."""
     assert {*Handlers(callers["node"].node._engine).table} == {*OPERATIONS}
 
 
 # ------------------------------------------------------------------ arguments and results
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "value",
     [Decimal("19.90"), Money(Decimal("2.50"), "EUR"), NOON, timedelta(hours=1), b"\xff", 7, "é &+"],
@@ -66,6 +68,7 @@ def test_a_run_is_found_by_any_value(api, new, value):
     assert new not in [run.id for run in api.list(attributes={"kept": f"{value} "[:-1] + "0"})]
 
 
+@pytest.mark.sampled
 def test_one_value_is_an_input(api):
     """An object is the only argument, or its fields are the arguments; a mapping always names them."""
     assert api.start_run(send, Parcel("a")).result() == "a"
@@ -108,6 +111,7 @@ def test_the_deepest_value_comes_back_by_every_call(api, new):
     assert [e for steps in api.follow(new) for e in steps.events] == api.history(new).events
 
 
+@pytest.mark.sampled
 def test_a_handle_follows_its_run(api):
     """The last batch says where the history ends, also if there was nothing to follow."""
     run = api.start("idle")
@@ -234,6 +238,7 @@ def test_a_request_has_no_field_that_is_at_its_default():
 
 
 # ------------------------------------------------------------------ options and parameters
+@pytest.mark.sampled
 @pytest.mark.parametrize("flow", [lease, "lease"], ids=["code", "name"])
 def test_an_option_that_shadows_a_parameter_is_reported(api, new, flow):
     """It stays an option. There is no warning if the parameter is passed by position."""
@@ -268,6 +273,7 @@ def edited(value: object) -> Flow[str]:
     return "edited"
 
 
+@pytest.mark.warns("is not registered")
 def test_a_worker_with_other_code_starts_and_deploys_nothing(callers, data, new):
     """As on a node, by code and by name; and a run that exists is joined."""
     node = callers["node"]

@@ -25,7 +25,7 @@ def fail(caller, id):
     assert caller.wait(id, 30).status == "failed"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("path", ["node", "client"])
 @pytest.mark.parametrize("following", [lambda page: page.after, lambda page: page[-1].id])
 def test_runs_that_are_started_again_are_listed_once(callers, path, following):

@@ -140,6 +140,7 @@ def test_a_share_of_nothing_leaves_a_version_to_those_who_name_it(node, tmp_path
     assert main(["deploy", "v3.rwf"]) == 0
 
 
+@pytest.mark.long
 def test_a_python_version_gets_its_share(node):
     """It is a draft first, and never takes all runs."""
 

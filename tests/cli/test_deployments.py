@@ -333,6 +333,7 @@ def test_a_service_waits_for_the_machines_that_its_file_names(
     assert process.wait(60) == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("example", [compose, kubernetes, systemd])
 def test_all_nodes_of_an_example_have_the_same_settings_but_their_address(example: Any) -> None:
     """So any of them can begin, and each has time to end its activities."""

@@ -49,6 +49,7 @@ def make(folder: Path, what: str) -> None:
             pass
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command[0])
 @pytest.mark.parametrize(
     ("what", "reason"),
@@ -74,6 +75,7 @@ def test_what_is_no_file_to_read_is_a_wrong_call(
     assert "unexpected" not in shown.err
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("imported", "code"),
     [

@@ -54,6 +54,7 @@ def start_runs(node, *ids):
     until(lambda: all("accept" in node.show(run_id).waiting_for for run_id in ids))
 
 
+@pytest.mark.long
 def test_code_that_a_node_would_not_run_gets_a_warning(app, save, capsys):
     """The exit code stays 0, as the check before an amendment needs."""
     save(app(FIXED), "a")
@@ -63,6 +64,7 @@ def test_code_that_a_node_would_not_run_gets_a_warning(app, save, capsys):
         assert (warning in errors, bool(errors)) == (True, bool(warning))
 
 
+@pytest.mark.long
 def test_a_history_is_tried_on_an_older_version_only_without_its_own(app, save):
     """A newer version must still replay it."""
     old, new = app(FIXED), app(FIXED, SECOND, RENAMED_STEP)
@@ -73,6 +75,7 @@ def test_a_history_is_tried_on_an_older_version_only_without_its_own(app, save):
     assert main(["replay-check", old, new, "histories"]) == 1
 
 
+@pytest.mark.long
 def test_with_since_a_saved_history_replays_on_its_own_version(app, save, capsys):
     """The command says that it has seen no live run."""
     save(app(), "a")
@@ -83,6 +86,7 @@ def test_with_since_a_saved_history_replays_on_its_own_version(app, save, capsys
     assert "saved history histories/a.rhx would not continue: " in capsys.readouterr().out
 
 
+@pytest.mark.long
 def test_a_saved_history_is_no_live_run(app, save, capsys):
     """It does not keep `since` from rising, and each message names its file."""
     save(app(), "a")

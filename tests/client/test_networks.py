@@ -204,6 +204,7 @@ def issued(folder, name="n1"):
     return certificates.issue(folder, name, ["127.0.0.1"], datetime.now(UTC))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("source", ["tls", "SSL_CERT_FILE"])
 def test_a_client_reads_its_authority_again(net, connect, source, tmp_path, monkeypatch):
     """It keeps the old one while the file is unusable, and its error names the file."""

@@ -112,6 +112,7 @@ def test_forked_processes_generate_different_request_ids():
         assert len({unique(), in_child(unique), in_child(unique), unique()}) == 4
 
 
+@pytest.mark.long
 @forks
 def test_a_supplied_transport_is_refused_after_a_fork_only_if_it_was_used(server):
     """The client cannot create another one."""

@@ -41,6 +41,7 @@ def quote(folder, *responses):
             server.shutdown()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("first", [408, 409, 429, 503, b"<html>Back soon</html>", b"<p>\xfc</p>"])
 def test_a_temporary_failure_is_retried_with_the_same_key(tmp_path, first):
     """A maintenance page with the status 200 is one."""

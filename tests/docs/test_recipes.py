@@ -53,6 +53,7 @@ def registry(tmp_path_factory):
     return Registry(workflows=[names["sale"], plain], activities=[names[each] for each in RESULTS])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("step", "trouble", "expected"), [*_cells()])
 def test_a_recipe_meets_trouble(registry, step, trouble, expected):
     """The step's first attempt fails, or its node is killed during that attempt."""

@@ -196,6 +196,7 @@ def test_joining_needs_no_complete_objects_and_calls_no_hook_of_the_commit(engin
     assert seen == [column(engine)] == [["a"]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_session", [False, True])
 def test_concurrent_tasks_join_one_after_another(engine, has_session):
     """The rollback of one leaves the others alone."""

@@ -203,6 +203,7 @@ def test_a_terminated_run_is_replayed_for_its_bars(
     bank.engine.dispose()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["postgres", "sqlite"])
 @pytest.mark.parametrize("in_saga", [False, True])
 def test_a_cancelled_step_does_not_commit(open_bank, kind, in_saga):

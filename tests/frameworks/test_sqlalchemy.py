@@ -130,6 +130,7 @@ def error_of(outcome):
     return raised.value
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("swallows", [False, True])
 @pytest.mark.parametrize("end", ["commit", "rollback"])
 @pytest.mark.parametrize("session", [False, True])

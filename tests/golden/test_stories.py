@@ -22,6 +22,8 @@ def stored(release):
     return msgpack.unpackb(lzma.decompress((folder / stories.FILE).read_bytes()))
 
 
+@pytest.mark.may_warn("`heartbeat` has no effect")
+@pytest.mark.sampled
 @each_release
 def test_a_run_continues_alike_after_each_event(release, tmp_path):
     """An upgrade may come after any event, so each must leave the same steps pending and the same events to settle."""
@@ -32,6 +34,7 @@ def test_a_run_continues_alike_after_each_event(release, tmp_path):
         assert stories.replay(modules, *run) == expected, f"history {number}, of {run[0]}"
 
 
+@pytest.mark.sampled
 @each_release
 def test_a_log_leads_to_the_same_state(release):
     """Otherwise the replicas of a group would differ during an upgrade."""

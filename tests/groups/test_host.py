@@ -870,6 +870,7 @@ def test_leadership_is_never_handed_to_a_wrong_clock() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_a_group_is_led_also_where_all_its_clocks_are_wrong() -> None:
     """Its leader stays while no other member is eligible, and if it dies, another one leads anyway."""
 
@@ -1110,6 +1111,7 @@ def test_a_leader_holds_proposals_back_and_goes_on() -> None:
 
 
 # ------------------------------------------------------------------ idle groups and far nodes
+@pytest.mark.long
 def test_a_drain_looks_at_no_group_without_work() -> None:
     """A commit in one group costs the other groups of the process nothing, however many there are."""
 

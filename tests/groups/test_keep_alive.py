@@ -22,6 +22,7 @@ async def stay_busy(nodes, between_pauses):
         node.host.start()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("sleeps", [True, False])
 @pytest.mark.parametrize("keeps_alive", [True, False])
 def test_a_busy_leader_keeps_its_term(sleeps, keeps_alive):
@@ -56,6 +57,7 @@ def test_a_stopped_host_sends_nothing():
     run(test)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("sleeps", [True, False])
 @pytest.mark.parametrize("keeps_alive", [True, False])
 def test_a_leader_of_busy_followers_keeps_its_term(sleeps, keeps_alive):

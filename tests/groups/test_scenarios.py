@@ -35,7 +35,7 @@ async def crash_and_restart(cluster: ToyCluster, random: Random) -> None:
         node.add(G1)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_crashes_of_all_around_compactions_lose_no_answer(seed: int) -> None:
     """Whenever all crash while logs are compacted, every answered command is there, once, in order."""
@@ -161,6 +161,7 @@ def test_two_of_five_do_not_go_back_to_being_two_of_three() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_those_who_were_removed_do_not_go_back_to_being_a_majority() -> None:
     """What they forget in a crash is less than the change that they were removed by.
 

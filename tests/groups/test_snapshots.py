@@ -79,6 +79,7 @@ def machine_keys(node: Node) -> set[bytes]:
     return {key[4:5] for key in node.disk.pairs.items() if key[:4] == gid}
 
 
+@pytest.mark.long
 def test_a_transfer_goes_on_after_a_lost_connection() -> None:
     """With both halves there, the same transfer goes on behind what was acknowledged."""
 
@@ -101,6 +102,7 @@ def test_a_transfer_goes_on_after_a_lost_connection() -> None:
     run(test, COMPACTING)
 
 
+@pytest.mark.long
 def test_a_lost_part_is_sent_again_at_once() -> None:
     """The receiver says that one is missing: nobody waits for a time limit, or begins anew."""
 
@@ -117,6 +119,7 @@ def test_a_lost_part_is_sent_again_at_once() -> None:
     run(test, dataclasses.replace(COMPACTING, snapshot_stall_ms=60_000))
 
 
+@pytest.mark.long
 def test_lost_acknowledgements_are_made_up_for() -> None:
     """What nobody acknowledges is sent again, and acknowledged again, within the transfer."""
 
@@ -225,6 +228,7 @@ def test_a_transfer_keeps_its_rate() -> None:
 
 
 # ------------------------------------------------------------------ what stays
+@pytest.mark.long
 def test_a_forgotten_group_leaves_nothing() -> None:
     """Forgetting a group in the middle of an import leaves no key of it, and other groups alone."""
 

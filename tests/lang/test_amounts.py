@@ -28,6 +28,7 @@ def result_of(expression, rules, head=""):
     return returned.value.value
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("expression", "current", "earlier"),
     [

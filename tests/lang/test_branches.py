@@ -232,6 +232,7 @@ def test_the_first_error_cancels_the_others_and_is_raised() -> None:
     assert made.result() == "bad 1"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("bounds", "fails", "result"),
     [

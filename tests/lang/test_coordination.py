@@ -193,6 +193,7 @@ def test_a_near_miss_gets_its_correction(written, meant):
     assert apply_fixes(around(written), error.fixes[:1])[0] == around(meant)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "at",
     [

@@ -24,6 +24,7 @@ workflow gate version 1 (event: Event, raw: json, all: list<Sent>) -> Shown rais
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("old", "new", "verdict"),
     [

@@ -40,6 +40,7 @@ def touched(name, *values):
     return metered(by_touched_parts(name, PRIMITIVES[name][1]), values)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("start", "change", "length"),
     [
@@ -102,6 +103,7 @@ def test_comparisons_give_the_same_results_as_before_and_never_cost_more():
     assert len(results) == 6
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("change", "use"),
     [

@@ -152,6 +152,7 @@ def test_a_file_of_a_folder_is_read_by_who_deploys_it(tmp_path: Path) -> None:
     assert codes(compile_source(Source("main.rwf", MAIN), import_loader(main)))[0] == "RWF0130"
 
 
+@pytest.mark.long
 def test_two_versions_of_a_sample_share_their_types() -> None:
     """`shop_v1` and `shop_v2` are two versions of one workflow, out of one library."""
     units = [

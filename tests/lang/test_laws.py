@@ -84,7 +84,7 @@ def told(events: tuple[Event, ...]) -> list[object]:
 CASES = [(name, trial) for name in SAMPLES for trial in compiled(name).tests]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "trial"), CASES, ids=[f"{n}-{t.title[:40]}" for n, t in CASES])
 def test_a_program_and_its_twin_have_one_history(name: str, trial: CheckedTest) -> None:
     """Event by event, calls, policies and failures included, on every way that the tests take."""

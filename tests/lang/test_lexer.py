@@ -92,6 +92,7 @@ def test_holes_are_painted_as_expressions() -> None:
     assert ("Token.Literal.String.Escape", "\\{") in pieces
 
 
+@pytest.mark.long
 def test_painters_find_it() -> None:
     """Pygments finds the lexer by its name and by the names of files."""
     assert [one.name for one in entry_points(group="pygments.lexers") if one.value.startswith("raftoral")]  # fmt: skip

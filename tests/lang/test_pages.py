@@ -59,6 +59,7 @@ def test_the_wrong_example_gets_the_code_and_the_right_one_nothing(
     assert "edition 2" in right.text or "workflow " not in right.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("code", pages())
 def test_right_examples_are_canonical(code: str) -> None:
     """People copy from pages, so what is right is laid out as `raftoral fmt` does."""

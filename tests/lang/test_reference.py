@@ -33,6 +33,7 @@ def test_every_example_of_the_reference_compiles(text: str) -> None:
         assert run_trial(trial, compiled).wrong == (), trial.title
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_every_example_workflow_compiles(path: Path) -> None:
     """What a newcomer copies is accepted, without even a warning."""

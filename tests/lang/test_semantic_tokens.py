@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 FILES = sorted(asset("workflows").rglob("*.rwf"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_pieces_are_in_order_and_names_are_among_them(path: Path) -> None:
     """No two overlap, none leaves its line, and each use of a name is one, wherever it stands."""

@@ -22,6 +22,7 @@ def largest(text: str) -> str:
     return str(size.max_history_size(verify.decode(unit(HEAD + text, "w").ir).body))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "said"),
     [

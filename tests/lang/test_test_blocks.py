@@ -47,6 +47,7 @@ def wrong(lines):
     return [why for _, why in run_trial(compiled.tests[0], compiled).wrong]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "lines",
     [

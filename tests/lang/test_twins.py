@@ -109,7 +109,7 @@ def story(
                 feed(SignalReceived(path, "s", signals.pop(0)) if signals else TimerFired(path))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("order", "changes", "signals", "status"),
     [

@@ -42,6 +42,7 @@ def test_a_program_keeps_its_own_meaning_of_the_name(head, body):
     assert verify.new_forms(compiled(body, head).units[0].ir) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "advice"),
     [

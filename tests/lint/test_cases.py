@@ -91,7 +91,7 @@ def test_a_helper_that_calls_itself_is_read_once(tmp_path: Path) -> None:
     assert read.call_count < 10
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["contextlib", "dataclasses", "inspect", "asyncio.tasks"])
 def test_any_function_can_be_read(name: str) -> None:
     """Code that is nothing like a workflow is read as if it were one, without an exception."""

@@ -9,6 +9,7 @@ LINKS = 40
 BUDGET = 100 * LINKS**2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("start", "link", "end", "codes"),
     [

@@ -63,6 +63,7 @@ def test_continuing_as_new_inside_clean_up_or_a_saga(body, warns, tmp_path):
     assert codes(tmp_path, body) == ["RPY29"] * warns
 
 
+@pytest.mark.warns("RPY29")
 def test_a_lock_can_be_held_across_generations(caplog):
     """Only the last generation runs its `finally`, and registration warns of that."""
 
@@ -83,6 +84,7 @@ def test_a_lock_can_be_held_across_generations(caplog):
 INNER = "def inner(_=0):\n    yield from cell.set(1)\n"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "warns"),
     [

@@ -56,6 +56,7 @@ RIGHT = """
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("use", f"{CERTAIN} {POSSIBLE} {RIGHT}".split())
 def test_only_edition_2_refuses_and_only_what_is_certain(tmp_path, use):
     """All other such code gets a warning."""

@@ -68,6 +68,7 @@ def test_a_timed_wait_for_a_payload_that_may_be_none(statement, warns, tmp_path)
 STEP = 'yield from Compute("c", charge, card).retry(3, never=Declined)'
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "caught", "warns"),
     [
@@ -96,6 +97,7 @@ def test_a_handler_for_a_class_that_only_a_step_could_raise(body, caught, warns,
     assert [each for each in found if each[0] == "RPY28"] == [("RPY28", "warning")] * warns
 
 
+@pytest.mark.warns("RPY27")
 def test_a_trap_is_logged_at_registration_and_the_workflow_runs(caplog):
     """Each workflow is reported once."""
 

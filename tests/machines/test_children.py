@@ -210,6 +210,7 @@ def test_a_start_that_is_refused_for_good_fails_the_call() -> None:
 
 
 # ------------------------------------------------------------------ leaving children
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("close", "said"),
     [

@@ -141,12 +141,14 @@ def test_every_command_is_in_the_list() -> None:
     assert {type(each) for each in EVERY} == set(commands.ALL)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("command", EVERY, ids=lambda command: command.tag)
 def test_a_command_comes_back_from_its_bytes(command: Command) -> None:
     """Decoding what was encoded gives an equal command."""
     assert commands.decode(command.encode()) == command
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("command", EVERY, ids=lambda command: command.tag)
 def test_a_field_of_another_type_is_refused(command: Command) -> None:
     """Each field, put into any other type, and too few fields are `UsageError`; one more is from a newer release."""

@@ -128,6 +128,7 @@ def test_a_request_id_tells_fair_limits_from_others():
     assert group.set(**request)[:2] == ["refused", "run_conflict"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(4))
 def test_random_calls_and_limits_keep_the_limits_and_leave_nothing(seed):
     """No call waits without need, and each starts once."""

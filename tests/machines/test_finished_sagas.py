@@ -58,6 +58,7 @@ def beside_customs(branch, limit=2):
     return body
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("branch", "down", "limit"),
     [
@@ -105,6 +106,7 @@ def test_a_cancelled_branch_repeats_only_a_saga_that_was_interrupted(pause, agai
     assert (status, sorted(work.split())) == ("completed", sorted(["pack", "bill", *again]))
 
 
+@pytest.mark.long
 def test_a_saga_is_repeated_if_a_step_in_it_or_before_it_runs_again():
     """That work may need the crane."""
     run = Shipping(beside_customs(load), "lift")
@@ -113,6 +115,7 @@ def test_a_saga_is_repeated_if_a_step_in_it_or_before_it_runs_again():
     assert run.retry() == ("completed", "pack rent lift return bill")
 
 
+@pytest.mark.long
 def test_a_new_result_can_need_a_step_that_a_finished_saga_compensated():
     """The history does not show whether the lift depends on the box, so the crane is rented again."""
 

@@ -60,6 +60,7 @@ def test_a_number_of_groups_is_bounded(count: int) -> None:
     assert management.cluster(state) is None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("count", [1, 2, 3, 7, 256])
 def test_every_slot_belongs_to_one_group(count: int) -> None:
     """The slot maps of the groups cover all slots, each once."""

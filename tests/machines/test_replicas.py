@@ -49,6 +49,7 @@ def test_groups_grow_and_shrink_evenly(nodes):
     assert zero.state.get(management.REPLICAS) is None
 
 
+@pytest.mark.long
 def test_few_groups_are_copied_at_once():
     """A group counts as changing until its new member votes, also after it has reported that member."""
     zero = Resized(5, replicas=5)

@@ -64,6 +64,7 @@ def is_there(group: Group, run_id: str = "r") -> bool:
 
 
 # ------------------------------------------------------------------ time
+@pytest.mark.long
 @pytest.mark.usefixtures("long_steps")
 def test_a_run_is_kept_for_seven_days_after_its_end_and_its_id_for_thirty() -> None:
     """Time counts from the end, and a run that goes on is never removed."""
@@ -156,6 +157,7 @@ def test_only_what_is_removed_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
         assert sum(is_there(group, f"r{number}") for number in range(20)) == left
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limit", [1, 2, 7, 30])
 def test_removing_in_parts_ends_as_removing_at_once(limit: int) -> None:
     """No entry removes many more keys than it may, and the last one leaves what one alone would."""

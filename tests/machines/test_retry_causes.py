@@ -257,6 +257,7 @@ def by_callback():
     yield from (yield from Callback("ok").timeout("1h")).wait()
 
 
+@pytest.mark.may_warn("RPY27")
 @pytest.mark.parametrize("body", [by_signal, by_callback])
 def test_a_wait_has_its_whole_time_again_and_no_more(body):
     """That holds for each of several retries."""
@@ -268,6 +269,7 @@ def test_a_wait_has_its_whole_time_again_and_no_more(body):
     assert outage.world.clock - retried_at == HOUR
 
 
+@pytest.mark.may_warn("RPY27")
 @pytest.mark.parametrize("body", [by_signal, by_race])
 def test_a_run_that_failed_by_a_timeout_waits_again(body):
     """The timeout is what ended it."""

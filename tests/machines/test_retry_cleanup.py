@@ -237,6 +237,7 @@ def test_only_children_that_the_end_closed_are_revived(policy):
     assert service.world.status("run/0/failed") == "failed"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("new_keys", [False, True])
 @pytest.mark.parametrize("was_paused", [False, True])
 def test_a_loser_that_was_in_flight_at_terminate_is_compensated(new_keys, was_paused):

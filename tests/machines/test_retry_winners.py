@@ -46,6 +46,7 @@ def labelled(flow):
     yield from errors_of(steps("label", "stamp"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("winner", WINNERS)
 @pytest.mark.parametrize("group", GROUPS)
 def test_the_failure_of_a_loser_stays(group, winner):
@@ -89,6 +90,7 @@ def test_the_failure_of_a_loser_stays_in_a_repeated_saga():
     assert run.retry() == ("completed", "pack bill")
 
 
+@pytest.mark.may_warn("was never yielded")
 @pytest.mark.parametrize(("down", "work"), [("air label", "label"), ("air road", "air")])
 def test_a_winner_that_failed_continues_if_it_has_done_work(down, work):
     """Otherwise the loser gets another attempt."""

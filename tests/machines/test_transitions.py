@@ -87,6 +87,7 @@ def test_a_cell_decides_what_a_handler_keeps(monkeypatch, request, transition, c
     assert [group.run().source == "x@1", group.state.get(key) is not None] == [cell is KEEP] * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["retry", "restart", "resume"])
 @pytest.mark.parametrize("cluster_format", [4, 5])
 def test_runs_that_queue_again_in_one_millisecond_keep_their_order(way, cluster_format):

@@ -71,8 +71,8 @@ def check(zero, replicas):
     assert not is_possible([*zones, *"wxyz"[: count - 1]], replicas)
 
 
+@pytest.mark.long
 @pytest.mark.in_ci(5)
-@pytest.mark.sampled
 @pytest.mark.parametrize("replicas", [3, 5])
 @pytest.mark.parametrize("count", [4, 3, 5, 6, 7, 8, 9])
 def test_each_zone_can_be_lost_or_no_placement_allows_it(count, replicas):

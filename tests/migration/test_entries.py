@@ -63,6 +63,7 @@ def test_the_logs_have_every_command_and_event_of_a8fbda7():
     assert kinds == {*legacy._TAGS} - {"Restarted"}  # That one is never stored.
 
 
+@pytest.mark.long
 def test_migrated_runs_get_the_retention_of_the_node(monkeypatch):
     """They stay for as long after their end as the node says, not for the default seven days."""
     new, now = migrated(LOGS[0], monkeypatch), LOGS[0]["entries"][-1][0]

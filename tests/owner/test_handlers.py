@@ -65,6 +65,7 @@ def served(size, coats):
     return world, [each for each in events if isinstance(each, UpdateAnswered)]
 
 
+@pytest.mark.sampled
 @sizes
 def test_each_change_survives_a_crash(size):
     """Only a call that was seen to change nothing is not repeated."""
@@ -74,6 +75,7 @@ def test_each_change_survives_a_crash(size):
     assert [each.replayed for each in updates] == [True, size > 1, size > 1, True]
 
 
+@pytest.mark.long
 def test_a_large_state_is_not_visited(monkeypatch):
     """After the first change, an update costs no more than its handler."""
     world, _ = served(CHECKED_ITEMS_MAX, ["red"])
@@ -84,6 +86,7 @@ def test_a_large_state_is_not_visited(monkeypatch):
     assert 0 < len(visits) < 10
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("make_state", "read_only"),
     [
@@ -132,6 +135,7 @@ def test_a_read_only_handler_may_not_change_a_variable():
     assert "`read_only=True`" in refusal.answer[1]
 
 
+@pytest.mark.sampled
 @sizes
 def test_refusals_still_cannot_fill_the_history(size, monkeypatch):
     """Once they have used their share, a larger state is checked."""
@@ -170,6 +174,7 @@ def guestbook(size: int):
     return entries[size:]
 
 
+@pytest.mark.sampled
 @sizes
 @pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_4], ids=lambda each: each.number)
 @pytest.mark.parametrize("rival", ["callback", "cancel"])

@@ -5,6 +5,8 @@ import pytest
 from tests.harness.runs.player import play
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.long
 def test_a_run_that_was_terminated_before_its_turn_has_lost_no_attempt():
     """So a cancellation after its retry has no outcome to resolve, and books nothing."""
     busy = ["generation", "g", {}, ["nap", "nap", {"s": 10}]]
@@ -24,6 +26,8 @@ def test_a_run_that_was_terminated_before_its_turn_has_lost_no_attempt():
     assert not record.services.calls
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "before"),
     [({"queue": "k"}, []), ({}, [{"do": "pause"}])],

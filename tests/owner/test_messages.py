@@ -136,6 +136,7 @@ def test_a_signal_that_overtakes_a_timer_is_received(flow):
     play()
 
 
+@pytest.mark.warns("changed in place")
 def test_the_changes_of_a_handler_stay():
     """As in any Python function, also if it raises after the change."""
     world = World(Registry(workflows=[cart]))
@@ -306,6 +307,9 @@ def handlers_of(street):
     }
 
 
+@pytest.mark.may_warn("an effect is true")
+@pytest.mark.warns("RPY30")
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name", ["dropping", "updating", "bound", "yielding", "awaiting", "returning"]
 )

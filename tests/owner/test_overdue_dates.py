@@ -69,6 +69,7 @@ def test_a_date_yields_to_one_backlog(shape):
     assert testing.run(desk, shape, **sent).result == 8
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "shape", "served"),
     [
@@ -91,6 +92,7 @@ async def test_a_date_yields_to_one_backlog_on_a_node(name, shape, served):
         assert (await node.reaches("r", "completed")).result == served
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limit", ["timeout", "sleep", "now", "same date"])
 def test_a_polling_loop_gets_every_message(limit):
     """A zero timeout ends only at an empty mailbox, and a date that has fired yields to the next backlog."""

@@ -233,6 +233,7 @@ def _words(result: Any) -> list[str]:
     return [" ".join(map(str, result[:3]))]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
 def test_the_owner_does_what_the_transcript_says(path: Path, rewrite: bool) -> None:
     """What the owner is told decides what it does, step by step."""

@@ -147,6 +147,7 @@ def single():
     return (yield from Update("bid", int, positive))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limit", [("FAILURE_EVENTS_MAX", 3), ("FAILURE_BYTES_MAX", 70)])
 @pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_4], ids=["current", "0.4"])
 @executors.run

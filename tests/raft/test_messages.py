@@ -91,6 +91,7 @@ def test_a_snapshot_does_not_travel_as_a_message() -> None:
         read(FULL._replace(snapshot=Snapshot(SnapshotMeta(Index(7), Term(4), CONF), b"state")))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("place", range(len(PLACES)), ids=PLACES)
 @pytest.mark.parametrize("bad", ["text", -1, 2**64 - 1, 1.5, [[]], {}, [1, 2], True])
 def test_a_bad_field_is_a_peer_error(place: int, bad: object) -> None:

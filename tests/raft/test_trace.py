@@ -111,6 +111,7 @@ def events() -> list[dict[str, Any]]:
     return [line["event"] for line in a_life(7)]
 
 
+@pytest.mark.long
 def test_every_line_has_the_form_and_every_event_comes() -> None:
     """All seventeen kinds come, each with the fields of its kind and their types."""
     kinds = set()

@@ -138,6 +138,7 @@ def test_a_traceback_has_the_frames_of_a_sibling(place, owner, is_shown):
 POETRY = 'poetry.packages = [{include = "mailroom", from = "apps"}, {include = "tariffs", from = "libs"}]'
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "tool",
     [

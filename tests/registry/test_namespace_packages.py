@@ -47,6 +47,7 @@ def load(tmp_path_factory, monkeypatch):
     forget()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "code",
     [

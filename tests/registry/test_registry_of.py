@@ -86,6 +86,7 @@ def test_a_script_finds_itself_outside_sys_modules(load):
     assert names_in(names["found"]) == {"label"}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("top", "step"),
     [

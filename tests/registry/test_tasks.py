@@ -81,6 +81,7 @@ def registry():
     return Registry(workflows=[parent], activities=[send, private, Shop().number])
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_task_is_a_run_with_checked_types():
     """It starts by its attribute, by its name, as a child and as a method."""
@@ -96,6 +97,7 @@ async def test_a_task_is_a_run_with_checked_types():
             await node.start("private")
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_only_an_undeclared_error_needs_attention():
     """It holds the task, at the line of the activity."""

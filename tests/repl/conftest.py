@@ -21,6 +21,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """The workflow in `shop` waits for a signal with a plain timeout."""
+    item.add_marker(pytest.mark.may_warn("RPY27"))
+
+
 @pytest.fixture(autouse=True)
 def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

@@ -28,7 +28,7 @@ def gather(generations: int):
 MESSAGES = {1: "signal a(1)", 2: "signal b(2)", 3: "update c(3)"}
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.usefixtures("_folder")
 @pytest.mark.parametrize("generations", [0, 2])
 @pytest.mark.parametrize("order", [*permutations(MESSAGES)])

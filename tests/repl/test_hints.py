@@ -118,6 +118,7 @@ def test_each_hint_works_for_each_type(file, kind):
             assert expected in typed(session, start, command), command
 
 
+@pytest.mark.long
 def test_hints_show_values_instead_of_types():
     """An enum is written as a member, and the result of `-> None` as None."""
     session = draft("zoo.py", "Plan")
@@ -135,8 +136,8 @@ def test_a_type_without_a_valid_sample_is_shown_as_a_placeholder():
     assert hinted(typed(session, "new waits()")) == ["signal change_plan(n=<int>)"]
 
 
+@pytest.mark.long
 @pytest.mark.in_ci(8)
-@pytest.mark.sampled
 @pytest.mark.parametrize("file", sorted(PATTERNS.glob("*.rwf")), ids=lambda path: path.stem)
 def test_the_hints_of_the_patterns_work(file):
     """This covers parallel steps, children, callbacks, updates and timers."""

@@ -47,6 +47,7 @@ def test_each_outcome_is_shown(session):
     assert "say#0 -> 'SLOW'" in typed(session, "signal go()", "history")
 
 
+@pytest.mark.long
 def test_a_recorded_test_sends_the_update(session):
     """It is a request like any other."""
     output = typed(session, 'update say("hi")', 'record-test "says"')

@@ -36,6 +36,7 @@ def result_of(session):
     return last.value
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("pages", "expected"), [(8, False), (9, True)])
 def test_a_local_run_measures_its_history(pages, expected):
     """The bound is that of a node."""

@@ -152,6 +152,7 @@ def test_values_of_every_type_and_the_keys_of_maps_are_redacted(export):
     assert sys.platform == "win32" or stat.S_IMODE(Path("safe.rhx").stat().st_mode) == 0o600
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("names", "secrets"),
     [
@@ -169,6 +170,7 @@ def test_responses_failures_and_bytes_are_redacted(export, names, secrets):
     replay("safe.rhx", admit)
 
 
+@pytest.mark.long
 def test_an_error_on_a_dummy_value_is_named(export):
     """It is not blamed on a branch."""
     world = World(Registry(workflows=[split]))
@@ -215,6 +217,7 @@ def derive(name: str):
     return (yield from ReceiveSignal("seen", str))
 
 
+@pytest.mark.long
 def test_a_derived_value_is_redacted_where_it_comes_back(export):
     """That includes arguments that are recorded only as a digest."""
     world = World(Registry(workflows=[derive, echo], activities=[print_form]))

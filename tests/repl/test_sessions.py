@@ -74,6 +74,7 @@ def test_a_script_has_an_exit_code_for_each_outcome(raftoral: Raftoral) -> None:
     raftoral("debug cut.rhx --script -", "", 3)
 
 
+@pytest.mark.long
 def test_a_redacted_history_replays_and_has_nothing_of_the_secret(raftoral: Raftoral) -> None:
     """Also what the code has made of it is gone."""
     raftoral(f"debug {PAID} --script -", "export safe.rhx --redact email,by,payment")
@@ -98,6 +99,7 @@ def test_a_history_whose_version_is_gone_opens_on_a_file(raftoral: Raftoral) -> 
     assert "raises TooRisky" in raftoral("repl a.rhx", "open a.rhx on checkout.rwf")
 
 
+@pytest.mark.long
 def test_a_failed_test_block_leaves_its_history(raftoral: Raftoral) -> None:
     """The report has the command."""
     Path("bad.rwf").write_text(
@@ -122,7 +124,7 @@ def test_pytest_runs_recorded_tests_and_keeps_the_history_of_a_failed_one(
     assert "raises NotApproved" in raftoral(re.findall(r"raftoral (repl .*)", shown)[0])
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("typed", "first"),
     [

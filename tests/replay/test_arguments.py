@@ -56,6 +56,8 @@ def shipment(how: str, is_ask: bool):
     yield from Saga(_ship(how, is_ask))
 
 
+@pytest.mark.warns("was never yielded")
+@pytest.mark.sampled
 @pytest.mark.parametrize("step", ["activity", "in doubt", "ask"])
 @pytest.mark.parametrize(
     "how", ["argument", "keyword", "result", "closure", "part", "payload", "response", "input"]
@@ -138,6 +140,7 @@ def parcel():
     yield from Saga(_ship("result", is_ask=False))
 
 
+@pytest.mark.warns("was never yielded")
 def test_the_result_is_copied_without_since():
     """`RESULT` has always stood for what the step returned."""
     tested = run(parcel, mocks={"pack": {"items": ["tea"]}, "unpack": None})

@@ -148,6 +148,7 @@ def test_cleanup_finishes_and_nothing_else_starts(source, body, at):
     assert (stepwise.ended, stepwise.outbox) == (True, [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("at", TIMES)
 @pytest.mark.parametrize("body", [with_finally, with_group, with_saga])
 def test_a_run_that_ends_with_its_cleanup_is_cancelled(body, at):
@@ -243,6 +244,7 @@ def written(tmp_path, body):
     return rwf(tmp_path / "w.rwf")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("at", TIMES[1:])
 @pytest.mark.parametrize(
     ("body", "status"),

@@ -90,6 +90,7 @@ def test_every_set_of_events_is_listed() -> None:
     assert sets == {rule for rule in EXCLUSIONS if rule.startswith("replay.history:")}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", EXCLUSIONS)
 def test_a_rule_classifies_every_event_class(rule: str) -> None:
     """Each class is either a member or excluded. So a change to a rule's members also fails."""

@@ -50,7 +50,7 @@ def state(replay: Replay) -> Any:
     )
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @trees
 def test_replay_is_a_fixed_point(flow: Workflow[Any, Any]) -> None:
     """Replaying a whole history yields nothing new, and ends as it ended."""
@@ -75,7 +75,7 @@ def test_at_each_prefix_it_stands_where_one_by_one_has_led(flow: Workflow[Any, A
         single.close()
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @trees
 def test_lockstep_goes_the_same_way(flow: Workflow[Any, Any]) -> None:
     """A replay that stands at every yielded event takes each history to the same end."""
@@ -94,7 +94,7 @@ def test_every_event_is_canonical(flow: Workflow[Any, Any]) -> None:
         assert [encode(decode(data), floats=True) for data in history] == history
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @trees
 def test_a_history_with_an_event_less_is_no_history(flow: Workflow[Any, Any]) -> None:
     """Without any one of its events that the code waits for, a history is refused or not at an end."""

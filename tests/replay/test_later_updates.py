@@ -91,7 +91,7 @@ LOST = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("case", KEPT + LOST)
 def test_an_update_is_abandoned_only_if_its_branch_gives_no_result(case):
     """The history is the same after any crash, and replays in the debugger's mode."""
@@ -181,6 +181,7 @@ def test_a_world_gives_each_outcome():
             world.answer("r", update_id)
 
 
+@pytest.mark.long
 def test_a_request_can_start_the_next_generation():
     """The changes of the check survive a crash."""
     tested = crash_at_every_event(pair, updates=[Request("add", n, start=True) for n in range(4)])

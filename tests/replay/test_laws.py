@@ -58,6 +58,7 @@ def test_replay_is_a_fixed_point(flow: Workflow[Any, Any]) -> None:
     assert outcome.ended == decode(history[-1])
 
 
+@pytest.mark.sampled
 @shapes
 def test_any_prefix_and_then_the_rest_is_the_whole(flow: Workflow[Any, Any]) -> None:
     """Fed in two parts, cut anywhere, a history leads to the same place as fed at once."""
@@ -73,6 +74,7 @@ def test_any_prefix_and_then_the_rest_is_the_whole(flow: Workflow[Any, Any]) -> 
     whole.close()
 
 
+@pytest.mark.sampled
 @shapes
 def test_one_by_one_or_all_at_once_is_the_same_at_each_prefix(flow: Workflow[Any, Any]) -> None:
     """After each event the replay stands where one stands that was fed the prefix at once."""
@@ -87,6 +89,7 @@ def test_one_by_one_or_all_at_once_is_the_same_at_each_prefix(flow: Workflow[Any
     single.close()
 
 
+@pytest.mark.sampled
 @shapes
 def test_what_a_prefix_yields_is_what_the_history_holds_next(flow: Workflow[Any, Any]) -> None:
     """What the code runs ahead by, from any prefix, is how the history goes on."""

@@ -122,8 +122,8 @@ def program(root, edition):
     return flow
 
 
+@pytest.mark.long
 @pytest.mark.in_ci(1)
-@pytest.mark.sampled
 @pytest.mark.parametrize("seeds", [range(8), range(8, 400)], ids=str)
 def test_random_programs_replay_after_edits_of_their_log_lines(seeds):
     """On a node and in lockstep. A run that continues on the edited code replays on the original too."""

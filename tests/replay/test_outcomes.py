@@ -224,6 +224,7 @@ def test_bases_causes_and_members(error, outcome):
     assert outcome_of(error) == outcome
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("attempts", "responses", "refunds"),
     [
@@ -304,6 +305,7 @@ def test_a_run_of_0_5_takes_a_conflict_for_a_refusal(monkeypatch):
     assert left == [402]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("since", "error"), [(1, "CompensationFailed"), (None, "HTTPError")])
 @pytest.mark.parametrize("cycle", [[500], [503, 409]])
 def test_a_saga_stops_asking_a_service_that_never_tells(since, error, cycle):

@@ -48,6 +48,7 @@ def twice(call):
     return call.retry(2, first="2s")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("delay", "seconds"),
     [

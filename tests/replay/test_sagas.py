@@ -127,6 +127,7 @@ NO_STOCK = WorkflowFailed("OutOfStock", "no shoes")
 
 
 # ------------------------------------------------------------------ until they succeed
+@pytest.mark.long
 def test_a_compensation_is_tried_until_it_succeeds() -> None:
     """A refund that fails seven times succeeds at the eighth attempt; the delay grows to a minute."""
     gateway = Gateway()
@@ -531,6 +532,7 @@ def test_a_retry_resumes_the_compensations_that_failed() -> None:
     one.close()
 
 
+@pytest.mark.long
 def test_a_run_whose_compensation_failed_late_gets_its_result_when_that_is_made_up_for() -> None:
     """The winner's result is not lost: the run fails only as long as the loser is not refunded."""
 

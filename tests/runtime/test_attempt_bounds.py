@@ -102,6 +102,7 @@ def test_only_progress_excuses_lost_owners(continues, status):
     assert world.status("run") == status
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["directly", "wrapped", "in a group", "handled"])
 def test_a_part_that_cannot_be_stored_is_done_once(way):
     """Only an activity that handles the refusal, and then fails for another reason, is retried."""

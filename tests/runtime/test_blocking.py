@@ -51,6 +51,7 @@ def node() -> BlockingNode:
     return BlockingNode(Registry(workflows=[blocking]), listen=f"127.0.0.1:{free_port()}")
 
 
+@pytest.mark.long
 def test_everything_blocks_until_its_answer() -> None:
     """Runs, results, signals, steps and errors come as from `Node`, without any loop around."""
     with node() as here:

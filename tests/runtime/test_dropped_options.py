@@ -74,6 +74,7 @@ def has_only(found, text, count=1):
     return [(text in each.text, each.at.file) for each in found] == [(True, __file__)] * count
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "text", "fix"),
     [

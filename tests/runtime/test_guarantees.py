@@ -111,6 +111,7 @@ def names():
     return [name for name, _ in CALLS]
 
 
+@pytest.mark.long
 def test_attempts_share_their_key_across_failures_and_owners():
     """The first owner is lost during an attempt, and the second attempt fails."""
 
@@ -128,6 +129,7 @@ def test_attempts_share_their_key_across_failures_and_owners():
     assert CALLS == [("step", "r/0/s")] * 3
 
 
+@pytest.mark.long
 def test_a_retry_keeps_the_key_unless_it_asks_for_a_new_one():
     """So a service deduplicates a retried run too."""
 
@@ -143,6 +145,7 @@ def test_a_retry_keeps_the_key_unless_it_asks_for_a_new_one():
     assert first == second != third
 
 
+@pytest.mark.long
 def test_a_deploy_moves_no_live_run():
     """Not even one that would replay on the new version."""
     text = "workflow w version {0} () -> int {{\n  sleep 20s\n  return {0}\n}}"
@@ -157,6 +160,7 @@ def test_a_deploy_moves_no_live_run():
     play(story)
 
 
+@pytest.mark.warns("joined a failed run")
 def test_only_the_policy_starts_a_failed_id_again():
     """It may bring another input, and it never repeats a completed run."""
 
@@ -218,6 +222,7 @@ def test_a_paused_run_starts_no_step_even_to_clean_up():
     play(story)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("seconds", "status"), [(5, "completed"), (100, "failed")])
 def test_a_step_in_flight_can_end_a_paused_run(seconds, status):
     """By its result, or by its timeout."""
@@ -232,6 +237,7 @@ def test_a_step_in_flight_can_end_a_paused_run(seconds, status):
     play(story)
 
 
+@pytest.mark.long
 def test_a_waiting_run_needs_no_permit_to_be_resumed_or_to_clean_up():
     """The queue grants none. Only a run that has worked before its retry has anything to clean up."""
 

@@ -104,6 +104,7 @@ def test_it_is_true_after_5000_events(lines, expected):
     assert run(talker).result is expected
 
 
+@pytest.mark.long
 @executors.run
 async def test_events_count_before_they_are_committed():
     """On a node, the code runs ahead of its history."""
@@ -133,6 +134,7 @@ def test_branches_share_a_history_and_a_child_has_its_own():
     assert run(parent, children=[child]).result == (True, False)
 
 
+@pytest.mark.long
 @executors.run
 async def test_a_retry_keeps_a_recorded_result_and_a_fork_decides_again(monkeypatch):
     """The retry cuts the history before the call, whose result decided on a step that is done."""
@@ -173,6 +175,7 @@ async def test_a_retry_keeps_a_recorded_result_and_a_fork_decides_again(monkeypa
         assert (await node.reaches("copy", "completed")).result == [True, True]
 
 
+@pytest.mark.long
 def test_a_run_with_the_rules_of_0_4_records_a_kind_that_0_4_accepts(monkeypatch):
     """A member of that release applies the same entries."""
     monkeypatch.setattr(worlds, "CURRENT", rules.RELEASE_0_4)
@@ -244,7 +247,7 @@ def bill() -> Flow[int]:
     return count
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", ["outage", "refusals"])
 @pytest.mark.parametrize("limit", ["length", "size"])
 @pytest.mark.parametrize("edition", [1, 2])

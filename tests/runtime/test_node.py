@@ -100,6 +100,7 @@ def _registry() -> Registry:
     return Registry(workflows=[doubled, priced, refused], activities=[double, refuse])
 
 
+@pytest.mark.long
 def test_a_node_without_a_folder_runs_workflows_and_tells_failures(address: str) -> None:
     """Results come back typed, failures as `WorkflowFailed`, and an id names one run."""
 
@@ -200,6 +201,7 @@ def test_edited_code_under_a_deployed_version_is_refused_where_a_run_is_started(
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_founder_stopped_before_its_first_words_founds_its_cluster_at_the_next_start(
     address: str, tmp_path: Path
 ) -> None:

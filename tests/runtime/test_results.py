@@ -83,6 +83,7 @@ def test_a_plain_annotation_makes_no_result_unreadable(node, case):
     assert node.run(returning(f"plain-{case}", annotation, returned), timeout="30s") == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("annotation", "form"),
     [

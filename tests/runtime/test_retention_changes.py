@@ -20,7 +20,7 @@ def visit(again: bool):
         yield from ContinueAsNew(False)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("before", "after", "kept"), [(SHORT_MS, LONG_MS, "new"), (LONG_MS, SHORT_MS, "old")]
 )

@@ -56,6 +56,7 @@ def talk(dialler: Channel, listener: Channel) -> tuple[str, str]:
     return failures[dialler], failures[listener]
 
 
+@pytest.mark.long
 def test_two_nodes_learn_each_others_names(certificates: Certificates) -> None:
     """Each end knows the other's name once the handshake is over, and bytes arrive as sent."""
     dialler, listener = certificates.one.dial_node("n2"), certificates.two.accept()

@@ -61,6 +61,7 @@ ROOT = Issued("root")
 PAST = (-20, -15)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "other",
     [

@@ -73,6 +73,7 @@ def example(hint: Any, text: str, inside: tuple[type, ...] = ()) -> Any:
     return {int: 7, float: 7.0, bool: True, bytes: text.encode()}.get(hint, text)
 
 
+@pytest.mark.sampled
 @EACH_RESULT
 def test_every_field_of_a_result_is_marked(kind: type) -> None:
     """Annotate a new field with `Public` or `Secret` of `raftoral.runtime.marks`."""
@@ -153,6 +154,7 @@ ERRORS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: error.code)
 def test_an_error_crosses_whole_and_is_redacted_by_field(error: errors.RaftoralError) -> None:
     """The same class, message and attributes arrive; redaction keeps the class and the explanation."""

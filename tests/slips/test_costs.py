@@ -101,6 +101,7 @@ def takes_scalars(
     """Have each spelling of a scalar type, and two other types."""
 
 
+@pytest.mark.long
 def test_annotations_are_compared_and_never_formatted():
     """A lazy text may be anywhere in one."""
     lazy = Lazy()

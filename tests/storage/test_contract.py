@@ -73,6 +73,7 @@ def compare_with_memory(folder, seed, steps):
     disk.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.release) for n in range(1, 4))]
 )

@@ -525,6 +525,7 @@ def test_a_value_that_was_read_is_never_stale(bench: Bench) -> None:
         assert group.machine.get(b"key") == value
 
 
+@pytest.mark.sampled
 def test_equal_machines_export_equal_chunks(bench: Bench) -> None:
     """The digest depends on the pairs alone, not on the engine or the order of writing."""
     source = filled(MemoryNodeStore(), PAIRS)

@@ -58,6 +58,7 @@ def play(code, *, cancel=False):
     return views[0], calls
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "refunds"),
     [
@@ -74,6 +75,7 @@ def test_an_outer_catch_gets_the_error(body, refunds):
     assert (view.result, calls.count("refund")) == ("handled", refunds)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "body",
     [
@@ -116,6 +118,7 @@ def in_python(kind):
     return flow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["activity", "update", "rwf", "caught"])
 def test_a_compensation_that_cannot_be_built_fails_the_saga(kind):
     """The other steps are compensated, and the run does not end as if all were."""

@@ -33,6 +33,7 @@ def test_a_sound_workflow_survives_a_crash_anywhere() -> None:
     assert crash_at_every_event(hello, "Ann", mocks={"people.greet": "Hi"}).result == "Hi"
 
 
+@pytest.mark.long
 def test_a_crash_beside_what_may_be_attempted_once_is_no_difference() -> None:
     """The attempt is lost by a crash behind another branch's event too, and ends as it promises."""
 
@@ -64,6 +65,7 @@ def test_branches_keep_their_order_after_a_crash() -> None:
     assert crash_at_every_event(racing, mocks=mocks).result == "0"
 
 
+@pytest.mark.long
 def test_a_failing_run_fails_in_the_same_way_after_any_crash() -> None:
     """A failure is a history like any other."""
     tested = crash_at_every_event(flows.order, "o-1", mocks={flows.charge: WorkflowFailed("Broke")})
@@ -97,6 +99,7 @@ def test_a_lost_attempt_before_a_failure_is_no_difference():
     assert [run.events[-1].status for run in runs] == ["failed"] * 4
 
 
+@pytest.mark.long
 def test_a_saga_that_checks_a_lost_and_cancelled_attempt_is_no_difference():
     """The step may have worked, so it is attempted again and compensated; the run ends the same."""
 

@@ -69,6 +69,7 @@ def outcome(step):
     return run(limited, real=True).result
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("function", [hang, poll])
 @pytest.mark.parametrize(
     ("limit", "failure"),
@@ -90,6 +91,8 @@ def test_a_real_activity_within_its_limits_takes_no_time():
     assert outcome(Compute("step", quick).timeout("1m").heartbeat("1m")) == ("done", 0)
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("queue", "seconds"),
     [

@@ -135,6 +135,7 @@ def test_a_call_that_would_park_a_run_is_reported() -> None:
         assert run(careless, registry=registry, mocks={send: "ok"}).result == "ok"
 
 
+@pytest.mark.long
 def test_an_interrupted_step_of_a_child_or_an_earlier_generation_is_expected() -> None:
     """The last generation of the tested run has no at-most-once step of its own."""
 

@@ -49,6 +49,7 @@ def final_version(old_kind, new_kind, make):
     return world.result()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", [Model, Data, Model | None])
 @pytest.mark.parametrize(("every", "version"), [(1, 1), (60, 2)])
 def test_a_run_stays_if_a_field_breaks_a_limit_of_another_class(kind, every, version):

@@ -173,6 +173,7 @@ workflow x version 1 (left: duration) -> list<int?> {
 """
 
 
+@pytest.mark.long
 def test_a_wait_that_is_late_takes_what_is_there(tmp_path: Path) -> None:
     """With nothing or less left, a waiting signal is taken, and no other one is waited for."""
     path = tmp_path / "x.rwf"

@@ -146,6 +146,7 @@ def test_a_pool_never_has_too_many_holders(language, edition):
     assert lab.world.events("lab")[0].generation > 2
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_histories")
 def test_a_cart_prices_each_addition_once_across_generations(language):
     """Each sender gets the total with its own item."""

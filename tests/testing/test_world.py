@@ -67,6 +67,7 @@ def test_a_crash_after_any_event_changes_nothing(flow: Workflow[Any, Any]) -> No
             assert grown(flow, crash)[1] == told, crash
 
 
+@pytest.mark.long
 def test_a_crash_behind_asked_interrupts_what_may_be_attempted_once() -> None:
     """After a crash between `Asked` and the result, nobody attempts it again."""
     whole, told = grown(forest.once)

@@ -95,6 +95,7 @@ def test_a_carrier_delivers_every_byte_however_it_is_split(scheme):
     assert dialler.end_reason
 
 
+@pytest.mark.long
 @each_carrier
 def test_damaged_input_raises_nothing(scheme):
     """A carrier reports errors only in `end_reason`."""
@@ -146,6 +147,7 @@ BAD_REQUESTS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", BAD_REQUESTS)
 def test_a_bad_request_is_closed_and_reaches_no_group(name, monkeypatch, caplog):
     """Only an unfinished one waits for the timeout."""
@@ -230,6 +232,7 @@ def test_a_refusing_url_does_not_show_that_a_node_has_ended(scheme):
     on(scheme, test)
 
 
+@pytest.mark.sampled
 @each_carrier
 def test_a_full_tunnel_refuses_frames_and_then_delivers_the_rest(scheme):
     """Its buffers are bounded while the peer reads nothing."""

@@ -148,13 +148,14 @@ def test_a_history_replays_after_a_safe_change(app, monkeypatch, rules, name):
     assert explain("run", begin, events) is None
 
 
+@pytest.mark.long
 def test_old_code_follows_a_run_whose_new_field_has_its_default(app, monkeypatch):
     """As during a rolling deployment."""
     events = history(app(*SAFE["input"]), CURRENT, monkeypatch)
     assert advance("run", begin_of(app().order), events).ended.status == "completed"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("rules", [CURRENT, EARLIER], ids=["current", "earlier"])
 @pytest.mark.parametrize(
     "edit", [('"hello"', '"hi"'), ('send, Mail("ann")', 'send, Mail("ann", "x")')]

@@ -319,6 +319,7 @@ def test_another_thread_may_change_the_value_that_is_being_walked(check_first):
         sys.setswitchinterval(interval)
 
 
+@pytest.mark.long
 def test_damaged_bytes_end_in_a_value_or_an_error(check_first):
     """Only valid bytes reach the reader. `make fuzz-reader` searches further."""
     check_first(0)

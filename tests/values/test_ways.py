@@ -154,6 +154,7 @@ def test_a_run_keeps_the_rules_of_its_start_until_it_continues_as_new(monkeypatc
         assert node.wait("new", 30).result == ["b", "a", "123456", "y", "x"]
 
 
+@pytest.mark.long
 def test_a_part_that_cannot_be_read_parks_its_run():
     """It does not use up the attempts of the step."""
 

@@ -166,6 +166,7 @@ def test_a_wrong_response_after_many_lost_ones_is_refuted(seed):
     assert check(operations, mixed_model()).verdict is Verdict.NO
 
 
+@pytest.mark.long
 def test_the_shortcuts_of_the_search_change_no_verdict():
     """One call of each history moves to a random time, which makes some of them wrong."""
     verdicts = set()

@@ -37,7 +37,7 @@ def test_a_requirement_is_met_also_with_a_crash_at_every_event(path: Path, langu
     assert verdict(one, cases[one.id]) == ""
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.skipif(not PATHS, reason="set RAFTORAL_CORPORA to a folder with such requirements")
 @pytest.mark.parametrize("path", PATHS, ids=lambda path: path.stem)
 def test_a_history_that_lacks_an_event_or_a_detail_meets_nothing(path: Path) -> None:

@@ -133,6 +133,7 @@ def test_the_throttle_delays_attempts(totals):
     assert totals.delayed_attempts > 200
 
 
+@pytest.mark.long
 def test_a_failed_compensation_excuses_only_its_own_booking():
     """The other booking of the run is still judged."""
     steps = [
@@ -178,6 +179,10 @@ def _play(regression):
     return PLACES[regression.get("place", "node")](regression["story"])
 
 
+@pytest.mark.may_warn(
+    "`heartbeat` has no effect", "has no effect in queue", "which is not deployed"
+)
+@pytest.mark.sampled
 @pytest.mark.parametrize("regression", REGRESSIONS, ids=lambda each: each["name"])
 def test_a_story_that_broke_a_law_keeps_all_laws(regression):
     """A fault that was fixed stays fixed, and one that is fixed is no longer listed as open."""
@@ -211,6 +216,7 @@ def _law_patterns(function, constants):
             yield text
 
 
+@pytest.mark.long
 def test_every_law_has_a_planted_bug():
     """For each function that reports violations, `make mutants` plants a bug that one of them must catch."""
     laws = {
@@ -235,6 +241,7 @@ def test_every_bug_can_be_planted():
             assert getattr(mutant.owner, mutant.attribute) is not right
 
 
+@pytest.mark.long
 def test_laws_import_nothing_that_they_judge():
     """Of the product, they know only its errors and the classes of its events."""
     allowed = {"raftoral.replay.history", *(f"raftoral.{name}" for name in vars(errors))}

@@ -120,6 +120,7 @@ def play(story, **options):
     assert stage.run(main()) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("encrypted", "at_owner"), [(False, True), (True, False)])
 def test_a_skipped_step_without_a_result_completes_and_is_compensated(
     tmp_path, encrypted, at_owner
@@ -211,7 +212,7 @@ def test_a_live_run_parks_on_the_message_of_a_marked_run():
     play(story)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("verdict", "result", "end", "calls"),
     [("done", 7, 7, []), ("again", None, 0, ["open"]), ("fail", None, "failed", [])],

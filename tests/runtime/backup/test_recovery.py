@@ -55,6 +55,7 @@ def voter(original, folder, node, terms=(), knows=None):
     return folder
 
 
+@pytest.mark.sampled
 def test_a_folder_that_its_peer_knows_to_be_older_is_not_counted(original, tmp_path, capsys):
     """Without that knowledge the two are a majority, which lacks nothing unless one is a snapshot."""
     survivor = voter(original, tmp_path / "survivor", 3, [7, 7], knows=1)

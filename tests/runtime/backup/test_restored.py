@@ -122,6 +122,7 @@ def test_a_recovery_marks_runs_even_if_it_has_the_folder_of_every_voter(tmp_path
     asyncio.run(after())
 
 
+@pytest.mark.long
 def test_none_of_the_code_of_a_run_takes_effect_while_it_is_paused_in_a_queue(tmp_path) -> None:
     """Not even its end, which an owner settles for other paused runs."""
 

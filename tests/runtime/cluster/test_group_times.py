@@ -123,6 +123,7 @@ async def check_ends_in(node, seconds, run_ids):
         assert abs(view.result - due) < 1_500, run_id
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by", [HOUR, YEAR])
 def test_whatever_waits_keeps_its_remaining_time(by):
     """Histories stay as they are, no attempt is repeated, and a repeated request changes nothing."""
@@ -176,6 +177,7 @@ def test_later_waits_are_right_in_runs_of_any_age(age):
     run(main())
 
 
+@pytest.mark.long
 def test_a_fork_and_a_retry_keep_the_remaining_time_too():
     """Their histories have the times of the run that they continue."""
 
@@ -220,6 +222,7 @@ def test_schedules_are_computed_again_and_no_time_fires_twice():
     run(main())
 
 
+@pytest.mark.long
 def test_tokens_expire_when_they_were_meant_to():
     """One that only the wrong clock has expired is valid again, and one from the wrong time loses the extra year."""
 
@@ -236,6 +239,7 @@ def test_tokens_expire_when_they_were_meant_to():
     run(main())
 
 
+@pytest.mark.long
 def test_the_time_is_not_set_back_while_the_clocks_disagree():
     """The wrong one might be the one that is behind."""
 

@@ -54,6 +54,7 @@ def _is_crash(end, in_activity, loop_factory=None):
     return is_crash
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("in_activity", [False, True])
 @pytest.mark.parametrize(
     ("end", "counts"),
@@ -73,6 +74,7 @@ def test_the_end_of_a_loop_is_a_crash_only_if_an_activity_raised_it(end, counts,
     assert _is_crash(end, in_activity) == (counts and in_activity)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("in_activity", [False, True])
 def test_uvloop_also_shows_whose_task_has_exited(in_activity):
     """Its callbacks leave no frame in the traceback."""

@@ -260,6 +260,7 @@ async def end(host: FakeHost, run: runs.Run) -> None:
     assert (await host.propose(GROUP, settled.encode(), 1))[0] == "ok"
 
 
+@pytest.mark.long
 def test_an_id_is_one_run_for_longer_than_its_history_is_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -153,6 +153,7 @@ def test_a_member_is_marked_as_down_before_it_leaves_a_group(monkeypatch) -> Non
     assert not any(was_up)
 
 
+@pytest.mark.long
 def test_a_joiner_that_never_came_can_be_removed() -> None:
     """It got a place and never answered; without it the place goes to the next one that comes."""
     cluster = Topology(11)
@@ -247,6 +248,7 @@ def test_two_of_three_are_not_removed_together_from_under_the_third() -> None:
     assert management.groups(zero(cluster)) == {1: [1, 3], 2: [1, 3]}
 
 
+@pytest.mark.long
 def test_who_has_left_a_group_is_not_needed_there_any_more() -> None:
     """It stays until a majority knows that it is out: if the leader dies before, they need its vote."""
     cluster = Topology(20, groups=1)
@@ -352,7 +354,7 @@ def test_a_cluster_at_rest_is_looked_at_once_a_second() -> None:
     assert 0 < max(looks.values()) < 20
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("own_ms", [-8_000, 8_000])
 @pytest.mark.parametrize(("factor", "is_accurate"), [(0, True), (2, False)])
 def test_a_peers_clock_is_compared_with_the_median_whatever_ours_says(

@@ -30,6 +30,7 @@ def cluster():
     return cluster
 
 
+@pytest.mark.long
 def test_a_seat_does_not_make_a_quorum(cluster):
     """A voter and the seat commit nothing; two voters do."""
     for node in (2, 3):

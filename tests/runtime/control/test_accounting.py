@@ -96,6 +96,7 @@ def test_ids_refusals_and_unread_signals(encrypted, tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_signal_after_the_last_timeout_is_refused(monkeypatch):
     """The run's end is held back until the signal is in the mailbox."""
     ready = RunOwner.ready

@@ -34,6 +34,7 @@ async def retried(node, until="completed", run_id="r"):
     return await node.reaches(run_id, until, 90)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_parent_acts_on_its_child():
     """No message overtakes the child's start, and each value has its type."""
@@ -70,6 +71,7 @@ async def test_an_ask_that_cannot_be_delivered_fails_its_step():
         assert not LEDGER
 
 
+@pytest.mark.long
 @virtual
 async def test_a_message_starts_its_target():
     """The target is absent for the first, and completed for the second."""
@@ -98,6 +100,7 @@ async def test_a_full_mailbox_delays_the_step(monkeypatch):
         assert LEDGER == ["hello", "seat", "hello"]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_response_of_another_type_parks_and_can_be_compensated():
     """The update has taken effect, so a cancellation undoes it."""
@@ -140,6 +143,7 @@ async def test_a_cancelled_ask_leaves_its_target_running(verb, delay, ledger, by
         assert (target.status, target.unread, LEDGER) == ("running", [], ledger)
 
 
+@pytest.mark.long
 @virtual
 async def test_a_posted_signal_is_not_recalled_nor_repeated(monkeypatch):
     """Its run is cancelled while the mailbox is full, and is then retried."""
@@ -158,6 +162,7 @@ async def test_a_posted_signal_is_not_recalled_nor_repeated(monkeypatch):
     assert LEDGER == ["first", "hello"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("delay", "error"), [("1m", "RunEnded"), ("0s", "Unanswered")])
 @virtual
 async def test_the_end_of_the_target_fails_an_update(delay, error):
@@ -173,6 +178,7 @@ async def test_the_end_of_the_target_fails_an_update(delay, error):
 
 
 # ------------------------------------------------------------------ continue as new
+@pytest.mark.long
 @virtual
 async def test_a_new_generation_sends_new_messages():
     """Its step has the same path as the one before, whose waits have ended."""
@@ -182,6 +188,7 @@ async def test_a_new_generation_sends_new_messages():
     assert LEDGER == ["hello", "hello"]
 
 
+@pytest.mark.long
 @virtual
 async def test_messages_and_waiters_carry_over_at_the_target():
     """Both asks were made of its first generation."""
@@ -209,6 +216,7 @@ async def test_a_retry_repeats_only_compensated_asks():
     assert LEDGER == ["seat", "hello", "seat", "-seat1", "seat", "-seat3", "seat", "work"]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_retry_repeats_a_refused_update():
     """It has a new id, so the stored refusal does not apply."""
@@ -241,6 +249,7 @@ async def test_a_compensation_that_waits_can_be_skipped():
         assert not (await node.show("d")).unread
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("new_keys", [False, True])
 @pytest.mark.parametrize("delay", ["0s", "5s"])
 @virtual
@@ -301,6 +310,7 @@ async def test_a_repeated_update_keeps_its_time_limit():
 
 
 # ------------------------------------------------------------------ fork
+@pytest.mark.long
 @virtual
 async def test_a_fork_sends_no_copied_step_again():
     """It cannot start inside an update, but can inside the wait for a result."""
@@ -316,6 +326,7 @@ async def test_a_fork_sends_no_copied_step_again():
     assert LEDGER == ["hello", "seat", "bye"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("verb", ["signal", "update", "cancel"])
 @virtual
 async def test_a_fork_leaves_the_children_of_its_source_alone(verb):

@@ -64,6 +64,7 @@ async def test_either_run_can_be_deleted():
         assert (await node.reaches("late", "failed")).error.name == "ResultExpired"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_waiting_run_is_evicted():
     """The reply wakes it."""

@@ -58,6 +58,7 @@ def scans(queue: str, by_name: bool):
     yield from ForEach("all", range(2), lambda _: step)
 
 
+@pytest.mark.warns("has no effect in queue")
 @pytest.mark.parametrize("by_name", [False, True])
 @run
 async def test_a_step_that_leaves_the_queue_of_its_activity_warns_once(caplog, by_name):

@@ -101,6 +101,7 @@ def test_a_retry_after_a_cutoff_is_refused(wait, limit):
     after_failure(test, day, wait, limit)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wait", ["poll", "child"])
 def test_a_time_limit_starts_again(wait):
     """So its retry is accepted."""
@@ -113,6 +114,7 @@ def test_a_time_limit_starts_again(wait):
     after_failure(test, day, wait, "sleep")
 
 
+@pytest.mark.long
 def test_the_refusal_for_a_child_names_its_top_level_run():
     """The id of a child takes no policy."""
 

@@ -173,6 +173,7 @@ workflow refunds version 1 () -> int {
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("release", ["RELEASE_0_5", "CURRENT"])
 @pytest.mark.parametrize("unpack", ["unpack", "bill"])
 @run

@@ -95,6 +95,7 @@ async def test_a_failed_branch_frees_what_its_siblings_wait_for():
     assert LEDGER == ["in", "out"] * 3 + ["in", "work", "out"] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("shape", "grants"), [("fan", 3), ("finally", 2)])
 @virtual
 async def test_a_cancelled_run_frees_what_it_waits_for(shape, grants):
@@ -106,6 +107,7 @@ async def test_a_cancelled_run_frees_what_it_waits_for(shape, grants):
     assert ["in", "out"] * grants == LEDGER
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("then", ["grant", "refuse", "skip", "terminate"])
 @virtual
 async def test_a_time_limit_holds_and_only_the_end_waits(then):
@@ -126,6 +128,7 @@ async def test_a_time_limit_holds_and_only_the_end_waits(then):
     assert LEDGER[2:] == ["out", "in", "out"] * (then in ("grant", "terminate"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reply", ["in1", "refuse"])
 @virtual
 async def test_a_retry_does_not_send_a_detached_step_again(reply):

@@ -40,6 +40,7 @@ def lease(seconds: int):
 REGISTRY = Registry(workflows=[lease], queues=[Queue("q", concurrency=1)])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("new_input", [4, 5])
 @pytest.mark.parametrize("limit", [None, "1s"])
 @in_virtual_time
@@ -59,6 +60,7 @@ async def test_retry_failed_waits_for_a_cancellation(limit, new_input):
         assert (view.generation, view.status, found) == (1, "running", [])
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_long_cancellation_is_joined_with_a_warning():
     """The wait ends before the request's timeout, and the advice works."""
@@ -79,6 +81,7 @@ async def test_a_long_cancellation_is_joined_with_a_warning():
         assert (await node.show("r")).generation == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "option",
     [
@@ -103,6 +106,7 @@ async def test_a_join_names_the_option_that_it_ignores(option):
         assert f"ignores its `{min(option)}`;" in found[0].message
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("idempotent", "hangs", "limit"),
     [(True, True, "3s"), (True, False, "3s"), (False, True, "3s"), (True, True, None)],

@@ -166,6 +166,7 @@ def test_a_retry_that_needs_an_expired_descendant_is_refused(name, child, upgrad
     run(main())
 
 
+@pytest.mark.long
 def test_a_child_whose_start_was_refused_starts_with_the_retry():
     """It is missing too, but has done nothing."""
 

@@ -35,6 +35,7 @@ async def causes(node):
     return [(each.kind, each.runs) for each in found]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("how", "fault", "during", "afterwards"),
     [
@@ -146,6 +147,7 @@ async def test_only_one_of_two_verdicts_counts():
         assert await state(node) == "ConnectionResetError"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", ["bug", "down", "slow"])
 @pytest.mark.parametrize(
     ("verdict", "error"), [("done", "Declined"), ("fail", "CompensationFailed"), ("", "Declined")]
@@ -161,6 +163,7 @@ async def test_a_compensation_is_resolved_or_skipped(fault, verdict, error):
         assert (view.error.name, view.holds) == (error, [])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("how", "fault", "stop", "is_listed"),
     [
@@ -250,6 +253,7 @@ async def test_a_run_is_held_only_if_nothing_else_continues_it():
         assert await runs["update"].result(5) == "update"
 
 
+@pytest.mark.may_warn("does not limit a start")
 @pytest.mark.sampled
 @pytest.mark.parametrize("end", ["resolve", "pause", "cancel", "terminate"])
 @virtual
@@ -277,6 +281,7 @@ async def test_held_runs_return_their_permits_and_keep_their_keys(end):
         assert [(each.running, each.waiting) for each in await node.queues()] == [(0, 0)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("flow", "arguments"), [(pay, []), (parent, [1])], ids=["own", "child"])
 @virtual
 async def test_a_bad_night_stops_no_schedule(flow, arguments):
@@ -327,6 +332,7 @@ async def test_a_canary_whose_descendants_are_parked_is_rolled_back():
         assert (await node.compare_versions("w", 2)).rolled_back
 
 
+@pytest.mark.long
 @virtual
 async def test_held_steps_are_shown_first_and_their_run_is_evicted():
     """A verdict loads it again."""
@@ -351,6 +357,8 @@ async def test_held_steps_are_shown_first_and_their_run_is_evicted():
 EDITION = "version=1, since=1, edition=2"
 
 
+@pytest.mark.warns("is of edition 1")
+@pytest.mark.long
 @pytest.mark.parametrize("error", [KeyError, ConnectionResetError])
 def test_a_release_changes_a_held_call_only_without_doubt(tmp_path, error):
     """The hold outlasts a rollback to before the edition."""
@@ -412,6 +420,7 @@ async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
         assert ([*DONE.values()], await causes(node)) == (["card", "revert card"], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["recovery", "terminate", "bug"])
 @virtual
 async def test_a_step_that_its_saga_retries_needs_no_verdict(end):

@@ -99,6 +99,7 @@ def as_cleanup():
         yield from Compute("charge", "charge").idempotency_key("fee")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("body", [for_hold, as_cleanup])
 @run
 async def test_a_step_in_doubt_gets_a_new_key_only_on_request(shop, body):
@@ -111,6 +112,7 @@ async def test_a_step_in_doubt_gets_a_new_key_only_on_request(shop, body):
         assert len({*seen["charge"]}) == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "since", "error"), [(for_hold, None, LOST), (for_hold, 1, NO), (with_one_key, 1, LOST)]
 )

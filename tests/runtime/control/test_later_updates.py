@@ -170,6 +170,7 @@ async def accepted(node, run_id, item, start=hold):
     return asyncio.ensure_future(node.update(run_id, "add", item, id=item))
 
 
+@pytest.mark.long
 @on_node
 async def test_the_response_follows_the_steps_and_their_checkpoints(node):
     """After a timeout, the same id gives the response without repeating a step."""
@@ -193,6 +194,7 @@ async def test_only_a_refusal_by_the_check_precedes_the_acceptance(node):
     assert await node.update("r", "add", "cup", id="1", wait="accepted", returns=int) is None
 
 
+@pytest.mark.long
 @on_node
 async def test_a_second_response_parks_the_run(node):
     """The sender gets the first."""
@@ -318,6 +320,7 @@ async def test_the_response_of_a_fork_goes_nowhere(node):
     assert await response == "tea"
 
 
+@pytest.mark.long
 @on_node
 async def test_no_update_with_start_is_lost_to_a_completion(node):
     """Each generation takes two, and a completed run starts again."""
@@ -379,6 +382,7 @@ async def test_deletion_takes_the_outcomes(node):
     assert await node.update("r", "add", "tea", id="1", start=cart) == 3
 
 
+@pytest.mark.long
 @on_node
 async def test_a_sender_is_not_woken_by_the_steps_for_other_updates(node):
     """It reads at first, at its acceptance and at its response."""
@@ -416,6 +420,7 @@ def test_until_an_upgrade_is_finished_the_run_waits_and_says_why(monkeypatch):
     on_node(main)()
 
 
+@pytest.mark.long
 def test_an_open_update_migrates_with_its_run():
     """The new code may change only responses that are not recorded yet."""
 

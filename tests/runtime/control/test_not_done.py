@@ -151,6 +151,7 @@ async def test_a_terminated_run_needs_no_second_verdict(how):
         assert (await state(node), CALLS, len(DONE)) == ("paid", ["card"] * 2, 1)
 
 
+@pytest.mark.long
 @virtual
 async def test_the_verdict_ends_only_the_earlier_doubt():
     """A refused connection revives none, and a second lost response needs a second verdict."""
@@ -180,6 +181,7 @@ async def test_each_step_in_doubt_needs_a_verdict():
         assert await state(node) == "paid"
 
 
+@pytest.mark.long
 @virtual
 async def test_a_verdict_in_a_child_lets_its_parent_be_retried():
     """The parent has failed with that child."""
@@ -190,6 +192,7 @@ async def test_a_verdict_in_a_child_lets_its_parent_be_retried():
         assert await state(node) == "paid"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("obstacle", ["done", "parts", "format"])
 @virtual
 async def test_a_verdict_that_cannot_help_is_not_advised(obstacle, monkeypatch):
@@ -204,6 +207,7 @@ async def test_a_verdict_that_cannot_help_is_not_advised(obstacle, monkeypatch):
         assert "--fail" not in await refusal(node)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_late", [False, True])
 @virtual
 async def test_a_verdict_covers_no_later_generation(is_late):

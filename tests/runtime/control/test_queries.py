@@ -66,6 +66,7 @@ def _address() -> str:
     return f"127.0.0.1:{free_port()}"
 
 
+@pytest.mark.long
 def test_a_query_sees_the_committed_cells_while_the_run_goes_on_and_after() -> None:
     """A query answers from the cells, by path; a consistent one sees what was settled before it."""
 

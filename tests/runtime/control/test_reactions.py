@@ -108,6 +108,7 @@ def level(node, run_id="o"):
     return timed(node.query(run_id, "level", consistent=True))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("cools", "timeout", "seconds", "seen"),
     [("", None, 0, 4), ("3s", None, 3, 4), ("1h", None, 10, 0), ("1h", 4, 2, 0)],
@@ -125,6 +126,7 @@ def test_an_update_waits_for_the_losers_of_its_race(cools, timeout, seconds, see
     on_node(test, cools)
 
 
+@pytest.mark.long
 def test_a_loser_can_take_another_update_meanwhile():
     """The run itself waits for no response."""
 

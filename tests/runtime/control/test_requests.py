@@ -368,6 +368,7 @@ def test_children_of_a_run_are_runs_of_any_group() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_cancelled_run_cleans_up_and_a_terminated_one_does_not() -> None:
     """Cancelling meets the code, terminating does not; the reason is told; again changes nothing."""
 
@@ -523,6 +524,7 @@ def _run_of(token: str) -> str:
     return token_of(token).run_id
 
 
+@pytest.mark.long
 def test_who_reads_a_history_cannot_complete_its_callbacks(tmp_path: Path) -> None:
     """No way to read a run's steps shows a usable token; an export replays all the same."""
 
@@ -558,6 +560,7 @@ def test_who_reads_a_history_cannot_complete_its_callbacks(tmp_path: Path) -> No
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_failed_run_is_retried_from_what_it_failed_by() -> None:
     """Settled steps stay; the same retry again is one; what completed cannot be retried."""
 
@@ -580,6 +583,7 @@ def test_a_failed_run_is_retried_from_what_it_failed_by() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_retry_charges_once_and_refunds_what_failed_to_be_refunded() -> None:
     """Over groups: failed children go on with their keys, and a failed refund is made up for."""
 
@@ -631,6 +635,7 @@ def test_a_compensation_is_tried_until_it_is_skipped() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_fork_goes_on_from_the_steps_that_it_was_given() -> None:
     """A fork has the first steps of its source and goes its own way; the same fork again joins."""
 
@@ -663,7 +668,8 @@ def test_a_fork_goes_on_from_the_steps_that_it_was_given() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.sampled
+@pytest.mark.may_warn("joined a failed run")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("policy", "running", "completed", "failed"),
     [

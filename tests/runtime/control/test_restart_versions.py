@@ -89,6 +89,7 @@ def with_records(version, field, case):
         {source(version, "boxes: map<string, list<Box>>?")}"""
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("box", "version", "expected", "is_encrypted"),
     [
@@ -116,6 +117,7 @@ def test_omitted_fields_follow_a_rollback_too(box, version, expected, is_encrypt
     virtual.run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("by_run", "is_rollback", "expected"),
     [(False, False, [7, 1, 2, 2]), (True, False, [7, 1, 2, 2]), (False, True, [7, 1, 1])],

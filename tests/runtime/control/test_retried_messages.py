@@ -102,6 +102,7 @@ def settings(tmp_path, is_encrypted):
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("verb", ["signal with start", "update with start"])
 @virtual
 async def test_a_restart_splits_the_waiters_for_a_result(verb):
@@ -120,6 +121,7 @@ async def test_a_restart_splits_the_waiters_for_a_result(verb):
         assert "new1" in (await node.reaches("after", "completed")).result
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("stopped", "is_encrypted"), [("d", False), ("d", True), ("r", False)])
 @virtual
 async def test_a_changed_update_without_an_outcome_needs_new_keys(tmp_path, stopped, is_encrypted):
@@ -140,6 +142,7 @@ async def test_a_changed_update_without_an_outcome_needs_new_keys(tmp_path, stop
         assert (await node.reaches("r", "completed", 30)).result == "pay quote21"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [False, True])
 @virtual
 async def test_a_retry_repeats_one_release_for_each_compensated_step(tmp_path, is_encrypted):
@@ -157,6 +160,7 @@ async def test_a_retry_repeats_one_release_for_each_compensated_step(tmp_path, i
     assert sorted(LEDGER) == ["key", "key", "work"]
 
 
+@pytest.mark.long
 @virtual
 async def test_a_retry_repeats_a_release_that_was_in_flight(monkeypatch):
     """The earlier one has arrived since, so its id would be a duplicate."""
@@ -176,6 +180,7 @@ async def test_a_retry_repeats_a_release_that_was_in_flight(monkeypatch):
     assert sorted(LEDGER) == ["key", "key", "work"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_cancelled", [False, True])
 @pytest.mark.parametrize(("flow", "target"), [(kitchen, "r"), (inn, "r/0/kitchen")])
 @virtual
@@ -205,6 +210,7 @@ async def test_a_retry_does_no_refused_work_unasked(flow, target, is_cancelled):
         assert LEDGER.count("soup") == 1
 
 
+@pytest.mark.long
 @virtual
 async def test_a_refusal_that_happens_again_stops_no_retry():
     """Its branch loses the same race."""

@@ -22,6 +22,7 @@ def counting(owner, name):
     return patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("first", "other_undo", "replays"),
     [

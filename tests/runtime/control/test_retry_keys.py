@@ -56,6 +56,7 @@ async def bank(*errors):
         yield node, keys
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [LOST, DENIED])
 @pytest.mark.parametrize("is_cleanup", [False, True])
 @run
@@ -90,6 +91,7 @@ STEP = 'compute sent = send("")'
 PATIENT = f"{STEP} retry 3 backoff 20s"
 
 
+@pytest.mark.long
 @run
 async def test_a_migration_changes_a_key_only_after_a_known_outcome():
     """The refused run finishes with its own key."""
@@ -142,6 +144,7 @@ async def test_skip_takes_the_path_of_a_resolution():
         await node.reaches("r", "failed")
 
 
+@pytest.mark.long
 @run
 async def test_other_arguments_after_an_unknown_outcome_warn(caplog):
     """They may repair the step, or get the result of the old ones."""
@@ -162,6 +165,7 @@ async def test_other_arguments_after_an_unknown_outcome_warn(caplog):
     assert len(keys) == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "second"),
     [

@@ -124,6 +124,7 @@ def reminding(_hold):
     return None
 
 
+@pytest.mark.long
 @run
 async def test_timers_win_the_races_that_they_won_also_after_a_second_retry():
     """The first retry fails at the hold, before it has reached any of them."""
@@ -183,6 +184,7 @@ async def test_a_repeated_step_wins_its_race_however_slow_it_is():
         assert (len(t.keys("slow")), len(t.keys("other"))) == (1, 1)
 
 
+@pytest.mark.long
 @run
 async def test_a_branch_that_waited_for_its_own_loser_loses_again():
     """The inner race was decided first, but stayed open until its loser was compensated."""
@@ -280,6 +282,7 @@ async def test_the_losers_continue_if_the_winner_takes_another_path():
         assert await t.retried() == 1
 
 
+@pytest.mark.long
 @run
 async def test_parallel_steps_are_repeated_in_parallel():
     """Their earlier order does not serialize them."""
@@ -337,6 +340,7 @@ def with_callback(send):
     return body
 
 
+@pytest.mark.long
 @run
 async def test_a_callback_keeps_its_token_and_its_result():
     """While the run has not reached it again, its holder gets the same responses as before."""
@@ -354,6 +358,7 @@ async def test_a_callback_keeps_its_token_and_its_result():
         assert t.values("request") == [token]
 
 
+@pytest.mark.long
 @run
 async def test_a_pending_callback_can_be_completed_with_its_old_token():
     """Its holder gets no second request."""
@@ -370,6 +375,7 @@ async def test_a_pending_callback_can_be_completed_with_its_old_token():
         assert (await t.node.reaches("r", "completed")).result == "ROOM-7"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("holds", [True, False], ids=["opened again", "opened before the cut"])
 @run
 async def test_a_callback_that_lost_a_race_accepts_its_result_only_after_that_race(holds):
@@ -437,7 +443,7 @@ async def test_a_holder_can_respond_before_its_request_has_ended(holds):
         assert (await t.node.reaches("r", "completed")).result == "ROOM-8"
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "send",
     [
@@ -461,6 +467,7 @@ async def test_a_new_request_does_not_get_the_old_result(send):
         assert (await t.node.reaches("r", "completed")).result == "ROOM-8"
 
 
+@pytest.mark.long
 @run
 async def test_children_keep_their_results_and_their_handled_failures():
     """A second attempt of the failed child would do the work of its fallback again."""
@@ -479,6 +486,7 @@ async def test_children_keep_their_results_and_their_handled_failures():
         assert (len(t.keys("card")), len(t.keys("invoice"))) == (1, 1)
 
 
+@pytest.mark.long
 @run
 async def test_a_detached_child_that_failed_by_itself_stays_failed():
     """As it does if the retry keeps its request."""
@@ -512,6 +520,7 @@ def keyed(hold):
     yield from call("bill").idempotency_key("bill")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("new_keys", [False, True])
 @run
 async def test_explicit_keys_change_after_a_compensation_and_on_request(new_keys):
@@ -530,6 +539,7 @@ async def test_explicit_keys_change_after_a_compensation_and_on_request(new_keys
         assert ({*t.keys("mail")}, t.keys("bill")) == ({"mail"}, ["bill"])
 
 
+@pytest.mark.long
 @run
 async def test_a_run_with_the_rules_of_release_0_4_is_retried_as_it_was(monkeypatch):
     """Members of that release apply the same retry."""

@@ -106,6 +106,7 @@ async def amend(node, body):
     await node.amend(*compiled(source(1, body)), (await node.definition("claim", 1)).meaning_hash)
 
 
+@pytest.mark.long
 @run
 async def test_a_saga_continues_on_the_fix_under_its_id():
     """The compensated step is repeated with a new key, the other one is not, and the approval still counts."""
@@ -163,6 +164,7 @@ async def test_a_repeated_request_takes_effect_once():
         assert calls().count("pay") == 1
 
 
+@pytest.mark.long
 @run
 async def test_a_repeated_request_succeeds_after_the_run_has_moved_to_another_version():
     """The node and the state machine compare it with the version of the retry."""
@@ -261,6 +263,7 @@ async def test_a_compensation_in_flight_at_a_termination_is_not_forgotten(versio
         assert effects == ["hold", "tell", "slow release", "hold", "pay"]
 
 
+@pytest.mark.long
 @run
 async def test_the_run_is_found_by_the_checkpoints_that_its_new_version_searches():
     """Even by one that it set before."""
@@ -288,6 +291,7 @@ async def test_a_parent_continues_after_its_child_was_retried_on_the_fix():
         assert calls() == ["a"]
 
 
+@pytest.mark.long
 @run
 async def test_python_code_is_checked_too():
     """A version that would park the run is refused."""

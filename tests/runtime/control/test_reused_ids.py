@@ -153,6 +153,7 @@ async def test_a_deletion_drops_the_counter(node):
     assert not [*node.engine.services.routing.state(1).scan(keyspace.GENERATION_COUNTERS)]
 
 
+@pytest.mark.long
 @on_node
 async def test_keys_repeat_after_the_reservation_unless_the_step_has_its_own(node):
     """This is the documented limit, and the way around it."""

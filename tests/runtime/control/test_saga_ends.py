@@ -158,6 +158,7 @@ def test_a_limit_that_ended_a_polling_loop_starts_again(waits_in, compensates):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("how", "last"), [("call", "undone"), ("call", "plain"), ("call", "branch"), ("race", "undone")]
 )
@@ -196,6 +197,7 @@ def test_other_cancelled_children_complete_with_their_last_step(how, cancelled):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slow", ["undo", "finally"])
 def test_a_fork_keeps_no_step_that_its_source_is_about_to_compensate(slow):
     """That includes the steps of an outer saga, but not those of one that has completed."""

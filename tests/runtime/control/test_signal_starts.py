@@ -100,6 +100,7 @@ async def results(node, run_id):
     return [h.decode(each.events[-1]).value for each in histories]
 
 
+@pytest.mark.long
 @on_node
 async def test_a_waiting_caller_gets_the_result_of_the_last_generation(node):
     """A start with the first input still joins the run."""
@@ -147,6 +148,7 @@ async def test_bad_input_starts_nothing(node):
         await node.signal("r", "item", 1, start=take)
 
 
+@pytest.mark.long
 @on_node
 async def test_a_failed_run_refuses_until_it_is_retried(node):
     """A cancelled one likewise, and `show` lists what it has not received."""
@@ -184,6 +186,7 @@ async def test_the_next_generation_gets_the_version_of_a_new_run(node):
     assert await results(node, "pinned") == [1, 1, 2, 1]
 
 
+@pytest.mark.long
 @on_node
 async def test_a_canary_gets_the_same_ids_in_each_generation(node):
     """They are those of plain starts."""
@@ -208,6 +211,7 @@ async def test_a_version_that_is_removed_before_its_generation_starts(node):
     assert await results(node, "r") == [1, 1]
 
 
+@pytest.mark.long
 @on_node
 async def test_a_payload_is_validated_for_the_version_that_gets_it(node):
     """That is the live run's, and otherwise the one that starts."""
@@ -223,6 +227,7 @@ async def test_a_payload_is_validated_for_the_version_that_gets_it(node):
     assert await results(node, "r") == [1, 2]
 
 
+@pytest.mark.long
 @on_node
 async def test_generations_take_turns_in_a_queue(node):
     """A run with many signals does not keep its permit."""
@@ -235,6 +240,7 @@ async def test_generations_take_turns_in_a_queue(node):
     assert [(each.running, each.waiting) for each in await node.queues()] == [(0, 0)]
 
 
+@pytest.mark.long
 @on_node
 async def test_a_paused_run_keeps_its_signals(node):
     """It receives them after `resume`."""
@@ -292,6 +298,7 @@ async def test_a_stream_continues_over_restarts(node):
     assert len({each.source for each in items}) == 3
 
 
+@pytest.mark.long
 @on_node
 async def test_a_deleted_run_starts_anew(node):
     """That also frees a failed one. Its unread signals and its ids are deleted with it."""

@@ -101,6 +101,8 @@ async def now(node):
     return (await node.show_clock()).now
 
 
+@pytest.mark.warns("joined an existing run")
+@pytest.mark.long
 @pytest.mark.parametrize("queue", [None, one])
 @in_virtual_time
 async def test_only_its_time_ends_a_delay(queue):
@@ -146,6 +148,7 @@ async def test_a_cancellation_after_a_delay_runs_the_clean_up():
         assert ((await after(1, node)).status, ledger) == ("cancelled", ["book", "undo"])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -226,6 +229,7 @@ async def test_an_overdue_run_is_compensated_listed_and_logged(caplog):
         assert [each.id for each in await node.list(where=cause.where)] == cause.examples == ["r"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("queue", [None, one])
 @pytest.mark.parametrize("cause", ["an outage", "a past date"])
 @in_virtual_time
@@ -247,6 +251,7 @@ async def test_a_run_whose_limit_passes_before_its_start_runs_no_code(cause, que
         assert ((await after(1, node)).status, ledger) == ("completed", ["late"])
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_the_log_calls_no_run_cancelled_that_completes(caplog):
     """Its code may catch the cancellation."""
@@ -267,6 +272,7 @@ async def test_a_limit_counts_from_a_past_date():
         assert ((await after(11, node)).status, ledger) == ("cancelled", ["book", "undo"])
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_retry_gets_the_whole_limit_again():
     """The run then leaves `attention`."""
@@ -278,6 +284,7 @@ async def test_a_retry_gets_the_whole_limit_again():
         assert (await after(2, node)).overdue
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_limit_covers_a_queue_all_generations_and_scheduled_runs():
     """A run that was never admitted runs no code."""
@@ -296,7 +303,7 @@ async def test_a_limit_covers_a_queue_all_generations_and_scheduled_runs():
         assert (ledger, view.spec.cancel_after_ms) == ([], 5_000)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("depth", [0, 1, 2])
 @pytest.mark.parametrize("how", ["held", "bug", "wait"])
 @in_virtual_time

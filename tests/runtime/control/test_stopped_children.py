@@ -77,7 +77,7 @@ async def started(*arguments):
         yield node
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("is_after_retry", [True, False])
 @pytest.mark.parametrize(
     ("name", "child", "stop"),
@@ -105,6 +105,7 @@ async def test_a_closed_descendant_is_revived_unless_it_was_stopped_after_the_re
         assert ("work" in LEDGER) != is_after_retry
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("stop", "error"), [("terminate", "Terminated"), ("cancel", "Cancelled")])
 @run
 async def test_a_call_gets_the_end_of_a_child_that_was_stopped_after_the_retry(stop, error):

@@ -91,6 +91,7 @@ async def test_the_verdict_stays_after_the_failed_runs_have_moved_on():
         assert verdict_line(view).endswith("runs failed or parked, and its limit is 5 %")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("older_max", [3, 1_000])
 @run
 async def test_runs_of_the_baseline_count_if_they_are_older_than_all_of_the_canary(

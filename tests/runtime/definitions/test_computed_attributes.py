@@ -44,7 +44,7 @@ def release(folder, head, members="", *, edition=2, parameter="order: Order", bo
     return load_app(f"{path}:registry")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("head", "members"),
     [
@@ -101,6 +101,7 @@ async def test_other_stored_objects_count_too(tmp_path, source):
         )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("edition", "is_live", "members"),
     [
@@ -121,6 +122,7 @@ async def test_the_check_only_warns(tmp_path, caplog, edition, is_live, members)
         assert "in 1 run of flow (r), a stored object lacks `Order.total`" in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("head", "members"),
     [

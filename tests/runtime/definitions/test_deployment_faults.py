@@ -197,7 +197,7 @@ def polling(polls: int) -> Flow[str]:
     return (yield from Race("first", poll=poll(), offer=offer())).name
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("others", "polls", "winner"), [("bc", 40, "offer"), ("cc", 5, "poll"), ("", 5, "poll")]
 )

@@ -22,7 +22,7 @@ def fan_out(key, limit, options=""):
     )
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(("old", "new"), [*permutations([1, 2]), (None, 1)])
 def test_a_group_keeps_the_limit_with_which_it_started(tmp_path, old, new):
     """A release applies to the next group, and its rollback replays both."""

@@ -42,6 +42,7 @@ def release(folder, old="", new="", edition=2):
     return load_app(f"{path}:registry")
 
 
+@pytest.mark.long
 @run
 async def test_a_new_validator_causes_the_check(tmp_path):
     """One that changes no recorded call is accepted."""
@@ -55,6 +56,7 @@ async def test_a_new_validator_causes_the_check(tmp_path):
         assert (await shop.go()).status == "completed"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("edition", [1, 2])
 @run
 async def test_results_stay_readable(tmp_path, caplog, edition):

@@ -119,6 +119,7 @@ def test_a_compensation_must_equal_the_recorded_one_unless_it_is_marked_itself(a
         assert app.calls[2:] == ["undo seat 700", "undo seat 500"]
 
 
+@pytest.mark.long
 def test_a_compensation_that_reads_what_other_branches_change_does_not_stop_its_own_code(app):
     """It is recorded before the results of those branches are replayed."""
     body = """
@@ -140,6 +141,7 @@ def test_a_compensation_that_reads_what_other_branches_change_does_not_stop_its_
         assert app.calls[3:] == ["undo 2 2", "undo 1 1", "undo 0 0"]
 
 
+@pytest.mark.long
 def test_a_result_is_settled_even_if_its_compensation_cannot_be_built(app):
     """The run parks at the bug, which blocks no release, and the fix does not repeat the step."""
 
@@ -239,6 +241,7 @@ def test_a_marked_step_keeps_its_key_through_retries(app):
         assert [key == app.keys[0] for key in app.keys] == [True] * 4 + [False]
 
 
+@pytest.mark.long
 def test_a_run_that_its_own_code_failed_is_retried_on_the_fix(app):
     """A plain retry is refused only while the code would fail in the same way."""
 
@@ -273,6 +276,7 @@ def test_a_run_that_is_deleted_during_the_check_of_its_retry_has_expired(tmp_pat
             await app.node.retry("r")
 
 
+@pytest.mark.long
 def test_the_retry_of_a_parent_continues_its_corrected_child(app):
     """Before the fix, it is refused as futile."""
     parent = "@workflow('parent', version=1)\ndef parent(): yield from CallWorkflow('child', flow)"
@@ -286,6 +290,7 @@ def test_the_retry_of_a_parent_continues_its_corrected_child(app):
         assert ((await app.view()).status, app.calls) == ("completed", ["send once"])
 
 
+@pytest.mark.long
 def test_a_fork_is_checked_as_on_other_code(app):
     """It keeps the result of a marked step."""
 

@@ -40,6 +40,7 @@ async def test_a_bug_in_rwf_parks_and_its_fix_moves_the_run():
         assert (await state(node), CALLS) == (6, ["seat"])
 
 
+@pytest.mark.long
 @virtual
 async def test_retry_1_attempts_a_compensation_once():
     """A deliberate failure is no bug."""
@@ -66,6 +67,7 @@ async def test_a_retry_never_goes_back_past_work(how):
         assert CALLS.count("card") == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["", "once"])
 @pytest.mark.parametrize("stop", ["terminate", "cancel"])
 @virtual
@@ -86,6 +88,7 @@ async def test_a_retry_does_not_repeat_a_step_in_doubt(how, stop):
         assert (CALLS, len(DONE)) == (["card"], 1)
 
 
+@pytest.mark.long
 def test_a_step_in_a_race_parks_before_it_starts(tmp_path):
     """The lint cannot see this one. The corrected code continues the run."""
     app = Project(tmp_path)
@@ -138,6 +141,7 @@ def test_the_edition_waits_for_the_end_of_the_upgrade(tmp_path, monkeypatch):
         await app.release(body, EDITION)
 
 
+@pytest.mark.long
 def test_a_step_that_succeeds_costs_no_further_commit(tmp_path, monkeypatch):
     """Both editions apply the same number of entries."""
     split, entries, counts = entry_format.split, [], []

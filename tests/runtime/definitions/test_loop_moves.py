@@ -35,6 +35,7 @@ async def move(shop, version=2, **options):
     return await shop.node().migrate("r", version, as_new=True, **options)
 
 
+@pytest.mark.long
 @run
 async def test_an_idle_run_moves_there_and_back_with_its_timer(tmp_path):
     """Each generation names its version, and replays."""
@@ -59,6 +60,7 @@ async def test_an_idle_run_moves_there_and_back_with_its_timer(tmp_path):
             assert find_divergence(history, code.workflows["flow", 2]) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("parts", "signal", "reason"),
     [
@@ -86,6 +88,7 @@ async def test_any_other_run_moves_after_its_iteration(tmp_path, parts, signal, 
 KID = 'yield from StartWorkflow("kid", child, order).on_close("cancel")'
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("parts", "reason"),
     [
@@ -129,6 +132,7 @@ async def test_a_dry_run_names_what_the_move_ends(tmp_path):
         assert not (await shop.view()).must_continue
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("successor", ["retry", "signal", "start"])
 @run
 async def test_a_migrated_generation_keeps_its_version(tmp_path, successor):

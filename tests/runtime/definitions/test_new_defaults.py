@@ -32,6 +32,7 @@ def app(request, tmp_path):
     return Project(tmp_path, encrypted=request.param == "encrypted")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_digest", [True, False])
 def test_a_retried_parent_keeps_its_child(app, monkeypatch, has_digest):
     """Whether that has failed or completed since, and also if it started before children had a digest."""
@@ -94,6 +95,7 @@ def test_an_old_child_is_replaced_if_the_start_of_its_replacement_was_refused(
         assert app.calls[-2:] == ["book bo", "send card"]
 
 
+@pytest.mark.long
 def test_a_repeated_start_finds_its_run(app):
     """Also that of an outbox, and after the run's history is gone."""
 
@@ -169,6 +171,7 @@ PAY = 'Compute("pay", "send", "card", stay)'
 PAY_IN_CHILD = 'CallWorkflow("pay", "flow", "card", stay)'
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("last", "fields"),
     [

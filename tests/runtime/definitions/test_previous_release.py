@@ -35,6 +35,7 @@ def app(tmp_path):
     return Project(tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_defaults_of_new_parameters_park_no_run(tmp_path, encrypted):
     """However the run got its input."""
@@ -60,6 +61,7 @@ def test_defaults_of_new_parameters_park_no_run(tmp_path, encrypted):
         assert (await app.go("other")).status == "parked"
 
 
+@pytest.mark.long
 def test_a_later_release_changes_no_stored_default(app):
     """Neither by renaming the parameter, nor by giving it another default."""
 

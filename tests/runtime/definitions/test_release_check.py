@@ -245,7 +245,7 @@ async def test_since_rises_once_nothing_needs_the_old_version(tmp_path):
         assert not await hotel.restart(only_new)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("option", "edit"),
     [
@@ -446,6 +446,7 @@ def _omitted(event):
     return event._replace(omitted=True) if isinstance(event, AttemptFailed) else event
 
 
+@pytest.mark.long
 @run
 async def test_an_unread_message_keeps_its_name(tmp_path):
     """Declaring the old name says that it may stay unread."""

@@ -23,6 +23,7 @@ REMOVED = '__removed_fields__ = ("note",)'
 WORK = 'yield from Compute("{0}", work, "{0}", order)\n'.format
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encrypted", [False, True])
 @run
 async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encrypted):
@@ -72,6 +73,7 @@ async def test_messages_asks_and_children_continue_without_a_field(tmp_path):
         assert ((await shop.go()).result, shop.names()) == (6, ["child"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mark", ["", ".allow_changed_arguments()"])
 @run
 async def test_a_field_that_is_left_out_changes_no_held_call(tmp_path, mark):
@@ -133,7 +135,7 @@ LIMITED = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("has_fired", [False, True])
 @pytest.mark.parametrize("kind", LIMITED)
 @run
@@ -158,6 +160,7 @@ async def test_code_without_a_time_limit_never_sees_it_expire(tmp_path, kind, ha
         assert (await shop.go()).result == "late"
 
 
+@pytest.mark.long
 @run
 async def test_a_rollback_drops_no_step_whose_attempts_are_outside_the_history(
     tmp_path, monkeypatch
@@ -242,6 +245,7 @@ async def test_a_late_update_says_what_the_run_waits_for(tmp_path):
             await shop.node().update("r", "pay", 1, timeout=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("edit", ["", "order.id += 0\n"])
 @run
 async def test_a_step_without_a_field_is_compensated_without_it(tmp_path, edit):
@@ -286,6 +290,7 @@ async def test_no_generation_loses_a_field_that_was_not_removed(tmp_path, way_ou
         assert [each[1] for each in shop.calls] == [None, None, "gift" if way_out == NOTE else None]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("field", "encrypted"), [("", True), (REMOVED, False)])
 @run
 async def test_a_request_that_is_repeated_without_a_field_is_a_duplicate(
@@ -314,6 +319,7 @@ async def test_a_request_that_is_repeated_without_a_field_is_a_duplicate(
                 await request
 
 
+@pytest.mark.long
 @run
 async def test_the_first_node_on_another_python_checks_unchanged_code(tmp_path, monkeypatch):
     """The way back is not checked."""

@@ -6,7 +6,7 @@ from tests.runtime.definitions.rollouts import GO, Shop
 from tests.runtime.executors import run
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", ['"step"', "None"])
 @pytest.mark.parametrize("is_pending", [False, True])
 @run

@@ -67,6 +67,7 @@ def test_a_function_without_since_pins_a_version_that_was_rolled_back_and_warns_
         assert caplog.text.count("flow version 2 was rolled back, but") == 1
 
 
+@pytest.mark.long
 def test_a_parent_continues_when_its_child_gets_or_loses_since(app):
     """The recorded version of such a child is not compared."""
 
@@ -83,6 +84,7 @@ def test_a_parent_continues_when_its_child_gets_or_loses_since(app):
         assert (await app.view("s")).result == 1
 
 
+@pytest.mark.long
 def test_the_previous_release_starts_its_own_version_and_fails_no_newer_run(app):
     """Runs of the newer version, or with its parameter, wait for their code. So does a start with that parameter."""
 
@@ -115,6 +117,7 @@ def test_a_higher_version_in_rwf_takes_the_new_runs(app):
         assert (await app.start(flow)).version == 2
 
 
+@pytest.mark.long
 def test_a_schedule_with_a_new_parameter_waits_for_the_code_that_has_it(app):
     """Its start, like that of a child, may be prepared by a node of the previous release."""
 
@@ -129,6 +132,7 @@ def test_a_schedule_with_a_new_parameter_waits_for_the_code_that_has_it(app):
         assert [(run.version, run.status) for run in await app.node.list()] == [(2, "running")]
 
 
+@pytest.mark.long
 def test_a_run_keeps_its_version_until_it_migrates_or_continues_on_the_newest(app):
     """``on_newest`` can be added to live runs, and only a run before the ``if`` can migrate."""
     loop = "yield from ReceiveSignal('go')\n{}\nyield from ReceiveSignal('go')\nyield from ContinueAsNew()"

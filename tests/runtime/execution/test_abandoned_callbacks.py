@@ -113,6 +113,7 @@ async def check_refused(node, token, reason):
             await call()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", ["loser", "inside a loser", "failed branch", "failed group"])
 def test_a_callback_that_no_result_can_hold_is_refused_and_not_shown(shape):
     """Its timeout does not change the reason later."""

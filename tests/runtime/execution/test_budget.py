@@ -15,6 +15,8 @@ from collections import Counter
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
+import pytest
+
 import raftoral
 from raftoral import (
     CallWorkflow,
@@ -204,6 +206,7 @@ def test_a_step_stays_within_its_budget():
     virtual.run(main())
 
 
+@pytest.mark.long
 def test_idle_groups_cost_next_to_nothing():
     """Eighty groups make few calls more than eight."""
 

@@ -24,6 +24,7 @@ class Row:
     text: str
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "build",
     [
@@ -64,6 +65,7 @@ def hold(size: int, steps: int = 0) -> Flow[int]:
     return len(data)
 
 
+@pytest.mark.long
 @run
 async def test_waiting_runs_stay_within_the_budget_also_during_a_restart():
     """The restart replays each run once, and evicted runs still receive their signals."""
@@ -100,6 +102,7 @@ async def test_the_tick_weighs_runs_that_gave_no_sign_of_being_large():
         assert [*executor.cached] == ["small", "c"]
 
 
+@pytest.mark.long
 @run
 async def test_short_runs_do_not_displace_a_long_one():
     """A message to it replays nothing, while one to a short run counts as a miss."""

@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from decimal import Decimal, localcontext
 
+import pytest
+
 from raftoral import (
     BlockingNode,
     Compute,
@@ -53,6 +55,7 @@ def registry(*interceptors):
     return Registry(workflows=[report], activities=[on_loop, in_thread], interceptors=interceptors)
 
 
+@pytest.mark.long
 def test_no_caller_is_inherited_and_neither_is_the_starter():
     async def main():
         tenant.set("starter")
@@ -68,6 +71,7 @@ def test_no_caller_is_inherited_and_neither_is_the_starter():
     assert asyncio.run(main()) == [["", "", "1234.56"]] * 30
 
 
+@pytest.mark.long
 def test_interceptors_see_the_caller_and_set_the_context_of_attempts():
     senders = []
 

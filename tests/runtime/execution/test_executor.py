@@ -123,6 +123,7 @@ async def test_every_run_ends_with_one_history_on_all_members() -> None:
         assert len(owners) > 1, "runs are spread over the members"
 
 
+@pytest.mark.long
 @run
 async def test_an_answer_that_comes_after_the_group_was_closed_is_dropped() -> None:
     """A node that has left a group no longer has its clock; the late response must not stop the node."""
@@ -138,7 +139,7 @@ async def test_an_answer_that_comes_after_the_group_was_closed_is_dropped() -> N
                 tell(ProposalUnknown("no answer came in time"))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_lost_proposals_and_answers_settle_each_step_once(seed: int) -> None:
     """With a third of the proposals or their responses lost, each step still has one `ActivityEnded`."""
@@ -162,7 +163,7 @@ def test_lost_proposals_and_answers_settle_each_step_once(seed: int) -> None:
     asyncio.run(story())
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_a_lost_owner_is_replaced(seed: int) -> None:
     """When an owner disappears in the middle, its runs end elsewhere with the same results."""
@@ -186,6 +187,7 @@ def test_a_lost_owner_is_replaced(seed: int) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.long
 @run
 async def test_late_attempts_are_unheard() -> None:
     """An attempt that ends after its node lost the run settles nothing, even if it has it again."""
@@ -392,6 +394,7 @@ async def test_a_last_failure_arrives_as_workflow_failed_with_its_attempts() -> 
         assert end(made, "r").value == ["Declined", "no: funds", {"reason": "funds"}, 3]
 
 
+@pytest.mark.long
 @run
 async def test_only_and_never_decide_what_is_repeated() -> None:
     """``only`` and ``never`` name the failures that are tried again, and those that are not."""
@@ -1052,6 +1055,7 @@ async def test_runs_that_wait_need_no_generator() -> None:
             assert end(made, run_id) == RunEnded("completed", [number, "hello"])
 
 
+@pytest.mark.long
 @run
 async def test_an_heir_wakes_the_runs_that_it_takes_over() -> None:
     """When their owner is lost, evicted runs continue elsewhere, with their timers."""
@@ -1110,6 +1114,7 @@ async def test_a_run_of_another_owner_is_replayed_only_while_views_need_it() -> 
             assert [each.name for each in other.pending_steps("r")] == ["say"]
 
 
+@pytest.mark.long
 @run
 async def test_what_happens_does_not_wait_for_all_that_a_restart_brought() -> None:
     """While many runs are being replayed, runs with new events take turns with them."""
@@ -1131,6 +1136,7 @@ async def test_what_happens_does_not_wait_for_all_that_a_restart_brought() -> No
         await made.ended(*ids)
 
 
+@pytest.mark.long
 @run
 async def test_no_run_is_replayed_twice_because_its_start_is_not_known_yet() -> None:
     """Runs are replayed once the group knows of the node's start, not before."""

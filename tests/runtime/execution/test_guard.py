@@ -163,7 +163,7 @@ ENTRIES = {
 }
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("entry", ENTRIES)
 @run
 async def test_code_that_loops_gets_a_typed_error_with_its_line(entry):
@@ -179,6 +179,7 @@ async def test_code_that_loops_gets_a_typed_error_with_its_line(entry):
         assert (await node.wait("waits")).result == "ab"
 
 
+@pytest.mark.long
 @run
 async def test_every_finally_block_that_loops_is_aborted():
     """Only the first runs on the loop, and none is left to the garbage collector."""

@@ -4,6 +4,8 @@ import asyncio
 from functools import partial
 from itertools import repeat
 
+import pytest
+
 from raftoral import Flow, ReceiveSignal, Update, workflow
 from raftoral.groups.host import Host
 from raftoral.machines.records import runs
@@ -31,6 +33,7 @@ def report() -> Flow[list[int]]:
     return rows + (yield from ReceiveSignal("more", list[int]))
 
 
+@pytest.mark.long
 @virtual
 async def test_conversions_do_not_add_up(monkeypatch):
     """Any two of them together exceed the limit."""

@@ -46,6 +46,7 @@ def longest_pause(calls, step_ms):
     return max(b - a for a, b in pairwise(starts)) - step_ms / 1000
 
 
+@pytest.mark.long
 @run
 async def test_a_run_moves_between_two_steps():
     """No step is repeated, and the next one starts as soon as the run has moved."""
@@ -56,6 +57,7 @@ async def test_a_run_moves_between_two_steps():
     assert longest_pause(calls, 1013) < 0.1
 
 
+@pytest.mark.long
 @run
 async def test_a_refused_run_continues_at_once():
     """The new code is checked at the same moment."""

@@ -87,6 +87,7 @@ def add_in_thread(left: int, right: int) -> int:
 
 
 # ------------------------------------------------------------------ many at once
+@pytest.mark.long
 @run
 async def test_the_attempts_of_all_branches_run_at_once() -> None:
     """A fan-out of a hundred begins all of them before the first has ended, and each once."""
@@ -214,6 +215,7 @@ async def test_a_run_changes_hands_while_several_attempts_are_under_way() -> Non
         assert len({epoch for _, epoch in begun}) == 2
 
 
+@pytest.mark.long
 @run
 async def test_a_signal_is_taken_while_other_branches_are_answered_all_the_time() -> None:
     """What takes from a mailbox goes ahead of other answers, so a busy run does not starve it."""
@@ -300,6 +302,7 @@ async def test_an_owner_that_is_lost_interrupts_what_may_run_once_only() -> None
         assert len(begun) == 2
 
 
+@pytest.mark.long
 @run
 async def test_a_step_that_was_interrupted_is_tried_again_if_its_retry_names_that() -> None:
     """Each attempt is claimed before it begins; another failure than the named one ends the step."""
@@ -334,6 +337,7 @@ async def test_a_step_that_was_interrupted_is_tried_again_if_its_retry_names_tha
         assert len(begun) == 2
 
 
+@pytest.mark.long
 @run
 async def test_a_deadline_bounds_all_attempts_together() -> None:
     """In the middle of an attempt and of a pause: ``DeadlineExceeded``, and the attempt is stopped."""
@@ -437,6 +441,7 @@ async def test_heartbeats_keep_an_attempt_alive() -> None:
 
 
 # ------------------------------------------------------------------ cancelling
+@pytest.mark.long
 @run
 async def test_the_losers_of_a_race_are_stopped_and_waited_for() -> None:
     """A task is cancelled, a thread sees that it is; each step settles with what it ended in."""
@@ -490,6 +495,7 @@ async def test_the_losers_of_a_race_are_stopped_and_waited_for() -> None:
         made.check_same()
 
 
+@pytest.mark.long
 @run
 async def test_a_run_that_is_cancelled_stops_what_is_under_way_and_cleans_up() -> None:
     """`Cancelled` reaches every branch, the cleaning up runs, and the run ends as cancelled."""
@@ -734,6 +740,7 @@ async def test_a_handler_that_never_ends_parks_its_run() -> None:
 
 
 # ------------------------------------------------------------------ what is noted, and new generations
+@pytest.mark.long
 @run
 async def test_what_the_owner_notes_is_the_same_for_everybody() -> None:
     """The clock, a number and a UUID are recorded once and replayed on each member."""

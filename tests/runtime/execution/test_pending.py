@@ -47,6 +47,7 @@ async def restarted(made: Cluster, member: Member) -> None:
 
 
 # ------------------------------------------------------------------ numbers
+@pytest.mark.long
 @run
 async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
     """That includes an owner that restarts at once. The retry policy counts only failures."""
@@ -80,7 +81,7 @@ async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
         assert [e[1] if isinstance(e, AttemptFailed) else e.attempts for e in done] == [4, 5]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("when", "numbers"),
     [("queued", [1]), ("between", [1]), ("during", [1, 2]), ("twice", [1, 2, 3])],
@@ -280,6 +281,7 @@ def test_a_step_can_be_attempted_a_thousand_times_without_filling_its_history() 
     assert [e.attempts for e in tested.events if isinstance(e, ActivityEnded)] == [1_000]
 
 
+@pytest.mark.long
 @run
 async def test_a_new_owner_knows_of_attempts_that_are_not_in_the_history() -> None:
     """It continues the count after the last failure, and keeps the recorded delay."""
@@ -312,6 +314,7 @@ async def test_a_new_owner_knows_of_attempts_that_are_not_in_the_history() -> No
 
 
 # ------------------------------------------------------------------ heartbeats
+@pytest.mark.long
 @run
 async def test_what_an_attempt_told_outlives_its_owner() -> None:
     """The next attempt, on another node, starts about where the lost one was."""

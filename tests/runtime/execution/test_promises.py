@@ -106,6 +106,7 @@ def counting() -> Flow[list[int]]:
         turn += 1
 
 
+@pytest.mark.long
 @run
 async def test_whatever_is_taken_from_a_mailbox_reaches_the_code() -> None:
     """What a new owner finds waiting is taken one by one: two branches of a race never take at once."""
@@ -207,6 +208,7 @@ def endless(way: str) -> Flow[Any]:
     return None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["steps", "checkpoints", "branches"])
 def test_a_history_that_gets_too_long_is_compensated(way: str) -> None:
     """Near the bound the code meets `HistoryTooLong`: it may clean up, or begin anew."""

@@ -59,6 +59,7 @@ async def test_a_generation_that_starts_with_a_checkpoint_continues_on_the_newes
         assert (await node.reaches("r", "completed")).result == 2
 
 
+@pytest.mark.long
 @run
 async def test_a_rate_admits_all_queued_runs_also_if_it_is_set_while_they_wait():
     """A closed queue is no stall, and no later request is needed to admit them."""
@@ -166,6 +167,7 @@ async def test_a_parked_run_continues_by_itself_once_its_queue_admits_it():
         await node.reaches("last", "completed")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [(Alarms, "add"), (RunOwner, "_mark")], ids=["timer", "signal"])
 def test_a_lost_wake_up_parks_the_run(lost, monkeypatch):
     """`resume` rebuilds the run, which then continues."""

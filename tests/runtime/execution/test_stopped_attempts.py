@@ -136,6 +136,7 @@ def test_a_cancelled_step_is_unknown_only_if_it_had_its_worker_or_thread(
     on_real_loop(story)
 
 
+@pytest.mark.long
 @pools
 def test_a_step_that_has_not_started_by_its_deadline_had_no_effect(tmp_path, pool):
     """Its outcome is known, so a saga does not attempt it to find out."""
@@ -150,6 +151,7 @@ def test_a_step_that_has_not_started_by_its_deadline_had_no_effect(tmp_path, poo
     on_real_loop(story)
 
 
+@pytest.mark.long
 @pools
 def test_a_stop_leaves_a_step_that_has_not_started_to_the_next_process(tmp_path, pool):
     """The claim of an `at_most_once` step is released."""
@@ -330,6 +332,7 @@ def test_a_step_that_returns_because_its_node_stops_is_attempted_again(tmp_path,
     on_real_loop(story)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", ["step", "flow", "nested"])
 def test_a_branch_whose_step_stopped_early_is_no_success(tmp_path, monkeypatch, shape):
     """The branch has no further effect at which the cancellation could be raised."""

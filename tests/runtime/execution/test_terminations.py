@@ -62,6 +62,7 @@ async def test_another_member_bars_the_open_steps_of_a_frozen_owner(state, monke
         assert bars == ([] if state in ("crashing", "without tables") else ["both/a/open"])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("when", ["in one batch", "while the job waits", "over budget"])
 @pytest.mark.parametrize("change", ["replaced", "retried", "deleted"])
 @run

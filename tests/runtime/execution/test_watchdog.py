@@ -146,6 +146,7 @@ def test_a_validator_in_a_conversion_is_the_applications_code(by_hand):
         convert(partial(seen, by_hand, CHECKS_PER_LIMIT + 1))
 
 
+@pytest.mark.long
 def test_comparing_large_state_sends_heartbeats(by_hand):
     """A handler runs on the node's loop, and has no second try in a thread."""
     heartbeats, rows = [], [{"id": each} for each in range(20_000)]
@@ -262,6 +263,7 @@ def test_a_step_is_not_left_before_its_limit() -> None:
     assert took >= 0.4
 
 
+@pytest.mark.long
 def test_no_handler_of_a_workflow_swallows_it(watchdog: Watchdog) -> None:
     """`except Exception` does not catch it; what a handler computes too long is left as well."""
 

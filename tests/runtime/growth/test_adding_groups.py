@@ -110,6 +110,7 @@ async def test_a_node_that_has_learned_of_the_groups_may_fail(tmp_path):
         assert site.engines[pod].services.routing.started_groups() == [1, 2]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_first_member_that_is_removed_at_once_still_starts_its_group(tmp_path):
     """The other one would never have a majority."""
@@ -274,6 +275,7 @@ async def test_a_wait_ends_if_its_id_is_used_again_in_another_group(tmp_path):
             await asyncio.wait_for(wait, 10)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_key_is_rotated_across_a_growth(tmp_path):
     """Runs in both groups get the new key, and the old one still opens."""
@@ -292,6 +294,7 @@ async def test_a_key_is_rotated_across_a_growth(tmp_path):
             assert b"secret" not in stored
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_worker_serves_the_added_group_and_keeps_its_attempt(tmp_path):
     """The growth does not wait for a dead worker either."""

@@ -61,6 +61,7 @@ async def test_a_reused_id_does_not_join_the_child_of_a_run_from_release_0_4():
         assert [each.error.name for each in await node.list("failed")] == ["StartRefused"]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_repeated_deletion_spares_the_next_run_in_another_group():
     """Its receipt is in the group that the id has left."""
@@ -94,6 +95,7 @@ CREATIONS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", CREATIONS)
 @in_virtual_time
 async def test_a_request_that_a_seal_overtakes_takes_effect_once(how):
@@ -155,6 +157,8 @@ async def test_a_family_in_all_groups_is_retried_and_deleted():
         assert await node.list() == []
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.long
 @pytest.mark.parametrize("queue", [OLD, NEW], ids=["plain", "fair"])
 @in_virtual_time
 async def test_a_queue_keeps_its_limit_for_runs_in_all_groups(queue):
@@ -214,6 +218,7 @@ async def test_cursors_and_counts_span_a_growth():
         assert sorted(checked) == sorted([OLD, OTHER, NEW])
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_canary_counts_all_groups_and_a_retry_takes_a_version():
     """Version 2 fails."""

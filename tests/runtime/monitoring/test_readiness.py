@@ -44,6 +44,7 @@ def test_the_next_disk_may_go_as_soon_as_a_replacement_is_ready(tmp_path, count,
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("erase", [False, True])
 def test_only_the_probe_waits_for_the_data(tmp_path, erase):
     """The start returns, and the status names the group that is missing."""
@@ -123,7 +124,7 @@ def test_a_node_that_was_ready_stays_ready_even_if_nobody_asked(tmp_path):
     run(main())
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("order", [*permutations(range(3))])
 def test_equal_nodes_become_ready_in_any_order(tmp_path, order):
     """After a restart of all, a majority is ready without the last node."""

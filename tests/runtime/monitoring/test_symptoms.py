@@ -82,6 +82,7 @@ def test_only_requests_that_keep_failing_are_reported():
     assert failing.describe(4 * GAP_S) == ""
 
 
+@pytest.mark.long
 def test_refusals_are_reported_for_a_minute():
     """The node's HTTP servers count them."""
 

@@ -105,6 +105,8 @@ async def counts(node):
     return queue.running, queue.waiting
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.long
 @run
 async def test_children_wait_for_a_permit_and_keep_it_through_their_generations():
     """The `Queue` in the parent's code declares the limits."""
@@ -139,6 +141,8 @@ async def test_a_child_cannot_wait_for_the_permit_of_a_run_that_waits_for_it(how
         assert (await counts(node), STARTED) == ((0, 0), [])
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["cancel", "terminate"])
 @run
 async def test_children_leave_the_queue_with_their_parent_and_return_with_its_retry(end):
@@ -155,6 +159,8 @@ async def test_children_leave_the_queue_with_their_parent_and_return_with_its_re
         assert (await node.reaches("p", "completed")).result == ["a", "b"]
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.long
 @run
 async def test_a_failed_child_waits_again_when_its_parent_is_retried():
     """Its permit was returned meanwhile."""
@@ -166,6 +172,7 @@ async def test_a_failed_child_waits_again_when_its_parent_is_retried():
         assert await counts(node) == (0, 2)
 
 
+@pytest.mark.may_warn("has no effect in queue")
 @run
 async def test_the_child_of_a_losing_branch_leaves_the_queue():
     """It never starts."""
@@ -176,6 +183,7 @@ async def test_the_child_of_a_losing_branch_leaves_the_queue():
         assert (await node.show("p")).status == "running"
 
 
+@pytest.mark.may_warn("has no effect in queue")
 @run
 async def test_a_waiting_child_can_be_migrated_paused_and_resumed():
     """It starts on the new version, with a permit."""
@@ -189,6 +197,7 @@ async def test_a_waiting_child_can_be_migrated_paused_and_resumed():
         assert (await counts(node), STARTED) == ((1, 0), ["a", "b"])
 
 
+@pytest.mark.may_warn("has no effect in queue")
 @run
 async def test_an_outbox_that_is_full_of_queued_children_drains(monkeypatch):
     """Each start adds a request for a permit to that same outbox."""
@@ -216,6 +225,7 @@ async def test_a_parent_waits_for_the_upgrade_and_delays_no_other_run(monkeypatc
         assert (await counts(node), (await node.show("p")).reason) == ((1, 1), "")
 
 
+@pytest.mark.may_warn("has no effect in queue")
 @run
 async def test_a_version_may_give_the_children_of_live_runs_another_queue():
     """Those that were requested keep theirs."""
@@ -262,6 +272,8 @@ workflow batch version 1 (customer: string) -> string {
 """
 
 
+@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.long
 @run
 async def test_the_language_queues_children_and_a_timeout_includes_their_wait():
     """The late child leaves the queue without starting."""

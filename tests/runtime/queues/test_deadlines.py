@@ -57,6 +57,7 @@ async def test_no_attempt_is_counted_and_a_retry_makes_the_call(name, once):
         await node.reaches("r", "completed")
 
 
+@pytest.mark.long
 @run
 async def test_earlier_attempts_are_counted():
     """The rate admits only the first."""

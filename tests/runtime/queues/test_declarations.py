@@ -63,6 +63,7 @@ async def test_a_queue_has_the_limits_of_the_version_that_takes_the_new_runs(by_
         assert await limit_after(node) == 10
 
 
+@pytest.mark.warns("replace those that the registry has")
 @run
 async def test_a_rollback_restores_the_limits_of_the_registry():
     """Version 1 has made no call since the node started."""
@@ -73,6 +74,7 @@ async def test_a_rollback_restores_the_limits_of_the_registry():
         assert await limit_after(node) == 10
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_upgraded", [False, True])
 @pytest.mark.parametrize("order", [(watch_1, watch_2), (watch_2, watch_1)])
 @run

@@ -92,6 +92,7 @@ async def test_evicted_runs_keep_their_places_and_their_views():
         assert not node.executor.count()
 
 
+@pytest.mark.long
 @run
 async def test_an_evicted_run_that_no_longer_needs_its_permit_leaves_the_queue():
     """However it ends, pauses or moves on."""

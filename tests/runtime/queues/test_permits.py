@@ -11,6 +11,7 @@ from tests.harness.sim.stack.service import Service
 from tests.runtime.virtual_node import virtual_node
 
 
+@pytest.mark.long
 def test_calls_that_wait_between_permit_and_code_keep_to_the_rate():
     """The application's loop is blocked for ten periods. Long calls do not slow the rate down."""
     starts = []
@@ -39,6 +40,7 @@ def test_calls_that_wait_between_permit_and_code_keep_to_the_rate():
     assert all(0.999 <= late - early < 1.2 for early, late in zip(starts, starts[3:], strict=False))
 
 
+@pytest.mark.long
 def test_the_only_voter_keeps_its_permits_through_any_pause():
     """As if the call held the GIL for a minute."""
     attempts = []

@@ -68,7 +68,7 @@ async def finish(node, *runs):
         await node.reaches(run, "completed")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["current", "ledger", "parent"])
 @pytest.mark.parametrize("position", [1, 2, 3])
 def test_a_fork_waits_for_the_key_of_its_source(name, position):

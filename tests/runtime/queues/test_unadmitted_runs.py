@@ -78,6 +78,7 @@ def frees_in(story):
     return len(calls)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["moor", pytest.param("berth", marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     ("before", "frees"),

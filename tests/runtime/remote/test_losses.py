@@ -142,6 +142,7 @@ async def test_a_step_that_waits_for_its_turn_survives_a_crash(tmp_path):
         assert [*map(type, await site.events("waiting"))][:2] == [AttemptClaimed, ActivityEnded]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_thread_outlives_its_owner_and_keeps_its_slot(tmp_path):
     """It sees `cancelled`, and its result is discarded."""
@@ -252,6 +253,7 @@ async def test_a_stopping_node_finishes_the_steps_that_it_has_taken(tmp_path):
         assert (await site.client.wait("r")).result == "c"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True])
 @in_virtual_time
 async def test_a_permit_outlasts_the_lease_of_a_silent_worker(tmp_path, restarts):

@@ -37,6 +37,7 @@ def on_disk(where):
     return activity("write")(write), activity("read")(read)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_two_steps_that_share_a_file_move_with_their_run(tmp_path):
     """Two workers offer them too, but a member has them."""
@@ -63,6 +64,7 @@ async def test_an_rwf_run_moves_to_the_member_with_all_its_activities_before_its
         assert [await site.client.run("both") for _ in range(3)] == ["cc"] * 3
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_equal_nodes_open_no_session(tmp_path):
     """Nor does a restart with the same code write any offer."""
@@ -81,6 +83,7 @@ def other_version() -> Flow[None]:
     yield from Compute("s", "work")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("workflows", [[], [other_version]])
 @in_virtual_time
 async def test_a_member_without_the_workflow_takes_the_step(tmp_path, caplog, workflows):
@@ -218,6 +221,7 @@ def beside() -> Flow[object]:
     return (yield from Parallel("both", Compute("absent", "absent"), Compute("work", "work")))
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_step_without_a_worker_does_not_keep_its_run_from_moving(tmp_path):
     """Its sibling runs on the member that has it."""

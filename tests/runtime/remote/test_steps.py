@@ -99,6 +99,7 @@ async def test_a_timeout_does_not_count_the_wait_for_a_slot(tmp_path):
         assert len(await site.events("d")) == 2
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_fan_out_fills_all_slots_and_no_more(tmp_path):
     """60 steps of one second on four workers of five slots."""

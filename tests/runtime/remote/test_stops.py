@@ -211,6 +211,7 @@ async def test_only_sigterm_near_a_stop_is_an_interruption(
             assert (run.error.name, len(calls)) == ("CalledProcessError", 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
 @pytest.mark.parametrize("on_worker", [False, True])
 @in_virtual_time
@@ -225,6 +226,7 @@ async def test_no_limit_replaces_a_failure_that_waits_for_a_stop(tmp_path, limit
         assert now() - calls[0] < 3.6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("worker_after_s", "timeout", "raises_after_s"),
     [(1, None, None), (60, None, FIRST_OFFERS_S), (60, 2, 2)],

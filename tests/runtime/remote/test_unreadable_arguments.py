@@ -51,6 +51,7 @@ def shipping(_site, _pod):
     return app(workflows=[ship, ship_both])
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_another_worker_gets_the_same_attempt(tmp_path):
     """Nothing is recorded, although that worker is busy. Raw data that none can read fails as on a node."""
@@ -87,6 +88,7 @@ async def test_the_run_parks_until_a_worker_can_read_them(tmp_path):
         assert (await site.client.wait("r")).result[0] == 7
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_worker_that_starts_before_the_run_has_parked_resumes_it(tmp_path):
     """A run parks only when its other steps have ended."""

@@ -83,6 +83,7 @@ def test_workers_of_one_name_are_counted_apart():
     assert [each.running for each, _ in workers._merge_sessions([pools, pools])] == [2, 2]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_the_metric_counts_waiting_and_running_steps_but_not_those_in_a_queue(tmp_path):
     """So it scales a pool up from zero, and not down while that is busy."""

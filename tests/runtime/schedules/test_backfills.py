@@ -79,6 +79,7 @@ def test_a_time_whose_id_is_free_gets_a_new_lineage(overlap):
     on_node(test)
 
 
+@pytest.mark.warns("has no future time")
 def test_a_backfill_ignores_the_start_and_the_end():
     """They bound only the schedule's own firings."""
 
@@ -90,6 +91,7 @@ def test_a_backfill_ignores_the_start_and_the_end():
     on_node(test)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fails", [False, True])
 def test_an_expired_failure_names_the_policy_that_runs_it_again(fails):
     """A completed run has no such policy."""

@@ -167,6 +167,7 @@ CHANGES = [
 MINUTE, HOUR = 60_000, 3_600_000
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("zone", "change"), CHANGES)
 @pytest.mark.parametrize("seconds", ["", "0 ", "15 "])
 def test_a_daily_time_comes_once_when_the_clock_changes(zone, change, seconds):
@@ -180,7 +181,7 @@ def test_a_daily_time_comes_once_when_the_clock_changes(zone, change, seconds):
             assert calendar.after(moment) == min(each for each in found if each > moment)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(("zone", "change"), CHANGES)
 @pytest.mark.parametrize("when", ["*/15 * * * *", "0 0 */2 * * *", "*/15 1,2 * * *"])
 def test_a_wildcard_matches_whatever_the_clock_shows(zone, change, when):

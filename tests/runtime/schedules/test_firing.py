@@ -242,6 +242,7 @@ def test_what_is_in_the_way_is_closed(overlap: str) -> None:
     run(main())
 
 
+@pytest.mark.long
 def test_after_a_standstill_missed_times_are_made_up_for_within_a_window() -> None:
     """Those within the window begin, the others are left out and counted."""
 

@@ -102,6 +102,7 @@ def test_a_schedule_starts_runs_until_it_is_paused_and_whenever_it_is_told(
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_schedule_counts_the_runs_that_it_began() -> None:
     """A backfill of times whose runs are there already begins none, and none is counted."""
 

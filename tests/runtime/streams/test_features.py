@@ -94,6 +94,7 @@ def shapes(items):
 
 
 # ------------------------------------------------------------------ one attempt
+@pytest.mark.long
 @staged()
 async def test_items_arrive_while_the_activity_runs_and_add_no_event(stage):
     """Each is at most one interval late, and a reader can continue after any of them."""
@@ -235,6 +236,7 @@ async def answer() -> str:
     )
 
 
+@pytest.mark.long
 @staged()
 async def test_a_retried_attempt_starts_only_its_unfinished_part_again(stage):
     """The old items stay."""
@@ -287,6 +289,7 @@ async def test_the_text_is_exact_after_the_owner_is_lost(stage, fault):
     assert not any(item.missed for item in items)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_plain", [False, True], ids=["async", "thread"])
 @staged()
 async def test_an_attempt_that_has_timed_out_emits_nothing(stage, is_plain):
@@ -380,6 +383,7 @@ async def test_a_run_that_a_signal_starts_again_continues_its_stream(stage):
     assert shapes(items) == [(word, f"{n}/echo", 1, True) for n, word in enumerate("abc")]
 
 
+@pytest.mark.long
 @staged()
 async def test_a_fork_starts_empty_and_a_child_has_its_own_stream(stage):
     """The id of another stream's item reads from the start."""
@@ -447,6 +451,7 @@ async def test_terminating_drops_the_buffer(stage):
     assert not any(each.outgoing or each._is_ticking for each in writers)
 
 
+@pytest.mark.long
 @staged()
 async def test_an_attempt_keeps_emitting_while_its_run_is_paused(stage):
     """The stream ends only with the run."""
@@ -484,6 +489,7 @@ async def test_a_stream_expires_with_its_run(stage, id_retention):
     assert [*state_of(node._engine).scan(keyspace.run_prefix("r"))] == []
 
 
+@pytest.mark.long
 @staged()
 async def test_deleting_a_run_deletes_the_streams_of_its_family(stage):
     """A reader that was in the middle gets `ResultExpired`."""
@@ -506,6 +512,7 @@ async def test_deleting_a_run_deletes_the_streams_of_its_family(stage):
         assert [*state_of(node._engine, run).scan(keyspace.run_prefix(run))] == []
 
 
+@pytest.mark.long
 @staged()
 async def test_reading_starts_over_when_an_id_is_used_again(stage):
     """The new run has as many items as the reader has of the old one."""
@@ -663,6 +670,7 @@ def confiding(words):
     yield from Compute("talk", confide, words)
 
 
+@pytest.mark.long
 @staged()
 async def test_a_batch_is_sealed_once(stage):
     """The disk has no plain text, equal batches have other digests, and a node without the keys reads nothing."""

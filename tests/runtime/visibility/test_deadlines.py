@@ -46,6 +46,7 @@ def test_a_cause_has_the_earliest_timeout_of_all_its_runs():
     run(main())
 
 
+@pytest.mark.long
 def test_a_failed_run_says_until_when_it_can_be_retried():
     """It is kept until then, and purged soon after."""
 

@@ -63,6 +63,7 @@ async def found(node, where):
     return {each.id for each in await node.list(where=where)}
 
 
+@pytest.mark.warns("joined an existing run")
 @in_virtual_time
 async def test_the_first_labels_outlast_every_transition_and_go_with_the_run():
     """A join, a replacement, a retry, a restart by a signal, and a fork."""

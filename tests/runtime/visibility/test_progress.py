@@ -50,6 +50,7 @@ async def progress(node, run="r"):
     return [*map(astuple, (await node.show(run)).progress)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_evicted", [False, True])
 @executors.run
 async def test_the_counts_follow_the_items_until_the_group_ends(is_evicted):
