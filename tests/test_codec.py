@@ -295,6 +295,7 @@ def _nested_in(value: object, depth: int) -> object:
     return value
 
 
+@pytest.mark.in_ci(5)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_bytes_are_read_if_and_only_if_pack_would_write_them(seed: int) -> None:

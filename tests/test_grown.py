@@ -45,8 +45,7 @@ def test_only_an_unlocated_that_misses_the_locator_is_reported():
         virtual.run(main())
 
 
-@pytest.mark.long
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize("subset", [SUBSET[:2], SUBSET[2:]], ids=["control", "others"])
 def test_features_pass_their_own_tests_on_grown_clusters(tmp_path, subset):
     """The subset has those that find runs by id from outside a plain request."""

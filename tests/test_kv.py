@@ -26,6 +26,7 @@ def some_key(chance: Random) -> bytes:
     return bytes(chance.choice(b"\x00ab\xfe\xff") for _ in range(chance.randrange(4)))
 
 
+@pytest.mark.in_ci(5)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_a_map_agrees_with_a_dictionary(seed: int) -> None:
@@ -48,6 +49,7 @@ def test_a_map_agrees_with_a_dictionary(seed: int) -> None:
     assert store.items() == plain
 
 
+@pytest.mark.in_ci(5)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_an_overlay_shows_its_writes_over_the_base(seed: int) -> None:

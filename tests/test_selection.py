@@ -54,3 +54,28 @@ def test_a_skip_that_is_not_listed_fails(tmp_path):
     assert pytest_in(tmp_path).returncode == 0
     done = pytest_in(tmp_path, "--only-listed-skips")
     assert (done.returncode, "UNLISTED SKIP test_them.py::test_skipped" in done.stdout) == (1, True)
+
+
+SLIPS = """
+import pytest
+from raftoral.slips import warn
+
+@pytest.mark.warns("wanted")
+def test_drawn(): warn("a wanted one")
+
+@pytest.mark.warns("wanted")
+def test_missing(): pass
+
+@pytest.mark.may_warn("allowed", "absent")
+def test_others(): warn("allowed"), warn("a surprise")
+"""
+
+
+def test_an_expected_warning_is_asserted_and_not_shown(tmp_path):
+    """Other warnings stay in the summary."""
+    (tmp_path / "test_slips.py").write_text(SLIPS)
+    plugins = ("-p", "raftoral", "-p", "tests.expected_slips")
+    output = pytest_in(tmp_path, *plugins, "test_slips.py").stdout
+    assert "FAILED test_slips.py::test_missing" in output
+    assert "1 failed, 2 passed, 1 warning" in output
+    assert "raftoral: a surprise" in output

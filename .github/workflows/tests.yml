@@ -9,28 +9,9 @@ on:
 permissions:
   contents: read
 jobs:
-  quick:
-    if: github.event_name != 'schedule'
+  ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 20
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"]
-    steps:
-      - uses: actions/checkout@v6
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-      - run: make test
-  slow:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-latest
-    timeout-minutes: 120
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [test-long, test-release]
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v6
         with:
@@ -38,5 +19,16 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: .ci/install-programs
-      - run: make ${{ matrix.target }}
+      - run: .ci/run
+        timeout-minutes: 60
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: make test-release
+  newest-python:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - run: make test

@@ -55,7 +55,7 @@ def test_one_failure_or_crash_at_any_point(seed):
     check(seed, at_every_point=True)
 
 
-@pytest.mark.in_ci(3)
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(
     "seed", [2, 7, 12, *(pytest.param(each, marks=pytest.mark.long) for each in range(20, 42))]
 )

@@ -58,7 +58,7 @@ def check(seed, samples):
         assert Keying.of(seed).varies_requests or ledger.requests == plain.requests, trial
 
 
-@pytest.mark.in_ci(2)
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("seed", range(30))
 def test_the_law_holds(seed):
     """Only a request that varies may be sent again."""

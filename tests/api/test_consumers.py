@@ -121,6 +121,7 @@ with AuthenticatedClient(sys.argv[1], sys.argv[2], httpx_args={"trust_env": Fals
 """
 
 
+@pytest.mark.release
 def test_a_client_generated_from_openapi_has_every_operation_and_calls_a_node(node, tmp_path):
     """The generator drops what it cannot read with a warning, so a warning fails."""
     token = node.create_token("all")

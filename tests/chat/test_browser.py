@@ -30,6 +30,7 @@ def shows(page, kind, text):
     expect(last).to_have_js_property("textContent", text, timeout=60_000)
 
 
+@pytest.mark.release
 def test_the_page_ends_with_the_exact_text_after_the_owner_is_killed(tmp_path):
     """First the page is connected to another node, and then to the owner itself."""
     attempts, may_end = Counter(), set()

@@ -51,7 +51,7 @@ def running(tmp_path):
         yield site, Chat(web), requests
 
 
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize("turns", [25, 500])
 @pytest.mark.timeout(900)
 def test_turns_with_results_of_100_kb_continue_as_new_in_time(running, turns):

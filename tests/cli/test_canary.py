@@ -183,7 +183,7 @@ def test_a_rollback_needs_the_share_that_was_judged():
     assert catalog.shares(zero.state, "w") == {2: 100, 1: 0}
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_three_nodes_roll_back_once_though_the_leader_is_killed(tmp_path):
     """Under steady starts the failing version gets only its share."""

@@ -82,8 +82,7 @@ def goes_on(view: HistoryView, new: Definition, watchdog: Watchdog) -> bool:
     return True
 
 
-@pytest.mark.long
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize("edits", [10, EDITS])
 def test_the_verdict_is_that_of_replaying_every_live_run(edits: int) -> None:
     """Runs are counted in the shape that they belong to, and each of them as it would go on alone."""

@@ -37,6 +37,7 @@ def test_on_postgres(postgres):
     run_cases(database, "sync or burst or simulated")
 
 
+@pytest.mark.release
 def test_on_mariadb(mariadb):
     """The plain functions."""
     database = {"ENGINE": "django.db.backends.mysql", "NAME": mariadb.new_database()}

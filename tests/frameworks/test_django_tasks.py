@@ -55,6 +55,7 @@ def test_with_a_pool(postgres, tmp_path):
     run_cases(tmp_path, database | {"OPTIONS": {"pool": {"min_size": 1}}}, "pool")
 
 
+@pytest.mark.release
 @pytest.mark.xdist_group("frameworks")
 def test_on_mariadb(mariadb, tmp_path):
     """The same."""

@@ -100,7 +100,7 @@ class Backend:
         "postgres",
         "postgres-async-session",
         "postgres-asyncpg",
-        "mariadb",
+        pytest.param("mariadb", marks=pytest.mark.release),
     ],
 )
 def backend(request):

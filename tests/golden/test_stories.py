@@ -10,7 +10,7 @@ from tests.golden.releases import RELEASES, STORIES, SUMS, has_stories, read, su
 
 each_release = pytest.mark.parametrize(
     "release",
-    [each for each in RELEASES if has_stories(read(each, "version.json"))],
+    [each for each in reversed(RELEASES) if has_stories(read(each, "version.json"))],
     ids=lambda release: release.name,
 )
 

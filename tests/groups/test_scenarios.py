@@ -35,6 +35,7 @@ async def crash_and_restart(cluster: ToyCluster, random: Random) -> None:
         node.add(G1)
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_crashes_of_all_around_compactions_lose_no_answer(seed: int) -> None:

@@ -75,6 +75,7 @@ def fields(kinds: dict[str, str], choose: Callable[[int], int], depth: int) -> t
     return f"({text})", lambda value: all(test(value[name]) for name, (_, test) in some.items())
 
 
+@pytest.mark.in_ci(37)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(150))
 def test_the_checker_sees_what_trying_all_values_shows(seed: int) -> None:

@@ -13,6 +13,7 @@ from raftoral.machines.rebootstrap import COUNTER_GAP, reconcile
 from tests.machines.pair import Pair
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_a_child_starts_once_and_its_end_is_told_once(seed: int) -> None:
@@ -43,7 +44,7 @@ def test_a_child_starts_once_and_its_end_is_told_once(seed: int) -> None:
     assert pair.left_over() == []
 
 
-@pytest.mark.in_ci(4)
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_groups_of_different_moments_go_on_together(seed: int) -> None:

@@ -44,7 +44,7 @@ QUEUEING = (b"\xa2q1", b"\xa2q2", b"\xa5queue", b"\xa7permits", b"\xa4tend")
 """What stands in commands about queues. The model knows none; `test_queues.py` checks them."""
 
 
-@pytest.mark.in_ci(3)
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_the_machine_agrees_with_a_dumb_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,6 +24,7 @@ from tests.machines.hostile import nonsense, plausible, topology, value
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.in_ci(5)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_an_execution_group_takes_any_bytes(seed: int) -> None:
@@ -40,6 +41,7 @@ def test_an_execution_group_takes_any_bytes(seed: int) -> None:
             check_indexes(state)
 
 
+@pytest.mark.in_ci(5)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_the_management_group_takes_any_bytes(seed: int) -> None:

@@ -288,6 +288,7 @@ def test_the_last_node_does_not_leave() -> None:
     assert "last one" in refused[2]
 
 
+@pytest.mark.in_ci(3)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(12))
 def test_whoever_comes_and_goes_the_topology_makes_sense(seed: int) -> None:

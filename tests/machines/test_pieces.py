@@ -26,6 +26,7 @@ def stored(group):
     return [*group.state.scan(keyspace.PIECES), *group.state.scan(keyspace.UPLOADS)]
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_lost_repeated_and_reordered_pieces_start_a_whole_run_or_none(seed):

@@ -48,6 +48,7 @@ def test_calls_without_a_rate_report_nothing_and_a_rate_can_be_removed():
     assert queues.find(group.state, "q").starting == 0
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_no_period_has_more_starts_than_the_rate(seed):

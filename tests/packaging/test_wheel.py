@@ -75,6 +75,7 @@ sys.exit(main())
     assert done.stdout.endswith("C module in use)\n")
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(
     "variables",
     [
@@ -84,7 +85,6 @@ sys.exit(main())
         {"RAFTORAL_PURE_PYTHON": "1"},
     ],
 )
-@pytest.mark.in_ci(2)
 def test_a_build_that_cannot_compile_gives_the_pure_wheel(variables, tmp_path):
     """It lacks even the module of an editable install."""
     command = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]

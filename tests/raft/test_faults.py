@@ -328,6 +328,7 @@ class Simulation:
         )
 
 
+@pytest.mark.in_ci(4)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(16))
 def test_no_fault_breaks_an_invariant(seed: int) -> None:

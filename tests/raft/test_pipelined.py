@@ -187,6 +187,7 @@ class SlowGroup:
         assert len({tuple(member.applied) for member in self.members.values()}) == 1
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_slow_disks_break_no_law(seed: int) -> None:

@@ -312,6 +312,7 @@ def test_the_model_has_every_step_of_etcds_sample() -> None:
     assert len(spec.nodes) == 5
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_the_model_has_every_step_of_a_life(seed: int) -> None:
@@ -319,6 +320,7 @@ def test_the_model_has_every_step_of_a_life(seed: int) -> None:
     check(json.dumps(line) for line in a_life(seed))
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_the_model_has_every_step_of_a_simulated_run(seed: int) -> None:

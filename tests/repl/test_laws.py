@@ -56,8 +56,8 @@ def by_chance(seed: int) -> Session:
     return opened("w.rhx")
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
-@pytest.mark.in_ci(4)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_expression_sees_the_variables_that_a_stop_shows(seed: int) -> None:
     """The second replay finds each statement of the first, wherever it begins to listen."""
@@ -72,6 +72,7 @@ def test_an_expression_sees_the_variables_that_a_stop_shows(seed: int) -> None:
         assert seen == stop.variables, at
 
 
+@pytest.mark.in_ci(3)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_fork_without_a_change_is_the_history(seed: int) -> None:

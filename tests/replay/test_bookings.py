@@ -130,8 +130,8 @@ def one_step(step: list[Any]) -> Flow[list[str]]:
 
 
 # ------------------------------------------------------------------ the law
+@pytest.mark.in_ci(5)
 @pytest.mark.long
-@pytest.mark.in_ci(20)
 @pytest.mark.parametrize("seed", range(60))
 def test_whatever_fails_nothing_is_left_booked(seed: int) -> None:
     """Each booking belongs to the result of the run or was cancelled, and each retry goes on from there."""

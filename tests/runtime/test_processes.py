@@ -125,7 +125,7 @@ def test_the_same_id_started_at_once_on_three_nodes_is_one_run(tmp_path: Path) -
         assert "exists with another input" in answer.json()["error"]["message"]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_several_groups_serve_any_run_from_any_node(tmp_path: Path) -> None:
     """A new cluster has 12 execution groups; each node starts, shows and lists runs of all of them."""
     with Cluster(tmp_path) as cluster:
@@ -146,7 +146,7 @@ def test_several_groups_serve_any_run_from_any_node(tmp_path: Path) -> None:
         assert started == sorted(started, reverse=True)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_removed_node_leaves_though_the_leaders_are_killed_in_the_middle(tmp_path: Path) -> None:
     """Kill -9 of the leaders while a node leaves: it goes, a spare takes its places, runs go on."""
     with Cluster(tmp_path, size=4, arguments=("--groups", "2")) as cluster:
@@ -188,7 +188,7 @@ def test_a_removed_node_leaves_though_the_leaders_are_killed_in_the_middle(tmp_p
         assert "its data folder can no longer be used" in leaver.log.read_text()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_dead_node_is_removed_and_told_so_when_it_is_back(tmp_path: Path) -> None:
     """What was removed while it was down stops at its first contact; its data stays for people."""
     with Cluster(tmp_path) as cluster:
@@ -227,7 +227,7 @@ def test_a_node_that_the_rest_cannot_spare_is_not_removed(tmp_path: Path) -> Non
         assert _wait(cluster, 1, "r")["result"] == 1
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_children_in_other_groups_run_once_though_the_leaders_are_killed(tmp_path: Path) -> None:
     """Kill -9 of a leader after the other: each child is one run, and its end is told once."""
     app = Path(__file__).with_name("family.py")

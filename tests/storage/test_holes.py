@@ -101,6 +101,7 @@ def test_a_manifest_that_is_torn_in_a_flush_is_accepted(folder):
     assert stored(switch.flushed) == [*range(5)]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_no_killed_folder_is_refused(folder, seed):

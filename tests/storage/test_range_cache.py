@@ -62,6 +62,7 @@ def test_a_queue_steps_over_no_more_tombstones_than_it_has_calls(reverse, backlo
     assert disk.stepped <= 2_000
 
 
+@pytest.mark.in_ci(5)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_scans_yield_the_same_with_fronts(seed, monkeypatch):

@@ -215,6 +215,7 @@ def until_taken(cluster: Cluster, member: Member, run_id: str) -> float:
     raise AssertionError("nobody takes a start")
 
 
+@pytest.mark.release
 def test_a_killed_follower_is_not_felt_and_a_killed_leader_is_replaced_soon(
     cluster: Cluster,
 ) -> None:
@@ -309,6 +310,7 @@ def test_a_leader_on_a_full_disk_makes_way_and_catches_up_once_there_is_room(
             assert len({str(end["result"]) for end in ends}) == 1
 
 
+@pytest.mark.release
 def test_a_short_chaos_keeps_every_promise(tmp_path: Path) -> None:
     """Six seconds of kills and stops under eight clients lose nothing and stay linearizable."""
     findings = run(6, 7, tmp_path)

@@ -149,6 +149,7 @@ def busy_ledger(random, lost, calls=400):
     return operations
 
 
+@pytest.mark.in_ci(3)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(12))
 def test_a_run_with_many_lost_responses_is_decided(seed):
@@ -157,6 +158,7 @@ def test_a_run_with_many_lost_responses_is_decided(seed):
     assert check(operations, mixed_model()).verdict is Verdict.YES
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(4))
 def test_a_wrong_response_after_many_lost_ones_is_refuted(seed):

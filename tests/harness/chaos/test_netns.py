@@ -60,7 +60,7 @@ def arrived(network: Network, one: int, other: int, count: int) -> int:
         return int(counter.stdout.readline())
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_lines_are_as_bad_as_they_are_told_to_be() -> None:
     """A cut in one direction cuts that one alone, and a loss of 30 % loses about so many."""
     with Network(1) as network:
@@ -75,7 +75,7 @@ def test_the_lines_are_as_bad_as_they_are_told_to_be() -> None:
         assert 200 < arrived(network, 3, 1, 400) < 360
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_one_partition_loses_nothing_acknowledged(tmp_path: Path) -> None:
     """Two of the five nodes are cut off under load."""
     storm, record, findings = weather(0, 1, tmp_path, kinds_min=1)

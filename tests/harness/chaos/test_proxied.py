@@ -16,7 +16,7 @@ pytestmark = [
 ]
 
 
-@pytest.mark.in_ci("https")
+@pytest.mark.release
 @pytest.mark.parametrize("scheme", ["https", "grpcs"])
 def test_a_short_chaos_through_nginx_keeps_every_promise(tmp_path, scheme, capsys):
     """Kills of a node and of the proxy lose nothing, and settle nothing twice."""

@@ -37,7 +37,7 @@ def test_the_judge_finds_each_broken_promise(entries, may_repeat, found):
     assert [*violations({"r": RESULT}, entries, may_repeat=may_repeat)] == found
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 @pytest.mark.skipif(NGINX is None, reason="nginx is not installed: apt install nginx-light")
 def test_a_worker_behind_nginx_keeps_its_steps_when_the_proxy_is_killed(tmp_path, monkeypatch):

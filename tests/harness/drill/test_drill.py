@@ -26,7 +26,7 @@ def evidence(folder, violations):
     return "\n".join(found + logs)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
 def test_replacing_a_node_costs_no_run(tmp_path):
     """A node is added and another removed, under the drill's load."""

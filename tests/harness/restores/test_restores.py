@@ -51,7 +51,7 @@ FAULTS = {
 """For each law, a story that breaks it once an attribute is replaced."""
 
 
-@pytest.mark.in_ci(2)
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("seed", [2, 7, 8, 9, *range(100, 120)])
 def test_a_restore_keeps_its_laws(seed, tmp_path):
     """Some of the story's runs end as they do after a restart."""

@@ -103,7 +103,7 @@ def totals():
 
 def on_fixed_seeds(test):
     """Mark a test that uses `totals`, so that one process runs all of them."""
-    for mark in (pytest.mark.long, pytest.mark.timeout(900), pytest.mark.xdist_group("runs")):
+    for mark in (pytest.mark.release, pytest.mark.timeout(900), pytest.mark.xdist_group("runs")):
         test = mark(test)
     return test
 
@@ -113,6 +113,13 @@ def test_fixed_seeds_keep_the_laws(totals):
     """No story breaks a law, except by a fault that is listed as open."""
     known = {each["law"] for each in REGRESSIONS if each.get("open")}
     assert {law: seeds for law, seeds in totals.broken.items() if law not in known} == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", [0, 10])
+def test_a_tenth_of_the_fixed_seeds_keep_the_laws(first):
+    """They have each family of stories."""
+    test_fixed_seeds_keep_the_laws(play_seeds(SEEDS[first::20]))
 
 
 @on_fixed_seeds

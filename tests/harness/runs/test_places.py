@@ -56,6 +56,7 @@ def check(record):
     assert {*record.laws} <= known, "\n".join(transcript(record))
 
 
+@pytest.mark.in_ci("cluster", "world", "rwf")
 @pytest.mark.long
 @pytest.mark.parametrize("place", SEEDS)
 def test_fixed_seeds_keep_the_laws_and_agree(place):
@@ -74,6 +75,7 @@ def test_fixed_seeds_keep_the_laws_and_agree(place):
     assert ends["same"] > ends.total() / 2, ends
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("place", "seeds"), [("edits", range(20)), ("rolling", range(3))])
 def test_restarts_on_edited_and_earlier_code_keep_the_laws(place, seeds):
@@ -113,6 +115,7 @@ def test_a_child_that_is_replaced_for_a_new_default_is_found():
         assert DEFAULTS_AS_INPUT.law in PLACES["edits"](generate(113)).laws
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize(("place", "seeds"), [("grown", range(12)), ("growing", range(3))])
 def test_added_groups_keep_the_laws(place, seeds):
@@ -124,9 +127,8 @@ def test_added_groups_keep_the_laws(place, seeds):
     assert min(groups) <= 2 < max(groups)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.processes
-@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("number", [2, 4])
 def test_a_real_node_keeps_the_laws_and_agrees(number):
     """The first stories that are short in real time, and have steps in worker processes."""

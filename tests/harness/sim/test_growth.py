@@ -33,6 +33,7 @@ def _quiet_and_collected():
     gc.collect()
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize("seed", [1, 2, 4, 6])
 def test_groups_are_added_under_all_faults(seed):
     """Both growths finish, and no id is lost or runs twice."""
@@ -41,6 +42,7 @@ def test_groups_are_added_under_all_faults(seed):
     assert report.count["raced starts"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("mutant", GROWTH_MUTANTS, ids=lambda mutant: mutant.name)
 def test_random_seeds_catch_a_planted_bug(mutant):
     """It breaks the promise that it is about."""
@@ -176,6 +178,7 @@ def _bootstrap_always(_right):
     return bootstrap_state
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("story", "mutant", "violation"),
     [

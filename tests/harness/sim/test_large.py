@@ -16,7 +16,7 @@ def test_each_of_fifty_nodes_owns_and_completes_runs():
     check_spread(50, GROUPS, rounds=8)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_each_of_nine_nodes_owns_and_completes_runs_of_two_groups():
     """As with fifty nodes, the groups have fewer voters than there are nodes."""
     check_spread(9, 2, rounds=2)

@@ -89,6 +89,7 @@ def in_a_text(random: Random) -> Operation:
             return some_operation(random, ("get",), read)
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(8))
 def test_the_search_says_what_trying_everything_says(seed: int) -> None:
@@ -199,7 +200,7 @@ def test_nothing_is_linearizable() -> None:
     assert check([], register()).verdict is Verdict.YES
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.skipif(not FOLDER, reason="RAFTORAL_CORPORA names no folder of test data")
 @pytest.mark.parametrize(
     "check_corpus", [corpus.check_porcupine, corpus.check_knossos], ids=["porcupine", "knossos"]

@@ -34,7 +34,7 @@ def test_a_trace_of_many_seeds_is_refused(capsys: pytest.CaptureFixture[str]) ->
     assert "leave --minutes out" in capsys.readouterr().err
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_small_groups_are_spread_and_send_less(capsys: pytest.CaptureFixture[str]) -> None:
     """Six nodes have two groups each and send less than in one group; too few groups exit with 1."""
     assert main(["--spread", "6", "--seed", "1"]) == 0

@@ -27,6 +27,7 @@ def test_groups_grow_and_shrink_under_all_faults(first_seed: int) -> None:
     pytest.fail("no seed grew a group, shrank one and lost two nodes")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("number", "promise"), [(0, CONVERGES), (1, SURVIVES)])
 def test_a_planted_bug_is_caught(number: int, promise: str) -> None:
     """Growth that never ends, and a status that counts members who do not vote yet."""

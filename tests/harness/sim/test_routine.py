@@ -128,6 +128,7 @@ def test_an_operators_routine_keeps_the_promises():
     pytest.fail("no seed has a removal and a snapshot")
 
 
+@pytest.mark.release
 def test_a_takeover_from_a_busy_node_is_caught():
     """The first planted bug of the layer."""
     assert "loses its runs" in hunt(ROUTINE_MUTANTS[0], range(1, 9), layer=ROUTINE).violation

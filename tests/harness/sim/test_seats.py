@@ -49,6 +49,7 @@ def test_a_seat_may_count_as_a_voter_once_it_fills_a_vacancy(cause, given_up):
 
 
 # A violation ends the simulation at once, before the tasks of that moment have started.
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("mutant", SEAT_MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_planted_bug_is_caught(mutant):

@@ -16,6 +16,7 @@ from tests.harness.sim.soak import Soak, quiet
 SHORT = Options(seconds=12.0)
 
 
+@pytest.mark.in_ci(3)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(1, 13))
 def test_a_seed_holds(seed: int) -> None:

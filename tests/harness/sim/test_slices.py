@@ -7,7 +7,7 @@ from tests.harness.sim.soak import quiet
 from tests.harness.sim.stack.layer import MarkingCluster, PausingCluster
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_pauses_break_no_promise_and_a_seed_repeats():
     """Events, faults and requests arrive while replays catch up. No thread and no real clock takes part."""
     first, second = (PausingCluster(0, Options(seconds=8.0)) for _ in range(2))

@@ -128,7 +128,7 @@ def test_a_cluster_without_runs_writes_nothing() -> None:
     assert ends() == before
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_seed_is_a_story_also_under_another_order_of_hashes() -> None:
     """The same seed gives the same hash over everything that happened."""
     code = (

@@ -28,6 +28,7 @@ def test_readers_get_the_exact_text_under_all_faults():
 
 
 # A violation ends the simulation at once, before the tasks of that moment have started.
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("mutant", STREAM_MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_planted_bug_is_caught(mutant):

@@ -87,6 +87,7 @@ def test_a_worker_that_wakes_without_a_network_drops_its_steps(monkeypatch, bug)
 
 
 # A violation ends the simulation at once, before the tasks of that moment have started.
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("mutant", WORKER_MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_planted_bug_is_caught(mutant):

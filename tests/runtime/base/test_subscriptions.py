@@ -135,6 +135,7 @@ class FakeRouting:
         return answer
 
 
+@pytest.mark.in_ci(25)
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(100))
 def test_everybody_who_waits_is_answered(seed: int) -> None:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 
 # ------------------------------------------------------------------ in virtual time
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(30, 36))
 def test_nodes_in_memory_own_runs_and_their_death_stops_nothing(seed: int) -> None:

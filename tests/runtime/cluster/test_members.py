@@ -53,6 +53,7 @@ def lead(cluster: Topology, group: GroupId, number: int) -> None:
     cluster.until(ask, 20)
 
 
+@pytest.mark.in_ci(4)
 @pytest.mark.long
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
 @pytest.mark.parametrize("seed", [1, 2, 3])
@@ -81,6 +82,7 @@ def test_a_node_leaves_and_a_spare_one_takes_its_places(seed: int, number: int) 
     assert cluster.remove(number) == ["ok", "gone"]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4, 8))
 def test_a_dead_node_is_removed_and_disturbs_nobody_when_it_is_back(seed: int) -> None:
@@ -296,7 +298,7 @@ def test_a_lost_node_is_removed_after_a_while_if_that_is_wished_and_others_take_
     assert management.staying_nodes(zero(cluster)) == [1, 3, 4], "nobody is left to take its places"
 
 
-@pytest.mark.in_ci(2)
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 106))
 def test_removals_go_on_whoever_dies_in_the_middle(seed: int) -> None:

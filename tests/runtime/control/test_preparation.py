@@ -123,7 +123,7 @@ def test_a_dropped_start_releases_its_run_and_a_former_leader_stops(seconds, err
     run(main())
 
 
-@pytest.mark.in_ci(8)
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(30))
 def test_each_run_gets_its_messages_once_and_in_order(seed):

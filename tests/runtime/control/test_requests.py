@@ -757,7 +757,7 @@ def test_runs_are_listed_by_what_they_are() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_one_id_started_at_once_from_three_nodes_three_hundred_times_is_one_run_each() -> None:
     """Whoever starts an id first, all three get the same run, and its step is settled once."""
     began: list[str] = []

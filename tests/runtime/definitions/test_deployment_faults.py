@@ -66,6 +66,7 @@ async def parked(made) -> str:
     return made.find("r").reason
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_each_step_finds_the_one_member_that_has_its_activity(seed):

@@ -139,6 +139,7 @@ async def test_an_answer_that_comes_after_the_group_was_closed_is_dropped() -> N
                 tell(ProposalUnknown("no answer came in time"))
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_lost_proposals_and_answers_settle_each_step_once(seed: int) -> None:
@@ -163,6 +164,7 @@ def test_lost_proposals_and_answers_settle_each_step_once(seed: int) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_a_lost_owner_is_replaced(seed: int) -> None:

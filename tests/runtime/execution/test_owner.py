@@ -147,6 +147,7 @@ def mixed(number: int) -> Flow[list[Any]]:
     return [*done, won.name]
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_branches_are_settled_once_though_proposals_are_lost_and_owners_change(seed: int) -> None:

@@ -55,7 +55,7 @@ def busy(given: int) -> Flow[list[str]]:
     return seen
 
 
-@pytest.mark.in_ci(15)
+@pytest.mark.in_ci(4)
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.long) for n in range(4, 60))]

@@ -37,7 +37,7 @@ OTHER_TRANSACTIONS = [
 ]
 
 
-@pytest.mark.in_ci("transactions")
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("selection", "least"),
     [(ACTIVITIES, 110), (TRANSACTIONS, 15), (OTHER_TRANSACTIONS, 18)],

@@ -340,6 +340,7 @@ def test_a_window_in_which_no_time_is_leaves_all_out_and_goes_on() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_each_time_fires_once_or_is_left_out_once(seed: int) -> None:
