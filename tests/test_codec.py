@@ -158,6 +158,7 @@ def test_a_value_has_a_bound_in_bytes() -> None:
         without_large(pack, b"x" * VALUE_BYTES_MAX)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "data",
     [
@@ -196,6 +197,7 @@ def test_random_bytes_never_raise_anything_else(data: bytes) -> None:
             continue
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "data",
     [

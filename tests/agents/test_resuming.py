@@ -150,6 +150,7 @@ def test_a_change_after_the_last_finished_tool_asks_again(shop):
     assert (len(shop.keys), len(model.requests)) == (1, 4)
 
 
+@pytest.mark.long
 def test_a_change_whose_response_calls_no_tool_repeats_none(shop):
     """So the turn ends."""
     new = shop.agent(Scripted("sorry", name="new"))
@@ -395,6 +396,7 @@ def test_a_rejected_output_of_a_tool_is_rejected_again(shop):
     assert len(shop.keys) == 2
 
 
+@pytest.mark.long
 def test_what_a_hook_did_around_a_tool_is_repeated_for_its_capability(shop):
     """The capability has no id, and each attempt builds its own."""
     seen = []
@@ -412,6 +414,7 @@ def test_what_a_hook_did_around_a_tool_is_repeated_for_its_capability(shop):
     assert (len(seen), len(shop.keys)) == (2, 1)
 
 
+@pytest.mark.long
 def test_a_deferred_call_is_not_started_twice(shop):
     """The tool has handed its work to another system."""
 

@@ -127,6 +127,7 @@ def test_a_stream_of_a_mounted_api_goes_on_though_it_is_cut(
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_mounted_api_always_needs_a_token(service: str) -> None:
     """A proxy makes every request look near, so not even this user is trusted there."""
     assert problem(httpx.get(f"{service}/raftoral/v1/nodes"))[:2] == (401, "unauthenticated")

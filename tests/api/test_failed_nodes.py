@@ -156,6 +156,7 @@ def test_a_folder_that_has_vanished_does_not_become_a_new_cluster(tmp_path, monk
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_blocked_node_fails_both_probes(monkeypatch):
     """Its process must be restarted, although the application's loop still responds."""
 

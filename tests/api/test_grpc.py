@@ -98,6 +98,7 @@ def test_wait_ms_ends_a_grpc_stream_without_ok(rpc, method):
     assert dict(call.trailing_metadata())["raftoral-code"] == "timeout"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("path", "event"), [("stream", "timeout"), ("watch", "end")])
 def test_the_last_event_says_that_wait_ms_has_passed(web, path, event):
     """Clients up to release 0.4 need `end` from a watch."""

@@ -254,6 +254,7 @@ def test_unknown_path_and_method_are_json_too(ask: Ask) -> None:
 
 
 # ------------------------------------------------------------------ errors
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("error", "status", "code"),
     [

@@ -39,6 +39,7 @@ def test_runs_that_are_started_again_are_listed_once(callers, path, following):
     assert sorted(seen) == IDS
 
 
+@pytest.mark.long
 def test_a_cursor_works_for_another_caller_and_without_its_run(callers):
     """A cursor holds all that the next page needs; an id needs its run."""
     node = callers["node"]

@@ -266,6 +266,7 @@ def test_lists_are_filtered_by_what_the_client_says() -> None:
     }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "path", "body", "says"),
     [

@@ -154,6 +154,7 @@ def test_an_id_stays_one_word_in_bash(line, replaced, printed, monkeypatch, caps
     assert capsys.readouterr().out == f"{printed}\n"
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
 def test_the_script_in_bash():
     """As `raftoral completion bash` prints it."""

@@ -140,6 +140,7 @@ def test_no_line_of_a_group_of_commands_is_cut_off(
     assert "..." not in capsys.readouterr().out.partition("Commands:")[2]
 
 
+@pytest.mark.long
 def test_help_imports_nothing_heavy() -> None:
     """`raftoral --help` loads neither the network, nor the database, nor rich."""
     code = (
@@ -415,6 +416,7 @@ def test_a_removal_is_waited_for_unless_told_otherwise(
     assert "up, leaving" in capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("other_id", "name", "outcome", "warning"),
     [

@@ -52,6 +52,7 @@ def test_json_keeps_the_value(text, meant):
     assert read_json(advised.removesuffix(","), "--payload") == meant
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "code",
     ["a * (b / 100)", "b / 100 * a", "a * b / 100", "(a + a) * b / (2 * 100)", "b / 2 + 35 / 2"],

@@ -56,6 +56,7 @@ def test_a_remote_source_is_the_dependency(create, capsys, record, wanted):
     assert capsys.readouterr().out.endswith('shop\n  pip install -e ".[dev]"\n  raftoral dev\n')
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "record",
     [

@@ -80,6 +80,7 @@ def test_a_change_is_told_with_its_table(folder: Path, capsys: pytest.CaptureFix
     assert found["line"].endswith(":4")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

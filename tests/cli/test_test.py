@@ -238,6 +238,7 @@ def test_mocks_and_work_survive_a_crash(folder: Path, capsys: Capture) -> None:
     assert "the limit of an attempt counts from its beginning (" in shown
 
 
+@pytest.mark.long
 def test_a_crash_that_is_felt_is_told(
     folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -123,6 +123,7 @@ def test_headers_come_from_the_argument_or_else_the_environment(net, call, monke
     assert (second["authorization"], "x-key" in second) == ("Basic x", False)
 
 
+@pytest.mark.sampled
 def test_ssl_cert_file_adds_an_authority(net, call, monkeypatch):
     """A missing file is an error only for HTTPS."""
     with pytest.raises(Unavailable, match="SSL_CERT_FILE"):

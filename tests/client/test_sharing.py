@@ -81,6 +81,7 @@ def in_child(work):
     return outcome.get()
 
 
+@pytest.mark.long
 @forks
 def test_a_forked_process_opens_and_keeps_its_own_connection(server):
     """The parent's connection stays usable, even if the child closes the client."""
@@ -104,6 +105,7 @@ def test_a_stream_reconnects_in_a_forked_process(server):
     assert theirs != ours
 
 
+@pytest.mark.long
 @forks
 def test_forked_processes_generate_different_request_ids():
     """Otherwise a node would treat their requests as repeats of each other."""
@@ -122,6 +124,7 @@ def test_a_supplied_transport_is_refused_after_a_fork_only_if_it_was_used(server
         assert "before a fork" in in_child(lambda: run_blocking(port(client.node.http)))
 
 
+@pytest.mark.long
 @forks
 def test_an_async_client_needs_a_new_loop_after_a_fork(server):
     """The inherited loop is refused, and the parent keeps its connection."""

@@ -129,6 +129,7 @@ def test_a_write_to_another_database_is_reported_and_never_lost(
     assert column(engine, "select count(result) from raftoral_results") == [2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("engine", ["sqlite", "postgres", "mariadb"], indirect=True)
 @pytest.mark.parametrize("has_session", [False, True])
 def test_a_function_that_raises_inside_another_is_rolled_back(engine, has_session):

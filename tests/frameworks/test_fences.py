@@ -218,6 +218,7 @@ def test_a_cancelled_step_does_not_commit(open_bank, kind, in_saga):
         assert step_outcomes(map(decode, node.history(started.id).events)) == {"debit": "no_effect"}
 
 
+@pytest.mark.long
 def test_a_step_that_stops_early_does_not_commit_even_if_it_is_still_awaited(
     open_bank, monkeypatch
 ):
@@ -364,6 +365,7 @@ def test_a_saga_keeps_querying_until_the_database_responds(open_bank, limit, com
         assert bank.calls == bank.finish() or (limit, bank.finish()) == ("once", [])
 
 
+@pytest.mark.long
 def test_a_result_that_is_rolled_back_is_not_compensated(open_bank):
     """Any other activity has done its work when its result is refused."""
     with open_bank("sqlite") as (bank, node):

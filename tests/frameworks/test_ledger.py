@@ -227,6 +227,7 @@ def run_drill(folder, postgres, tenth, fence):
     return verdict
 
 
+@pytest.mark.release
 def test_twenty_transfers_outlast_a_kill_and_a_restore(tmp_path, postgres):
     """The backup has none of them. Compensated ones stay so, although their accounts are open now."""
     drill, backup = Drill(tmp_path, postgres, "on"), tmp_path / "backup"

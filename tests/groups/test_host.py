@@ -184,6 +184,7 @@ def test_a_node_that_is_not_added_yet_proposes() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_many_at_once_share_syncs() -> None:
     """A thousand concurrent proposals take few syncs and keep one order everywhere."""
 
@@ -724,6 +725,7 @@ def test_a_slow_disk_does_not_lead() -> None:
     run(test, dataclasses.replace(QUICK, slow_disk_tenure_ms=0))
 
 
+@pytest.mark.long
 def test_where_all_disks_are_slow_somebody_leads() -> None:
     """If all disks are slow, leaders hand over rarely, and commands commit."""
 
@@ -1162,6 +1164,7 @@ def test_idle_nodes_send_one_frame_of_raft_a_beat() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_nodes_that_share_no_group_beat_seldom_and_are_known_to_live() -> None:
     """Otherwise each node of a large cluster would get ten messages a second from every other one."""
 

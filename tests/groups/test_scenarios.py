@@ -407,6 +407,7 @@ def test_a_minority_waits_and_unseats_nobody() -> None:
     run(test)
 
 
+@pytest.mark.long
 def test_who_lags_behind_is_told_everything_or_that_it_missed_something() -> None:
     """Every command reaches a listener as an event, or it is told of a snapshot that has it."""
 

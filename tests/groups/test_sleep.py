@@ -31,6 +31,7 @@ async def frames_in_a_second(cluster):
     return sent
 
 
+@pytest.mark.long
 def test_sleeping_groups_exchange_no_messages_and_keep_their_leaders():
     """One list for each peer stands for all heartbeats."""
 
@@ -45,6 +46,7 @@ def test_sleeping_groups_exchange_no_messages_and_keep_their_leaders():
     run(test)
 
 
+@pytest.mark.long
 def test_no_list_is_sent_while_a_peer_may_not_read_it():
     """During an upgrade the groups keep their heartbeats."""
 

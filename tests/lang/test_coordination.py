@@ -177,6 +177,7 @@ def test_an_imported_workflow_is_checked_only_if_it_gets_a_message():
     assert (codes("call lib.far()"), codes('send lib.far("f").go(1)')) == ([], ["RWF0132"])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("written", "meant"),
     [

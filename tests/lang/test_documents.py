@@ -45,6 +45,7 @@ def test_a_new_word_is_still_a_name(name):
     assert run_trial(program.tests[0], program).passed
 
 
+@pytest.mark.long
 def test_parsing_costs_what_it_reads():
     """So does a text that turns out to be invalid."""
     body = """let s = join(["12345678" for _i in range(8000)], ",")

@@ -39,6 +39,7 @@ workflow post version 1 () -> int {
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("old", "new"), [("", 'log "a"'), ('log "a"', ""), ('log "a"', 'log "b"')])
 def test_a_history_replays_on_other_log_statements(tmp_path, old, new):
     """Also where one is the only effect of a loop that precedes another loop of its name."""

@@ -91,6 +91,7 @@ def test_it_finds_what_larks_own_finds(path: Path) -> None:
         ]
 
 
+@pytest.mark.long
 def test_a_lexer_is_made_when_its_state_is_reached() -> None:
     """A start makes none, and a text those of the states that it comes to."""
     parser = grammar.build(None)

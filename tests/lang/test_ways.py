@@ -35,7 +35,7 @@ def bodies(text: str) -> list[list[ast.Stmt]]:
     return [statements(one.block) for one in found if one.block is not None]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_what_runs_take_is_listed(path: Path) -> None:
     """Statements are numbered as the program numbers them, and no run takes a way that is not there."""

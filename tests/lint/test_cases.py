@@ -57,6 +57,7 @@ def _is(wanted: tuple[int, str, str], found: tuple[int, str, str]) -> bool:
     return wanted[:2] == found[:2] and found[2].startswith(wanted[2])
 
 
+@pytest.mark.long
 def test_a_helper_in_another_file_names_who_calls_it(checked: tuple[Path, Checked]) -> None:
     """A report in a file without workflows says by what way a workflow came there."""
     (note,) = {

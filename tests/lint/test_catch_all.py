@@ -7,6 +7,7 @@ from tests.lint.test_placement import codes
 STEP = 'yield from Compute("alert", "alert")'
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("handler", "warns"),
     [

@@ -106,6 +106,7 @@ OTHER = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("one", "other"), OTHER)
 def test_what_does_something_else_is_another_line(one: str, other: str) -> None:
     """Values, order, attributes, arguments by name, and names that others know do show."""

@@ -43,6 +43,7 @@ def codes(tmp_path, body, options=""):
     return [one.code for report in checked.reports for one in report.diagnostics]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "warns"),
     [
@@ -112,6 +113,7 @@ def test_a_checkpoint_that_a_handler_or_another_branch_sets(body, warns, tmp_pat
     assert codes(tmp_path, f'cell = yield from Checkpoint("c", 0)\n{body}') == ["RPY30"] * warns
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "warns"),
     [

@@ -44,6 +44,7 @@ def test_hidden_names_are_accepted_and_keep_their_hash(tmp_path):
     assert python_definition(workflow).meaning_hash == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("code", "expected"),
     [

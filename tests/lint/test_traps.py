@@ -45,6 +45,7 @@ def codes(body, tmp_path):
     return [(one.code, one.severity) for report in reports for one in report.diagnostics]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("statement", "warns"),
     [

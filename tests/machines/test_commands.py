@@ -200,6 +200,7 @@ def test_a_node_id_fits_four_bytes() -> None:
             commands.decode(pack_record(["takeover", 1, [1, field]]))
 
 
+@pytest.mark.long
 def test_damaged_bytes_are_refused() -> None:
     """Cut, changed, or random: bytes are a command, a `UsageError`, or look like a newer release's."""
     chance = Random(7)

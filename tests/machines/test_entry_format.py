@@ -18,6 +18,7 @@ def test_only_entries_from_format_5_on_have_a_header(number):
     assert entry_format.split(entry) == (number if number >= 5 else entry_format.UNSTATED, command)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "wrap",
     [

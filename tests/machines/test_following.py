@@ -93,7 +93,7 @@ def test_the_code_follows_every_retry_and_goes_on_to_an_end(flow: Workflow[Any, 
     assert retried >= SEEDS / 2
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @trees
 def test_the_code_follows_every_fork(flow: Workflow[Any, Any]) -> None:
     """Each beginning of a history that nothing is open in can be forked, and replays in its place."""

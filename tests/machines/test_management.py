@@ -288,8 +288,8 @@ def test_the_last_node_does_not_leave() -> None:
     assert "last one" in refused[2]
 
 
+@pytest.mark.long
 @pytest.mark.in_ci(3)
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(12))
 def test_whoever_comes_and_goes_the_topology_makes_sense(seed: int) -> None:
     """After any commands: ids are never given twice, somebody stays, groups mean those who stay."""

@@ -213,6 +213,7 @@ def removed(end: RunEnded) -> Group:
     return group
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("policy", "other", "completed", "failed"),
     [
@@ -295,6 +296,7 @@ def test_the_ids_of_children_are_free_with_their_history() -> None:
 
 
 # ------------------------------------------------------------------ earlier generations
+@pytest.mark.long
 @pytest.mark.usefixtures("long_steps")
 def test_an_earlier_generation_is_kept_for_its_time_after_its_end() -> None:
     """Each of a run that goes on for long is removed when it has been over for seven days."""

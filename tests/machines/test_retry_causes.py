@@ -269,6 +269,7 @@ def test_a_wait_has_its_whole_time_again_and_no_more(body):
     assert outage.world.clock - retried_at == HOUR
 
 
+@pytest.mark.sampled
 @pytest.mark.may_warn("RPY27")
 @pytest.mark.parametrize("body", [by_signal, by_race])
 def test_a_run_that_failed_by_a_timeout_waits_again(body):

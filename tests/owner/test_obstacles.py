@@ -29,6 +29,7 @@ def test_each_kind_that_an_owner_reports_has_a_row():
     assert {*Kind} - {*TABLE} == {Kind.UNASSIGNED}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", TABLE)
 def test_the_release_check_reads_the_kind_and_not_the_text(kind):
     """So it decides alike with encryption, and if the text quotes the sentence of another kind."""
@@ -42,6 +43,7 @@ def test_the_release_check_reads_the_kind_and_not_the_text(kind):
     assert bool(plain.unreadable) == (kind in (Kind.SLOW_CODE, Kind.CRASHING_CODE))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("code", "owner", "text"), PARKS)
 def test_a_stored_kind_gives_the_code_of_its_sentence(code, owner, text):
     """A withheld text has the general code, as it had before kinds were stored."""

@@ -62,6 +62,7 @@ def tickets(kind=testing.Signal):
     return [kind("ticket", None, after=f"{at}ms") for at in ARRIVALS_MS]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", ["signal", "update", "generations"])
 def test_a_date_yields_to_one_backlog(shape):
     """Every earlier message wins, and the rest of the stream does not."""

@@ -121,6 +121,7 @@ async def test_a_timer_yields_to_all_older_messages(shape, cause):
         assert executors.end(cluster, R).value == ([5, 9] if shape == "loop" else [5])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("each_time", [1, 3])
 @executors.run
 async def test_a_stream_of_refused_updates_does_not_keep_a_timer_from_firing(each_time):
@@ -147,7 +148,7 @@ def single():
     return (yield from Update("bid", int, positive))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [("FAILURE_EVENTS_MAX", 3), ("FAILURE_BYTES_MAX", 70)])
 @pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_4], ids=["current", "0.4"])
 @executors.run
@@ -227,6 +228,7 @@ def stamped(value: str):
     yield from Parallel(None, record("a", value), record("b", value), spin())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("value", VALUES)
 @executors.run
 async def test_a_response_follows_the_checkpoints_after_a_recorded_value(value):

@@ -21,6 +21,7 @@ OWN = sorted(Path(__file__).parent.glob("interaction/*.txt"))
 FOLDER = os.environ.get("RAFTORAL_CORPORA", "")
 
 
+@pytest.mark.sampled
 @pytest.mark.skipif(not FOLDER, reason="RAFTORAL_CORPORA names no folder of test data")
 @pytest.mark.parametrize(
     "check",

@@ -328,8 +328,8 @@ class Simulation:
         )
 
 
+@pytest.mark.long
 @pytest.mark.in_ci(4)
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(16))
 def test_no_fault_breaks_an_invariant(seed: int) -> None:
     """One leader a term, matching logs, one sequence of applied entries, and reads that see it."""

@@ -146,7 +146,7 @@ def define(tmp_path):
         sys.modules.pop(name, None)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("expression", "mark", "piece"),
     [

@@ -107,6 +107,7 @@ def test_what_fits_is_stored_plain(place: str, payload: object, stored: object) 
     assert checked(place, payload) == stored
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("place", "payload", "message"),
     [

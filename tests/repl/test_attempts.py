@@ -61,6 +61,7 @@ def test_a_cancelled_attempt_is_compensated(session):
     assert "refund()" in typed(session, "new undone()", "cancel", "answer result = 1")
 
 
+@pytest.mark.long
 def test_failures_after_the_tenth_are_counted(session):
     """A node stores them beside the history."""
     typed(session, "new patient()", *['answer fails "no"'] * 11)

@@ -55,6 +55,7 @@ def test_a_recorded_test_sends_the_update(session):
     assert "this test passes" in output
 
 
+@pytest.mark.long
 def test_a_redacted_export_has_neither_the_payload_nor_the_response(session):
     """The response is derived again from the masked payload."""
     typed(session, 'update say("secret")', "export all.rhx", "export safe.rhx --redact say")

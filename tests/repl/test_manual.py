@@ -64,6 +64,7 @@ def check(capsys, rewrite):
     sys.modules.pop("order", None)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "file"), [("draft", "order.rwf"), ("real", "order.py")])
 def test_a_session_without_a_node(check, name, file):
     """The draft is edited before its `reload`."""

@@ -116,7 +116,7 @@ TIMES = ["1s", "3s", "5s", "6500ms"]
 BODIES = [with_finally, with_except, with_group, with_saga]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("at", TIMES)
 @pytest.mark.parametrize("body", BODIES)
 @pytest.mark.parametrize("source", ["caller", "race", "sibling"])

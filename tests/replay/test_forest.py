@@ -86,7 +86,7 @@ def test_lockstep_goes_the_same_way(flow: Workflow[Any, Any]) -> None:
         slow.close()
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @trees
 def test_every_event_is_canonical(flow: Workflow[Any, Any]) -> None:
     """Decoding and encoding an event gives its bytes again."""

@@ -173,6 +173,7 @@ def test_a_limit_bounds_the_branches_at_once_and_not_the_items(file):
             run(newsletter, count, limit)
 
 
+@pytest.mark.long
 def test_a_run_with_the_earlier_rules_records_what_the_release_before_can_replay(monkeypatch, file):
     monkeypatch.setattr(worlds, "CURRENT", EARLIER)
     tested = run(trip, "plain", mocks={book: LARGE, cancel: b""})

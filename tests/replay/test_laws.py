@@ -112,6 +112,7 @@ def test_lockstep_goes_the_same_way(flow: Workflow[Any, Any]) -> None:
     slow.close()
 
 
+@pytest.mark.sampled
 @shapes
 def test_every_event_is_canonical(flow: Workflow[Any, Any]) -> None:
     """Decoding and encoding an event gives its bytes again."""
@@ -119,6 +120,7 @@ def test_every_event_is_canonical(flow: Workflow[Any, Any]) -> None:
         assert encode(decode(data), floats=True) == data
 
 
+@pytest.mark.sampled
 @shapes
 def test_two_recordings_are_the_same_bytes(flow: Workflow[Any, Any]) -> None:
     """The same code on the same answers makes the same history, byte for byte."""

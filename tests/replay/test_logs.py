@@ -204,6 +204,7 @@ def written(caplog):
     return [each.getMessage() for each in records]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cached", [0, 10])
 def test_a_node_logs_each_line_once(caplog, cached):
     """Across evictions and restarts, and for an event that arrives while the run is evicted."""

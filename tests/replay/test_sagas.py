@@ -142,6 +142,7 @@ def test_a_compensation_is_tried_until_it_succeeds() -> None:
     one.close()
 
 
+@pytest.mark.long
 def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
     """With `retry`, it ends after those attempts, and the failure has both errors."""
 

@@ -84,6 +84,7 @@ def as_an_error():
         return failure.details["bid"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", [bid, in_a_race, in_two_groups, enough, in_enough, as_an_error])
 @pytest.mark.parametrize("stop", [CANCEL, h.HistoryFull()], ids=["cancel", "full"])
 def test_the_winner_arrives_and_the_next_wait_is_interrupted(shape, stop):

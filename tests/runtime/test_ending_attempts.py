@@ -57,6 +57,7 @@ def counting(fetch, shape, counts):
 SHAPES = ["gathered", "caught", "nested", "followed"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", SHAPES)
 @run
 async def test_a_stop_after_a_part_settles_no_partial_result(shape):

@@ -160,6 +160,7 @@ def test_a_deploy_moves_no_live_run():
     play(story)
 
 
+@pytest.mark.long
 @pytest.mark.warns("joined a failed run")
 def test_only_the_policy_starts_a_failed_id_again():
     """It may bring another input, and it never repeats a completed run."""
@@ -204,6 +205,7 @@ def test_the_node_sets_both_times_and_a_python_workflow_its_own(monkeypatch):
     play(story)
 
 
+@pytest.mark.long
 def test_a_paused_run_starts_no_step_even_to_clean_up():
     """Neither a signal nor a cancellation lifts the pause."""
 
@@ -222,7 +224,7 @@ def test_a_paused_run_starts_no_step_even_to_clean_up():
     play(story)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(("seconds", "status"), [(5, "completed"), (100, "failed")])
 def test_a_step_in_flight_can_end_a_paused_run(seconds, status):
     """By its result, or by its timeout."""

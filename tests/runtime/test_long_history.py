@@ -119,6 +119,7 @@ async def test_events_count_before_they_are_committed():
         assert await node.run(hasty) == [False, True]
 
 
+@pytest.mark.long
 def test_branches_share_a_history_and_a_child_has_its_own():
     """The parent's history is long, and the child's is not."""
 

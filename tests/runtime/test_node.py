@@ -413,6 +413,7 @@ def test_nobody_answers_a_dead_seed(
     assert len(told) == 1
 
 
+@pytest.mark.long
 def test_a_taken_port_leaves_no_folder_behind(address: str, tmp_path: Path) -> None:
     """The port is asked for before anything is written but the lock, which says who may ask for it."""
 

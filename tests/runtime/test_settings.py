@@ -52,6 +52,7 @@ TEXT = ("a", "b", '"c"', "a", "b", "c")
 ENGINE = ("sqlite", "rocksdb", '"sqlite"', "sqlite", "rocksdb", "sqlite")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("setting", SETTINGS, ids=[each.name for each in SETTINGS])
 def test_an_argument_goes_before_the_environment_and_that_before_the_file(
     setting: Setting, tmp_path: Path

@@ -190,6 +190,7 @@ def test_files_that_a_node_cannot_start_with(authority: Authority, tmp_path: Pat
         Tls(TlsFiles(one.key, one.cert, one.key), NOW)
 
 
+@pytest.mark.long
 def test_what_a_node_warns_of(authority: Authority) -> None:
     """It knows when its certificate and that of the CA end, and whether others can read its key."""
     tls = authority.tls("n1")

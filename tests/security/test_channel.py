@@ -74,6 +74,7 @@ def test_two_nodes_learn_each_others_names(certificates: Certificates) -> None:
     assert listener.outgoing()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "::1", "seed.example", "10.0.0.2"])
 def test_a_host_is_reached_by_any_of_its_names(certificates: Certificates, host: str) -> None:
     """A joiner reaches a node by each host that its certificate names."""
@@ -84,6 +85,7 @@ NO_CERTIFICATE = "it presented no certificate; start it with --tls"
 REFUSED_NAME = "which names another node or host"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("dialler", "listener", "told", "tells"),
     [

@@ -102,6 +102,7 @@ def test_a_joiner_calls_under_the_name_of_its_certificate(authority: Authority) 
     on(authority, test)
 
 
+@pytest.mark.long
 def test_a_member_that_is_news_waits_until_it_is_known(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_node_that_lies_about_its_name_is_not_taken_for_a_seed(authority: Auth
     on(authority, test)
 
 
+@pytest.mark.long
 def test_a_seed_is_the_host_that_was_dialled(authority: Authority) -> None:
     """A joiner talks to no node whose certificate does not name the host that it dialled."""
 

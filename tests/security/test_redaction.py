@@ -80,6 +80,7 @@ def test_every_field_of_a_result_is_marked(kind: type) -> None:
     assert [name for name, mark in marks_of(kind).items() if mark is None] == []
 
 
+@pytest.mark.sampled
 @EACH_RESULT
 def test_no_secret_field_is_left_and_public_ones_are_whole(kind: type) -> None:
     """At any depth, whatever punctuation a name has."""

@@ -369,6 +369,7 @@ def test_staged_writes_are_readable_before_the_flush(bench: Bench) -> None:
     assert (group.applied, group.initial_state()[1]) == (1, CONF)
 
 
+@pytest.mark.sampled
 def test_groups_share_a_flush_and_nothing_else(bench: Bench) -> None:
     """Several groups are stored by one flush; dropping one leaves its neighbours alone."""
     store = bench.open()
@@ -392,6 +393,7 @@ def test_groups_share_a_flush_and_nothing_else(bench: Bench) -> None:
     assert store.group(GroupId(255)).last_index() == 0
 
 
+@pytest.mark.sampled
 def test_a_vote_outlives_the_data_of_its_group(bench: Bench) -> None:
     """A member that comes back to a group knows in which term it has voted, and for whom."""
     store = bench.open()
@@ -535,7 +537,7 @@ def test_equal_machines_export_equal_chunks(bench: Bench) -> None:
     assert one.digest == other.digest == sha256(b"".join(one)).digest()
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("begun", [0, 1])
 def test_an_export_does_not_see_later_writes(bench: Bench, begun: int) -> None:
     """Chunks and meta data are of one moment while the group goes on, also before the first is read."""

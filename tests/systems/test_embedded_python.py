@@ -22,6 +22,7 @@ def where():
     return (yield from Compute("id", process_id))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("executable", ["/missing/uwsgi", "/missing/python3", "", None])
 def test_a_module_runs_with_the_hosts_import_path(executable, monkeypatch, tmp_path):
     """It gets its arguments, and the same environment."""

@@ -75,7 +75,7 @@ def test_an_outer_catch_gets_the_error(body, refunds):
     assert (view.result, calls.count("refund")) == ("handled", refunds)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "body",
     [

@@ -81,6 +81,7 @@ def test_a_crash_behind_asked_interrupts_what_may_be_attempted_once() -> None:
     assert cut[:2] == told[:2]
 
 
+@pytest.mark.long
 def test_a_paused_run_settles_what_is_under_way_and_begins_nothing() -> None:
     """An attempt that ends while the run is paused is not lost; the next one waits for the end of the pause."""
 
@@ -107,6 +108,7 @@ def test_a_paused_run_settles_what_is_under_way_and_begins_nothing() -> None:
     one.close()
 
 
+@pytest.mark.long
 def test_a_late_attempt_fails_in_the_words_of_a_node() -> None:
     """What a workflow reads of a timeout is the same in a test and on a cluster."""
 

@@ -75,6 +75,7 @@ def test_byte_by_byte() -> None:
     assert frames == FRAMES[:3]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(20))
 def test_random_cuts(seed: int) -> None:
     """Any cutting of a stream gives the same frames, drained between cuts or not."""

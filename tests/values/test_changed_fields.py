@@ -59,6 +59,7 @@ def agree(now, then, *, is_partial=False):
     return call_fields.agree(step(now), h.ActivityEnded("", b"", True, 0, 1, fields=fields), 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("given", [["1"], []])
 def test_a_rename_changes_no_stored_byte(model, given):
     """On the general and on the fast path, and in a call."""
@@ -109,6 +110,7 @@ def test_a_reader_leaves_out_a_field_unless_it_may_be_renamed(model):
         LeftOut().read(EXACT_VALUES.read, value, model(name="Other"))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("marks", "error"),
     [

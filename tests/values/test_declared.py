@@ -146,6 +146,7 @@ def test_raw_data_meets_what_its_type_declares(kind, good, expected, bad, place)
     assert str(refused.value).startswith(f"input.value{place}: ")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "good", "expected", "bad", "_place"), CASES)
 def test_an_input_that_no_node_could_check_is_checked_when_the_run_starts(
     kind, good, expected, bad, _place

@@ -55,6 +55,7 @@ EVERY: list[Any] = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("value", EVERY, ids=repr)
 def test_a_value_comes_back(value: Any) -> None:
     """What is packed is unpacked as an equal value of the same type."""

@@ -33,6 +33,7 @@ SHAPES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("text", ["Infinity", "-inf", "NaN"])
 @pytest.mark.parametrize(("kind", "raw"), SHAPES)
 def test_it_is_refused_by_the_sender_and_by_the_owner(kind, raw, text):

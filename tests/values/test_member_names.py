@@ -16,6 +16,7 @@ def stored(value):
     return unpack(pack_value(EXACT_VALUES.encode(value)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("base", [Enum, IntEnum, Flag])
 @pytest.mark.parametrize(
     ("wrap", "kind"),

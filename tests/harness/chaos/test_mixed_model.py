@@ -36,6 +36,7 @@ BEGUN: tuple[Action, Hashable] = (START, at(1))
 TOLD = Seen(("g",), 1, ("a",))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("answers", "right"),
     [
@@ -158,8 +159,8 @@ def test_a_run_with_many_lost_responses_is_decided(seed):
     assert check(operations, mixed_model()).verdict is Verdict.YES
 
 
+@pytest.mark.long
 @pytest.mark.in_ci(2)
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(4))
 def test_a_wrong_response_after_many_lost_ones_is_refuted(seed):
     """For that the search must try every order of the earlier calls."""

@@ -63,6 +63,7 @@ def wanted(event: dict[str, Any]) -> bool:
     return isinstance(details, dict) and any(value != "*" for value in details.values())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("language", ["python", "rwf"])
 def test_what_is_not_expressible_has_a_reason_and_no_workflow(language: str) -> None:
     """Each requirement either has a workflow or a reason why it has none."""

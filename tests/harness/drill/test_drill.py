@@ -50,6 +50,7 @@ def test_routine_operations_cost_no_run(tmp_path):
     assert verdict.runs > SHORT.runs + SHORT.burst
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("lines", "violation"),
     [

@@ -186,10 +186,10 @@ def _play(regression):
     return PLACES[regression.get("place", "node")](regression["story"])
 
 
+@pytest.mark.long
 @pytest.mark.may_warn(
     "`heartbeat` has no effect", "has no effect in queue", "which is not deployed"
 )
-@pytest.mark.sampled
 @pytest.mark.parametrize("regression", REGRESSIONS, ids=lambda each: each["name"])
 def test_a_story_that_broke_a_law_keeps_all_laws(regression):
     """A fault that was fixed stays fixed, and one that is fixed is no longer listed as open."""

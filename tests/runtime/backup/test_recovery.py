@@ -70,6 +70,7 @@ def test_a_folder_that_its_peer_knows_to_be_older_is_not_counted(original, tmp_p
         assert ("A snapshot lacks all that came after" in printed) != is_older
 
 
+@pytest.mark.sampled
 def test_of_two_histories_the_longer_one_is_kept_and_the_other_is_named(original, tmp_path):
     """Nodes on older copies have elected a leader, so the shorter log has the higher term."""
     good = voter(original, tmp_path / "good", 1, [7, 7, 7])

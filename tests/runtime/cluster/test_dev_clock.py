@@ -46,6 +46,7 @@ def on_node(check, dev=True):
     run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("evicted", [False, True])
 def test_every_kind_of_timer_can_be_skipped(evicted):
     """Even directly after the start. The code sees the advanced time."""

@@ -64,7 +64,7 @@ async def erase_due(store):
     task.cancel()
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["log", "table", "last level"])
 @pytest.mark.parametrize("dropped", [(1,), (2,), (3, 1)])
 def test_dropped_groups_are_erased_even_after_a_restart(tmp_path, place, dropped):

@@ -315,6 +315,7 @@ def test_forms_of_format_3_wait_for_its_upgrade(monkeypatch: pytest.MonkeyPatch)
     asyncio.run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("form", "body"),
     [

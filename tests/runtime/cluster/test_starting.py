@@ -146,6 +146,7 @@ async def _add_dead(node: Node, address: str) -> None:
     await node._with_engine(lambda engine: engine.host.propose(MANAGEMENT, dead, timeout=5))
 
 
+@pytest.mark.long
 def test_a_start_names_the_step_that_it_is_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

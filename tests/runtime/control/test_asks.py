@@ -115,7 +115,7 @@ async def test_a_response_of_another_type_parks_and_can_be_compensated():
 
 
 # ------------------------------------------------------------------ cancellation
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("verb", "delay", "ledger"),
     [

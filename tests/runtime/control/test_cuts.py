@@ -141,6 +141,7 @@ workflow text version 1 () -> int {
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "handler", ["catch ConnectionRefusedError as e { fail e }", "catch { fail Unbilled() }"]
 )

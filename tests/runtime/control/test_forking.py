@@ -96,6 +96,7 @@ async def completed():
         yield node
 
 
+@pytest.mark.long
 @run
 async def test_a_fork_must_replay_on_its_code():
     """Another version and an amendment are checked. A repeated request still joins its fork."""

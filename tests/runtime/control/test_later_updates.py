@@ -183,6 +183,7 @@ async def test_the_response_follows_the_steps_and_their_checkpoints(node):
     assert (view.checkpoints, view.open_updates, QUOTED) == ({"total": 3}, [], ["tea"])
 
 
+@pytest.mark.long
 @on_node
 async def test_only_a_refusal_by_the_check_precedes_the_acceptance(node):
     """Waiting for the acceptance has the same outcome, however late the sender asks."""
@@ -204,6 +205,7 @@ async def test_a_second_response_parks_the_run(node):
     assert "already has a response" in (await node.wait("r", or_parked=True)).reason
 
 
+@pytest.mark.long
 @on_node
 async def test_every_end_leaves_an_accepted_update_unanswered(node):
     """An unread one was not received."""
@@ -233,6 +235,7 @@ async def test_clean_up_may_respond(node):
         await response
 
 
+@pytest.mark.long
 @on_node
 async def test_a_lost_branch_leaves_its_update_unanswered(node):
     """The run continues, and a retry that keeps the race does not open the update again."""
@@ -289,6 +292,7 @@ async def test_after_a_retry_each_update_reaches_its_wait_and_keeps_its_response
     await outcomes()
 
 
+@pytest.mark.long
 @on_node
 async def test_an_update_that_a_retry_has_returned_to_its_mailbox_stays_accepted(node):
     """If the run ends again before it reaches the wait, the update is unanswered, and the next retry has it."""
@@ -339,6 +343,7 @@ async def test_a_run_that_never_reads_its_update_does_not_restart_forever(node):
     assert (await node.show("r")).generation == 0
 
 
+@pytest.mark.long
 @on_node
 async def test_an_update_that_was_not_received_can_be_sent_again_with_a_start(node):
     """Its id is still bound to its payload."""

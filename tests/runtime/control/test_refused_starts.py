@@ -29,6 +29,7 @@ def node():
         yield started
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "to", "cause"), [("absent", "a", "UnknownDefinition"), ("notify", 5, "InvalidInput")]
 )

@@ -399,6 +399,7 @@ def test_a_cancelled_run_cleans_up_and_a_terminated_one_does_not() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_paused_run_goes_on_where_it_was() -> None:
     """While it is paused nothing begins; who watches sees each change and its reason."""
 
@@ -471,6 +472,7 @@ def test_an_update_is_answered_refused_and_asked_for_again() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_who_waits_for_an_answer_learns_that_the_run_ended() -> None:
     """An update that the run never takes ends with the run."""
 
@@ -486,6 +488,7 @@ def test_who_waits_for_an_answer_learns_that_the_run_ended() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_a_callback_is_completed_once() -> None:
     """The same completion again is fine, another one is refused; so is a token of nobody."""
 

@@ -44,7 +44,7 @@ def sender():
     yield from RunRef("r").signal("go", start="bill", input=[7, 1])
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("state", "first", "given", "expected", "is_encrypted"),
     [

@@ -108,6 +108,7 @@ async def test_a_migration_changes_a_key_only_after_a_known_outcome():
         assert keys == ["r/0/sent", "k"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("error", [LOST, DENIED])
 @run
 async def test_a_retry_on_other_code_warns_of_an_unknown_outcome(error, caplog):
@@ -165,7 +166,7 @@ async def test_other_arguments_after_an_unknown_outcome_warn(caplog):
     assert len(keys) == 2
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("body", "second"),
     [

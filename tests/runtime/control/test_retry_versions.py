@@ -238,6 +238,7 @@ async def test_a_changed_compensation_needs_consent():
         assert calls()[-3:] == ["hold", "tell", "refund"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("version", [None, 2])
 @run
 async def test_a_compensation_in_flight_at_a_termination_is_not_forgotten(version):
@@ -274,6 +275,7 @@ async def test_the_run_is_found_by_the_checkpoints_that_its_new_version_searches
         assert [each.id for each in await node.list(attributes={"tag": "x"})] == ["r"]
 
 
+@pytest.mark.long
 @run
 async def test_a_parent_continues_after_its_child_was_retried_on_the_fix():
     """Until then, its own retry is refused with the command for the child."""

@@ -182,6 +182,7 @@ def test_a_child_that_nobody_awaits_compensates_its_last_step(how, last):
     run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("how", "cancelled"), [("call", "r/0/c"), ("start", "r")])
 def test_other_cancelled_children_complete_with_their_last_step(how, cancelled):
     """The parent still receives the result, or has never waited for it."""

@@ -135,6 +135,7 @@ async def test_a_pause_outlasts_a_delay():
         assert (await after(1, node)).status == "completed"
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_cancellation_after_a_delay_runs_the_clean_up():
     """Before it, no code runs."""
@@ -262,6 +263,7 @@ async def test_the_log_calls_no_run_cancelled_that_completes(caplog):
         assert "is cancelled" not in caplog.text
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_limit_counts_from_a_past_date():
     """The run starts at once, with the rest of its time."""

@@ -103,6 +103,7 @@ async def test_an_attempt_beside_the_missing_activity_ends_before_the_run_parks(
         assert (end(made, "r").status, calls) == ("completed", ["slow", "b"])
 
 
+@pytest.mark.long
 @run
 async def test_a_changed_signature_undoes_nothing_until_the_run_is_cancelled():
     calls = []
@@ -118,6 +119,7 @@ async def test_a_changed_signature_undoes_nothing_until_the_run_is_cancelled():
         assert (end(made, "r").status, calls) == ("cancelled", ["book", "unbook"])
 
 
+@pytest.mark.long
 @run
 async def test_a_type_error_of_the_body_stays_a_failure():
     registry = having([])

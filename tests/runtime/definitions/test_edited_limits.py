@@ -39,6 +39,7 @@ def test_a_group_keeps_the_limit_with_which_it_started(tmp_path, old, new):
         assert "".join(call[-1] for call in app.calls) == order[old] + order[new]
 
 
+@pytest.mark.long
 def test_a_group_without_a_record_names_the_limit_that_it_does_not_fit(tmp_path):
     """It started before its workflow had ``since``."""
     app = Project(tmp_path)

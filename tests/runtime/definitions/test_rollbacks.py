@@ -232,6 +232,7 @@ async def test_a_run_that_a_rollback_has_parked_blocks_no_hotfix(tmp_path, caplo
         assert (await shop.go()).status == "completed"
 
 
+@pytest.mark.long
 @run
 async def test_a_late_update_says_what_the_run_waits_for(tmp_path):
     """It stays in the mailbox."""

@@ -268,6 +268,7 @@ def reads_in_thread(text: str) -> Any:
     return read(text)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("activity", "name", "place"),
     [

@@ -230,6 +230,7 @@ async def test_late_attempts_are_unheard() -> None:
 
 
 # ------------------------------------------------------------------ time
+@pytest.mark.long
 @run
 async def test_a_timer_refused_as_early_is_tried_again() -> None:
     """A node whose clock runs ahead proposes a firing too early, is refused, and repeats it."""
@@ -254,6 +255,7 @@ async def test_a_timer_refused_as_early_is_tried_again() -> None:
         assert [type(e) for e in events(made, "r")].count(TimerFired) == 1
 
 
+@pytest.mark.long
 @run
 async def test_timers_follow_a_clock_that_jumps() -> None:
     """After a restart the clock may jump by a minute: `tick` rings at once, and so does the alarm."""

@@ -217,6 +217,7 @@ class SlowCodec:
         return sha256(self._transform("digest", data)).digest()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", ["encode", "decode", "digest"])
 @run
 async def test_a_codec_that_loops_fails_for_that_value_only(method):
@@ -337,6 +338,7 @@ async def test_a_parked_run_continues_once_its_cause_has_gone():
         await node.reaches("r", "completed", 20)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "status"),
     [("cancel", "cancelled"), ("terminate", "terminated"), ("pause", "paused")],

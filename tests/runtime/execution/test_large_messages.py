@@ -50,6 +50,7 @@ async def test_conversions_do_not_add_up(monkeypatch):
         assert watchdog.cpu_s > 4 * LIMIT_S
 
 
+@pytest.mark.long
 @virtual
 async def test_heartbeats_are_sent_between_conversions(monkeypatch):
     """Where no abort can hit them. Each message is validated once."""

@@ -179,6 +179,7 @@ def test_branches_are_settled_once_though_proposals_are_lost_and_owners_change(s
     asyncio.run(story())
 
 
+@pytest.mark.long
 @run
 async def test_a_run_changes_hands_while_several_attempts_are_under_way() -> None:
     """The old owner's attempts are cancelled, the new owner begins each anew, each settles once."""
@@ -270,6 +271,7 @@ async def test_at_most_once_is_recorded_before_it_begins() -> None:
         assert seen == [2]
 
 
+@pytest.mark.long
 @run
 async def test_an_owner_that_is_lost_interrupts_what_may_run_once_only() -> None:
     """The heir does not attempt it again: the step fails with ``Interrupted``, after a restart too."""

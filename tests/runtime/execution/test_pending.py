@@ -141,6 +141,7 @@ def paying():
     return w, begun
 
 
+@pytest.mark.long
 @run
 async def test_an_attempt_outlives_a_snapshot() -> None:
     """The owner lagged and stays the owner, so its attempt continues."""

@@ -84,6 +84,7 @@ async def test_the_first_checkpoint_of_a_queued_run_is_no_work_in_flight():
         assert executor.cached["r"].core.may_change_code()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("timeout", "heartbeat", "error"),
     [("1s", "1s", "Timeout"), ("1s", "2s", "Timeout"), ("2s", "1s", "HeartbeatTimeout")],

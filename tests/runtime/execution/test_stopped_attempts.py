@@ -173,6 +173,7 @@ def test_a_stop_leaves_a_step_that_has_not_started_to_the_next_process(tmp_path,
     on_real_loop(story)
 
 
+@pytest.mark.long
 def test_a_retry_keeps_a_handled_unknown_outcome_that_followed_a_withdrawn_attempt(tmp_path):
     """The `at_most_once` step has run in its second attempt, and must not run again."""
     calls = []
@@ -304,6 +305,7 @@ def test_a_task_that_suppresses_its_cancellation_has_finished(tmp_path, monkeypa
     on_real_loop(story)
 
 
+@pytest.mark.long
 def test_a_run_of_the_last_release_records_no_partial_result(tmp_path, monkeypatch):
     """A node of that release could not read the mark."""
     monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)

@@ -162,6 +162,7 @@ async def test_seats_become_voters_in_all_zones_and_their_runs_go_on(tmp_path, m
         assert not await warnings(node, "few_groups", "zone_critical")
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_doctor_warns_of_a_group_near_its_bound(tmp_path, monkeypatch):
     """It advises twice the groups."""

@@ -44,6 +44,7 @@ def alarms(caplog):
     return [each.getMessage() for each in caplog.records if each.levelno > logging.INFO]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flow", [never, declared])
 @in_virtual_time
 async def test_an_expected_error_is_logged_at_info(flow, tmp_path, caplog):

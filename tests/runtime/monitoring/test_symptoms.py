@@ -97,6 +97,7 @@ def test_refusals_are_reported_for_a_minute():
     run(main())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("seconds", "is_slow"),
     [([30], False), ([9, 0, 0.3, 0, 9], False), ([4, 4], True), ([2, 0, 2, 0, 2], True)],

@@ -121,6 +121,7 @@ async def test_children_wait_for_a_permit_and_keep_it_through_their_generations(
         assert await counts(node) == (0, 0)
 
 
+@pytest.mark.long
 @run
 async def test_detached_children_start_by_priority_after_their_parent_has_ended():
     """They may use their parent's queue, because it does not wait for them."""
@@ -130,6 +131,7 @@ async def test_detached_children_start_by_priority_after_their_parent_has_ended(
         assert (await counts(node), STARTED) == ((0, 0), ["a", "c", "b"])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["both", "nested"])
 @run
 async def test_a_child_cannot_wait_for_the_permit_of_a_run_that_waits_for_it(how):
@@ -183,6 +185,7 @@ async def test_the_child_of_a_losing_branch_leaves_the_queue():
         assert (await node.show("p")).status == "running"
 
 
+@pytest.mark.long
 @pytest.mark.may_warn("has no effect in queue")
 @run
 async def test_a_waiting_child_can_be_migrated_paused_and_resumed():

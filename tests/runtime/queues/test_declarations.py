@@ -50,6 +50,7 @@ async def limit_after(node, *workflows, by_child=False):
     return (await node.queues())[0].concurrency
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("by_child", [False, True])
 @run
 async def test_a_queue_has_the_limits_of_the_version_that_takes_the_new_runs(by_child):
@@ -74,7 +75,7 @@ async def test_a_rollback_restores_the_limits_of_the_registry():
         assert await limit_after(node) == 10
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("is_upgraded", [False, True])
 @pytest.mark.parametrize("order", [(watch_1, watch_2), (watch_2, watch_1)])
 @run

@@ -126,6 +126,7 @@ async def test_a_run_is_evicted_between_two_attempts():
         assert CALLS == ["a", "a"]
 
 
+@pytest.mark.long
 @run
 async def test_a_backlog_gets_only_a_share_of_the_cache():
     """The runs that were evicted early still go first."""

@@ -41,6 +41,7 @@ def booking():
 registry = Registry(workflows=[job, booking], activities=[load], queues=[IMPORTS])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("how", "key"), [("park", "b"), ("hold", "a")])
 @in_virtual_time
 async def test_doctor_names_a_queue_in_which_a_stuck_run_blocks_others(how, key):

@@ -89,6 +89,7 @@ def test_a_fork_waits_for_the_key_of_its_source(name, position):
     assert bookings_in(story) == ["open", "close"] * 3
 
 
+@pytest.mark.long
 def test_a_fork_of_edition_1_starts_at_once():
     """As in earlier releases."""
 

@@ -21,7 +21,7 @@ class Response(Exception):
         self.status_code = status_code
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "expected"),
     [

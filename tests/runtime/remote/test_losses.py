@@ -204,6 +204,7 @@ async def test_a_stopping_owner_ends_a_step_after_its_part_and_cuts_others_at_it
         assert (await site.client.wait("long")).result == "w"
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_draining_worker_takes_nothing_and_finishes_what_fits_its_grace(tmp_path):
     """The rest restarts at once, from its parts and its last heartbeat."""

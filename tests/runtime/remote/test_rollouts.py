@@ -25,6 +25,7 @@ async def demand(site):
     return +found
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_draining_worker_delivers_its_result_after_an_outage(tmp_path, caplog):
     """Then it stops at once."""
@@ -39,6 +40,7 @@ async def test_a_draining_worker_delivers_its_result_after_an_outage(tmp_path, c
     assert "acknowledged" not in caplog.text
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("grace_s", "limit_s"), [(2, 6), (60, 13)])
 @in_virtual_time
 async def test_a_result_that_cannot_be_delivered_is_logged(tmp_path, caplog, grace_s, limit_s):

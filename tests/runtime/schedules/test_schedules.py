@@ -120,6 +120,7 @@ def test_a_schedule_counts_the_runs_that_it_began() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_what_cannot_be_a_schedule_is_refused_when_it_is_stored() -> None:
     """Unknown workflows, inputs that do not fit, bad times and zones, and too many runs are told."""
 

@@ -125,6 +125,7 @@ async def test_items_arrive_while_the_activity_runs_and_add_no_event(stage):
     assert [*state_of(node._engine, "silent").scan(keyspace.stream_key("silent"))] == []
 
 
+@pytest.mark.long
 @staged()
 async def test_items_keep_their_types_and_are_copied_when_emitted(stage):
     """A value that cannot be stored raises in the activity, and takes no number."""
@@ -148,6 +149,7 @@ async def test_items_keep_their_types_and_are_copied_when_emitted(stage):
     assert not any(item.missed for item in items)
 
 
+@pytest.mark.long
 @staged()
 async def test_an_object_arrives_as_plain_data_or_as_the_type_that_the_reader_names(stage):
     """This is as for the result of a query."""
@@ -471,7 +473,7 @@ async def test_an_attempt_keeps_emitting_while_its_run_is_paused(stage):
     assert values(await reader) == [*"abcd!"]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("id_retention", [5, 500])
 @staged()
 async def test_a_stream_expires_with_its_run(stage, id_retention):

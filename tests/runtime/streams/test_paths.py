@@ -107,6 +107,7 @@ def _events(response):
     return [dict(line.split(": ", 1) for line in block.split("\n")) for block in blocks]
 
 
+@pytest.mark.long
 def test_server_sent_events_continue_after_the_last_event_id(node, token):
     """The header wins against `after`, since a browser reconnects to the same URL."""
     with httpx.Client(base_url=node.url, headers={"authorization": f"Bearer {token}"}) as http:

@@ -66,6 +66,7 @@ async def test_an_unattended_signal_of_the_language_is_not_listed(text, listed):
         assert await listed_signals(node) == listed
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "listed"), [("plain", []), ("timed", []), ("race", ["approve"])])
 @run
 async def test_an_unattended_signal_in_python_is_not_listed(kind, listed):

@@ -66,6 +66,7 @@ async def test_the_counts_follow_the_items_until_the_group_ends(is_evicted):
             assert await progress(node) == expected
 
 
+@pytest.mark.long
 @executors.run
 async def test_nested_and_concurrent_groups_are_listed_outermost_first():
     """Other groups are not listed, and neither is the twenty-first."""
