@@ -4,7 +4,8 @@ import pytest
 
 
 def _unreported(item):
-    return item.config.pluginmanager.get_plugin("raftoral").sessions[-1]._slips
+    plugin = item.config.pluginmanager.get_plugin("raftoral")
+    return item.config.stash[plugin._REPORTER]._slips
 
 
 def _texts(item, marker):

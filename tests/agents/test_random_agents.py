@@ -46,7 +46,7 @@ def check(seed, *, at_every_point):
         assert result == expected, trial
 
 
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(each, marks=pytest.mark.long) for each in (0, 2, 6, 7, 15))]
 )

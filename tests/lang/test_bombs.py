@@ -24,7 +24,7 @@ def outcomes() -> dict[str, dict[str, object]]:
     return {f"{one['kind']} {one['name']}": one for one in found}
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.xdist_group("bombs")
 @pytest.mark.parametrize("name", COMPILED)
 def test_a_source_is_answered_within_its_limits(
@@ -39,7 +39,7 @@ def test_a_source_is_answered_within_its_limits(
     assert wanted in codes if wanted else codes == [], found
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.xdist_group("bombs")
 @pytest.mark.parametrize("name", RUN)
 def test_a_run_ends_within_its_limits(name: str, outcomes: dict[str, dict[str, object]]) -> None:

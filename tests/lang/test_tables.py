@@ -112,6 +112,7 @@ import sys
 from raftoral import Node
 from raftoral.lang import grammar
 from raftoral.runtime.visibility.filters import where_of
+grammar.TABLES_FILE = 'missing'
 assert where_of('status in ["failed"] and not (age > 2h or checkpoints.total < 9.99EUR)').cells == {"total"}
 assert not grammar._tables.cache_info().currsize
 assert "raftoral.runtime.engine" not in sys.modules

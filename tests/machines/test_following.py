@@ -69,6 +69,7 @@ def stored(events: list[bytes]) -> Group:
     return group
 
 
+@pytest.mark.in_ci(3)
 @pytest.mark.long
 @trees
 def test_the_code_follows_every_retry_and_goes_on_to_an_end(flow: Workflow[Any, Any]) -> None:
@@ -93,6 +94,7 @@ def test_the_code_follows_every_retry_and_goes_on_to_an_end(flow: Workflow[Any, 
     assert retried >= SEEDS / 2
 
 
+@pytest.mark.in_ci(3)
 @pytest.mark.long
 @trees
 def test_the_code_follows_every_fork(flow: Workflow[Any, Any]) -> None:

@@ -90,7 +90,7 @@ def test_a_run_stores_more_parts_than_one_history_holds(crashes):
     assert world.result() == [9, 9, 9, 9, 4]
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(("lines", "expected"), [(4_999, False), (5_000, True)])
 def test_it_is_true_after_5000_events(lines, expected):
     """The first of them is the start."""

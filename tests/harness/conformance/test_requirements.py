@@ -37,6 +37,7 @@ def test_a_requirement_is_met_also_with_a_crash_at_every_event(path: Path, langu
     assert verdict(one, cases[one.id]) == ""
 
 
+@pytest.mark.in_ci(8)
 @pytest.mark.long
 @pytest.mark.skipif(not PATHS, reason="set RAFTORAL_CORPORA to a folder with such requirements")
 @pytest.mark.parametrize("path", PATHS, ids=lambda path: path.stem)

@@ -9,6 +9,7 @@ from tests.harness.sim.stack.incidents import CUT, FAULTS, Incident
 pytestmark = pytest.mark.long
 
 
+@pytest.mark.in_ci(1)
 @pytest.mark.parametrize(
     "fault",
     [each if each == CUT else pytest.param(each, marks=pytest.mark.long) for each in FAULTS],

@@ -97,8 +97,7 @@ class Queued(MovingCluster):
         self.events.after(3.0, again)
 
 
-@pytest.mark.long
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize("first_seed", [4, 1])
 def test_runs_never_make_more_calls_at_once_than_their_queue_allows(first_seed: int) -> None:
     """Also while owners are killed, cut off or frozen; all runs end."""

@@ -13,7 +13,7 @@ from tests.harness.sim.stack.resizing import SURVIVES, ResizingCluster
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.in_ci(1)
+@pytest.mark.release
 @pytest.mark.parametrize("first_seed", [4, 1])
 def test_groups_grow_and_shrink_under_all_faults(first_seed: int) -> None:
     """Nothing is lost, and in the end all groups continue without two nodes."""
