@@ -73,7 +73,7 @@ def test_what_would_be_ignored_is_refused(line, cause, capsys):
 def test_lists_add_up_and_the_original_flags_work(monkeypatch):
     """--peers is --join, --bootstrap is no --join, and the same value twice drops nothing."""
     started = []
-    monkeypatch.setattr(start, "_run", lambda found: started.append(start.arguments(found)))
+    monkeypatch.setattr(start, "_run", lambda found, **_: started.append(start.arguments(found)))
     assert (
         main(
             [
