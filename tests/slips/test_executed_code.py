@@ -9,6 +9,7 @@ import pytest
 
 from raftoral import Registry, pytest_plugin, slips, testing
 from raftoral.lint.check import check_paths
+from raftoral.replay.slips.direct_calls import CHECKS_PER_SITE_MAX
 
 PLANTS = """
 import functools, logging, time
@@ -103,6 +104,12 @@ def test_a_direct_call_warns_at_its_line(garden, body, name):
     assert (slip.at.line, slip.workflow) == (FLOWS.count("\n") + 1, "season")
     assert f"`{name}` is called directly" in slip.message
     assert "allow RPY38 because" in slip.message
+
+
+def test_a_long_loop_is_checked_only_at_first(garden):
+    """Each check reads the stack, which would park the run as slow code. Later lines and runs are checked."""
+    flows = garden("for n in range(1000): plants.water(n)\nplant.prune()")
+    assert len(warnings_of(flows)) == len(warnings_of(flows)) == CHECKS_PER_SITE_MAX + 1
 
 
 def test_a_direct_call_goes_ahead_and_is_logged_once(garden, caplog, monkeypatch):

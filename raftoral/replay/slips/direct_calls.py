@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral import slips
@@ -14,6 +15,10 @@ if TYPE_CHECKING:
     from types import FrameType
 
 DIRECT_CALL: Final = "RPY05"
+
+CHECKS_PER_SITE_MAX: Final = 20
+"""How often a replay checks one call site. A check costs many calls, so a long loop would count as slow code."""
+_checks: Final[ContextVar[dict[tuple[int, int, str], int]]] = ContextVar("direct_call_checks")
 
 _OTHER_CALLERS: Final = tuple(
     f"raftoral.replay.{each}"
@@ -50,6 +55,15 @@ def is_allowed_in(stack: list[FrameType], code: str) -> bool:
 
 def check_caller(caller: FrameType | None, name: str, function: Callable[..., Any]) -> None:
     """Warn if the caller of an activity is workflow code. The call must go ahead, or live runs would not replay."""
+    if caller is None:
+        return
+    if (checks := _checks.get(None)) is None:
+        checks = {}
+        _checks.set(checks)
+    site = id(caller.f_code), caller.f_lasti, name
+    if (count := checks.get(site, 0)) == CHECKS_PER_SITE_MAX:
+        return
+    checks[site] = count + 1
     stack = workflow_stack(caller)
     if stack is None or inspect.isgeneratorfunction(function) or is_allowed_in(stack, DIRECT_CALL):
         return
