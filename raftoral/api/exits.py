@@ -65,6 +65,7 @@ class ExitHook:
     def __init__(self, stop: Callable[[], None]) -> None:
         self._stop, self._process = stop, os.getpid()
         self._finalizer: Any = None
+        self._atexit_hooks = 0
         atexit.register(self._run)
         self._celery = getattr(sys.modules.get("celery.signals"), "worker_process_shutdown", None)
         if self._celery is not None:
@@ -81,12 +82,19 @@ class ExitHook:
             if os.getpid() == self._process:
                 callback()
 
+        if is_exiting():
+            return
         # Their hooks must be registered first, since hooks run in reverse order.
         import_module("concurrent.futures.thread")
         import_module("concurrent.futures.process")
         # CPython has no public hook for that moment.
-        if (register := getattr(threading, "_register_atexit", None)) and not is_exiting():
+        if register := getattr(threading, "_register_atexit", None):
             register(run)
+        self._atexit_hooks = atexit._ncallbacks()  # noqa: SLF001
+
+    def is_first(self) -> bool:
+        """Return whether no `atexit` hook was registered since `run_before_executors_close`. It would run earlier."""
+        return atexit._ncallbacks() == self._atexit_hooks  # noqa: SLF001
 
     def cancel(self) -> None:
         """Remove the hook."""

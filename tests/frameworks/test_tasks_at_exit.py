@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftoral.api import exits
 from tests.frameworks.test_django_guide import site  # noqa: F401
 from tests.frameworks.test_django_tasks import follow_guide
 
@@ -60,3 +61,49 @@ def test_a_task_finishes_with_its_executor_and_the_backlog_waits(site):  # noqa:
     assert site.run("python script.py server").split() == ["started", "finished"]
     lines = site.run("python script.py thread").splitlines()
     assert (*lines[:2], lines[-1]) == ("started", "finished", str(["completed"] * 3))
+
+
+FLUSHING = """
+should_stop = threading.Event()
+
+@task
+def flush():
+    started.set()
+    should_stop.wait()
+    time.sleep(1.5)
+    print("flushed", flush=True)
+"""
+
+HOOKS = """
+import atexit, os, sys, django
+os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+os.environ["RAFTORAL_STOP_GRACE"] = "4s"
+django.setup()
+from raftoral.django import node
+from shop.tasks import *
+
+node.start()
+atexit.register(should_stop.set)
+flush.enqueue()
+started.wait()
+"""
+
+
+def test_a_task_that_an_exit_hook_asks_to_finish_has_its_grace_after_that(site):  # noqa: F811
+    """The wait before the hook does not count."""
+    follow_guide(site)
+    site.add("shop/tasks.py", TASKS + FLUSHING)
+    site.add("script.py", HOOKS)
+    site.run("python manage.py migrate")
+    assert site.run("python script.py").split() == ["flushed"]
+
+
+def test_a_node_that_starts_during_the_exit_imports_no_executor(monkeypatch):
+    """That import would raise, since it registers a hook."""
+    imported = []
+    monkeypatch.setattr(exits, "is_exiting", lambda: True)
+    monkeypatch.setattr(exits, "import_module", imported.append)
+    hook = exits.ExitHook(list)
+    hook.run_before_executors_close(list)
+    hook.cancel()
+    assert not imported

@@ -17,7 +17,7 @@ async def test_each_attempt_has_one_grace_period_and_the_gate_reopens_without_a_
     sink = SimpleNamespace(loop=loop, report_exit=returned.append)
     gate = ExitGate(sink, lambda attempt: gate.withdraw(attempt))
     overdue, kept = Mock(over=False, begun_at=loop.time() - 60), Mock(begun_at=None)
-    await gate.finish([overdue], 8, close=True)
+    await gate.finish([overdue], 8, close=True, uses_grace=True)
     gate.run(kept, None)
     recent = Mock(begun_at=loop.time() - 1)
     assert gate.remaining_grace_s([overdue, kept], 8) == GRACE_MIN_S

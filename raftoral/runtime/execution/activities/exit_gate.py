@@ -29,11 +29,18 @@ class ExitGate(Runner):
         """``withdraw`` returns an unstarted attempt to its run, which decides again."""
         super().__init__(sink)
         self.closed_at: float | None = None
+        self._uses_grace = False
         self._return_to_run = withdraw
         self._waiting: set[Attempt] = set()
 
-    async def finish(self, in_flight: list[Attempt], grace_s: float, *, close: bool) -> None:
-        """Wait for the uninterruptible attempts. With ``close``, start no further ones meanwhile."""
+    async def finish(
+        self, in_flight: list[Attempt], grace_s: float, *, close: bool, uses_grace: bool
+    ) -> None:
+        """Wait for the uninterruptible attempts. With ``close``, start no further ones meanwhile.
+
+        With ``uses_grace``, the wait counts towards the stop's grace period.
+        """
+        self._uses_grace = uses_grace
         attempts = [each for each in in_flight if each.effect.call.uninterruptible]
         if close:
             self.closed_at = self._sink.loop.time()
@@ -44,7 +51,7 @@ class ExitGate(Runner):
 
     def remaining_grace_s(self, in_flight: list[Attempt], grace_s: float) -> float:
         """Return a stop's grace period, without the part that all its attempts have had since the gate closed."""
-        if self.closed_at is None:
+        if self.closed_at is None or not self._uses_grace:
             return grace_s
         now = self._sink.loop.time()
         starts = [each.begun_at or now for each in in_flight if each not in self._waiting]
