@@ -108,7 +108,7 @@ def test_a_direct_call_warns_at_its_line(garden, body, name):
 
 def test_a_long_loop_is_checked_only_at_first(garden):
     """Each check reads the stack, which would park the run as slow code. Later lines and runs are checked."""
-    flows = garden("for n in range(1000): plants.water(n)\nplant.prune()")
+    flows = garden('for n in range(1000): plants.JOBS["water"](n)\nplant.prune()')
     assert len(warnings_of(flows)) == len(warnings_of(flows)) == CHECKS_PER_SITE_MAX + 1
 
 
