@@ -299,7 +299,7 @@ def test_the_demo_holds(tmp_path: Path) -> None:
     assert [each.name for each in tmp_path.iterdir()] in ([], [f"raftoral-{os.getuid()}"])
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_killed_agent_pays_for_no_answer_twice(tmp_path: Path) -> None:
     """Its owner dies while three searches run side by side; another node does the one that is missing."""
     done = subprocess.run(
