@@ -25,7 +25,9 @@ if sys.version_info >= (3, 14):
 
     def signature_of(function: Callable[..., Any], **options: Any) -> inspect.Signature:
         """Return `inspect.signature` without evaluating annotations."""
-        return inspect.signature(function, annotation_format=Format.STRING, **options)
+        with suppress(Exception):  # The `repr` of an evaluated annotation may raise.
+            return inspect.signature(function, annotation_format=Format.STRING, **options)
+        return inspect.signature(function, annotation_format=Format.FORWARDREF, **options)
 
 else:
 
@@ -51,7 +53,9 @@ def resolve(owner: Any, *, metadata: bool = False) -> Resolved:
     With ``metadata``, `Annotated` types are kept.
     """
     with suppress(Exception):
-        return Resolved(typing.get_type_hints(owner, include_extras=metadata), {})
+        # Since Python 3.14, a wrapper without annotations, such as an activity, has empty hints instead of raising.
+        if isinstance(owner, type) or hasattr(owner, "__annotations__"):
+            return Resolved(typing.get_type_hints(owner, include_extras=metadata), {})
     resolved = Resolved({}, {})
     for source in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         try:
