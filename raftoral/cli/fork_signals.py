@@ -10,6 +10,7 @@ import os
 import signal
 import threading
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,13 @@ class ForkSignals:
         self._process = os.getpid()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, partial(self._note_stop, signal.getsignal(number)))
+            signal.siginterrupt(
+                number, False
+            )  # As the loop has set it: C code may not expect EINTR.
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        relay = partial(self._relay_wakeups, reader, os.dup(signal.set_wakeup_fd(writer)))
+        threading.Thread(target=relay, name="raftoral-signals", daemon=True).start()
         self._inherited = signal.getsignal(signal.SIGTERM)
         self._thread = threading.local()
         around_fork(self._block, self._unblock, self._in_fork)
@@ -40,6 +48,14 @@ class ForkSignals:
         if os.getpid() == self._process:
             self._is_stopping[0] = 1
         loop_handler(number, frame)
+
+    def _relay_wakeups(self, reader: int, loop_fd: int) -> None:
+        """Note a stop while the main thread is in a system call, which also delays `_note_stop`."""
+        while numbers := os.read(reader, 64):
+            if signal.SIGINT in numbers or signal.SIGTERM in numbers:
+                self._is_stopping[0] = 1
+            with suppress(OSError):
+                os.write(loop_fd, numbers)
 
     def _block(self) -> None:
         """Delay a signal that would arrive before the fork has its handler."""

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import os, signal, time
+import ctypes, os, signal, time
 from raftoral.cli import process
 
 async def block_the_loop():
@@ -15,7 +15,9 @@ async def block_the_loop():
         os.kill(os.getppid(), signal.SIGTERM)
         signal.raise_signal(signal.SIGTERM)
         os._exit(7)
-    print(os.waitstatus_to_exitcode(os.wait()[1]))
+    status = ctypes.c_int()
+    assert ctypes.CDLL(None).wait(ctypes.byref(status)) > 0
+    print(os.waitstatus_to_exitcode(status.value))
 
 process.run_main(block_the_loop(), 30)
 """
@@ -24,5 +26,5 @@ process.run_main(block_the_loop(), 30)
 @pytest.mark.long
 @pytest.mark.processes
 def test_a_fork_learns_of_the_stop_while_the_loop_is_blocked():
-    """The loop's thread is in a system call, which must not be restarted before the handler runs."""
+    """The loop's thread is in a system call, which must not fail with EINTR."""
     assert subprocess.check_output([sys.executable, "-c", PROGRAM], text=True) == "7\n"
