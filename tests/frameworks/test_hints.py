@@ -91,7 +91,7 @@ def test_a_row_is_written_where_sockets_are_forbidden(sql, monkeypatch):
     """Some test suites replace the class."""
     sql.create_table()
     with sql._source.begin() as connection, monkeypatch.context() as patch:
-        patch.setattr(socket, "socket", None)
+        patch.setattr(socket, "socket", lambda *_: pytest.fail("no network"))
         assert sql.start(connection, nap, id="a") == "a"
 
 

@@ -122,18 +122,27 @@ def errors_logged(caplog):
 # ------------------------------------------------------------------ delivery
 @pytest.mark.parametrize("is_testing", [False, True])
 def test_a_hint_is_sent_at_the_commit_except_in_tests(monkeypatch, is_testing):
-    """A rollback sends none."""
+    """Rows share one, and a rollback sends none."""
     sent = []
     monkeypatch.setattr(roles, "is_testing", lambda: is_testing)
     monkeypatch.setattr(hints, "send", lambda _, for_tasks: sent.append(for_tasks))
     for is_rolled_back in (True, False):
         with transaction.atomic():
-            jobs.note.enqueue("a")
-            signal_in_transaction("a", "paid")
+            for _ in range(3):
+                jobs.note.enqueue("a")
+                signal_in_transaction("a", "paid")
             transaction.set_rollback(is_rolled_back)
             assert not sent
     jobs.note.enqueue("without a transaction")
     assert sent == ([] if is_testing else [True, False, True])
+
+
+@pytest.mark.parametrize("mode", [None, "deferred", "IMMEDIATE"])
+def test_sqlite_gets_hints_only_if_its_transactions_wait_for_the_lock(monkeypatch, mode):
+    """Otherwise a receipt would often fail the caller's next transaction."""
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "transaction_mode", mode)
+    database = Database("default")
+    assert bool(database.hint_address) == (mode == "IMMEDIATE" or database.vendor != "sqlite")
 
 
 @pytest.mark.parametrize("autocommit", [True, False])
