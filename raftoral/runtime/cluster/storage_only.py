@@ -40,7 +40,7 @@ class StorageOnly:
         """Take the steps that are due in each group."""
         self._caught_up.intersection_update(self._host.groups)
         for group in [*self._host.groups]:
-            self.hand_over_leadership(group)
+            self._hand_over_leadership(group)
             if group == MANAGEMENT or not self._routing.is_here(group):
                 continue
             if group in self._caught_up:
@@ -56,7 +56,22 @@ class StorageOnly:
         await self._host.read_barrier(group, timeout=self._routing.timeout_s)
         self._caught_up.add(group)
 
-    def hand_over_leadership(self, group: GroupId) -> None:
+    def on_elected(self, group: GroupId) -> None:
+        """Hand a group over at once, and first try the leader of group 0; see `Members._leave_if_cut_off`."""
+        host = self._host
+        preferred = host.groups[MANAGEMENT].leader
+        if (
+            preferred in host.groups[group].raw.conf.voters
+            and self._is_serving(preferred)
+            and host.can_lead(preferred)
+            and host.heard(preferred) < host.config.election_seconds / 2
+            and not host.is_refused(preferred)
+        ):
+            host.transfer_leadership(group, preferred)
+        else:
+            self._hand_over_leadership(group)
+
+    def _hand_over_leadership(self, group: GroupId) -> None:
         """If this node leads a group, transfer that to an application node. Raft first sends it what it lacks."""
         replica = self._host.groups[group]
         if not replica.raw.is_leader or replica.raw.status().transferee:

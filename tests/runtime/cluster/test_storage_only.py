@@ -22,6 +22,7 @@ from raftoral.ids import MANAGEMENT
 from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
 from raftoral.runtime.history.reporting import _EndedRun
+from raftoral.security.keys import KeyRing, create_ring
 from tests.runtime.pods import Pods, eventually
 from tests.runtime.virtual_node import VirtualNode
 from tests.virtual import in_virtual_time
@@ -263,3 +264,31 @@ async def test_an_application_node_reports_the_ended_runs_of_a_lost_owner(tmp_pa
         ended = _EndedRun(asyncio.get_running_loop().time(), 1, 1, "a", 0)
         reporter._assign(ended, lost=1)
         assert [*reporter._pending] == [ended]
+
+
+@in_virtual_time
+async def test_one_application_node_takes_over_if_the_two_reach_only_the_third(tmp_path):
+    """Each could otherwise keep its groups. They share them again when the link is back."""
+    async with cluster_of(tmp_path) as pods:
+        parents = await start_parents(at(pods, FIRST))
+        await asyncio.sleep(30)
+        hosts = [pods.engines[pod].host for pod in (FIRST, SECOND)]
+        assert all(host.led_groups for host in hosts)
+        pods.network.cut(*(host.node for host in hosts))
+        await asyncio.sleep(15)
+        [pod] = [pod for pod, host in enumerate(hosts) if host.led_groups]
+        await finish(at(pods, pod), parents)
+        pods.network.heal()
+        await asyncio.sleep(60)
+        assert all(host.led_groups for host in hosts)
+
+
+@in_virtual_time
+async def test_only_an_application_node_is_asked_for_the_key(tmp_path, caplog):
+    """Without the key, it could not take over."""
+    create_ring(keys := tmp_path / "keys.json")
+    async with cluster_of(tmp_path, "as", groups=1, encryption=KeyRing(keys)) as pods:
+        assert "--encryption" not in caplog.text
+        await pods.add(2, registry=application())
+        await asyncio.sleep(10)
+        assert (await warnings(at(pods, FIRST)))["key_missing"].node == 3

@@ -163,5 +163,5 @@ PAIR_MUTANTS: Final = (
     Mutant("publish a storage-only node", Manager, "__init__", _as_application_node),
     Mutant("start runs as a storage-only leader", Engine, "_on_leadership", _with_leaders_work),
     Mutant("never campaign as a storage-only node", StorageOnly, "tick", _without_campaigns),
-    Mutant("stay a storage-only leader", StorageOnly, "hand_over_leadership", _returning(None)),
+    Mutant("stay a storage-only leader", StorageOnly, "_is_serving", _returning(False)),
 )
