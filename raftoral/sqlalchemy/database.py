@@ -95,6 +95,10 @@ class Database:
 
     @property
     def hint_address(self) -> str:
+        if self.engine.url.query.get("cache") == "shared":
+            return (
+                ""  # In this mode of SQLite, an early poll would fail on the writer's table lock.
+            )
         # Through the application's only connection, an early poll would read the row before its commit.
         return "" if isinstance(self.engine.pool, sa.StaticPool) else self.label
 

@@ -39,7 +39,6 @@ def test_on_sqlite(tmp_path):
     run_cases(tmp_path, database)
 
 
-@pytest.mark.release
 @pytest.mark.xdist_group("frameworks")
 def test_on_postgres(postgres, tmp_path):
     """Whatever depends on the database."""
