@@ -108,7 +108,13 @@ def test_refusals_are_counted_between_two_lines(caplog: pytest.LogCaptureFixture
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "sent"),
-    [(b"", b""), (b"", GET[:-2]), (b"", POST), (b"", POST + b'{"name":'), (GET, GET[:-2])],
+    [
+        (b"", b""),
+        (b"", GET[:-2]),
+        (b"", POST),
+        (b"", POST + b'{"name":'),
+        (GET.replace(b"/v1/status", b"/livez"), GET[:-2]),
+    ],
     ids=["silent", "headers", "no body", "half a body", "second request"],
 )
 def test_a_request_that_does_not_arrive_in_time_is_ended(
@@ -124,7 +130,7 @@ def test_a_request_that_does_not_arrive_in_time_is_ended(
         ):
             if first:
                 writer.write(first)
-                assert (await reader.read(1_000)).startswith(b"HTTP/1.1 200 ")
+                assert (await reader.readuntil(b"}")).startswith(b"HTTP/1.1 200 ")
             writer.write(sent)
             async with asyncio.timeout(10):
                 assert await reader.read() == b""

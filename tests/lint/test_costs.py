@@ -16,9 +16,9 @@ BUDGET = 100 * LINKS**2
         ("return text", ".replace('a', 'b')", "", []),
         ("return text", ".rows.update(a=1)", "", []),
         ("yield from Compute('a', send, text)", ".retry(3)", "", []),
-        ("return (text", " / 'a'", ").exists()", ["RPY38"]),
-        ("return text", ".parent", ".exists()", ["RPY38"]),
-        ("return text", ".joinpath('a')", ".exists()", ["RPY38"]),
+        ("return (folder", " / 'a'", ").exists()", ["RPY38"]),
+        ("return folder", ".parent", ".exists()", ["RPY38"]),
+        ("return folder", ".joinpath('a')", ".exists()", ["RPY38"]),
     ],
 )
 def test_the_cost_of_a_chain_is_not_exponential(start, link, end, codes, tmp_path, monkeypatch):
@@ -30,5 +30,6 @@ def test_the_cost_of_a_chain_is_not_exponential(start, link, end, codes, tmp_pat
         return kind(names, node)
 
     monkeypatch.setattr(Names, "kind", counted)
-    found = lint(tmp_path / "chain.py", flow(start + link * LINKS + end))
+    code = flow(start + link * LINKS + end).replace("w(text)", "w(text, folder: Path)")
+    found = lint(tmp_path / "chain.py", f"from pathlib import Path\n{code}")
     assert [each.code for each in found] == codes
