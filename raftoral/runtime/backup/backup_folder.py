@@ -44,7 +44,7 @@ _NAME: Final = re.compile(r"auto-(\d{8}-\d{6})-\d+\..+")
 
 
 def newest_backups(folder: Path) -> dict[str, Path]:
-    """Return the newest backup of each cluster in a folder, whoever wrote it. The newest of all comes first."""
+    """Return the newest backup of each cluster in a folder, from any node. The newest of all comes first."""
     files = _files(folder, ".backup")
     newest: dict[str, Path] = {}
     for file in sorted(files, key=lambda each: -(_time_of(each) or files[each].st_mtime)):
