@@ -4,8 +4,6 @@ import asyncio
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-import pytest
-
 from raftoral.runtime.execution.activities.exit_gate import GRACE_MIN_S, REOPEN_AFTER_S, ExitGate
 from tests.runtime.remote.rig import in_virtual_time
 
@@ -20,8 +18,17 @@ async def test_each_attempt_has_one_grace_period_and_the_gate_reopens_without_a_
     await gate.finish([overdue], 8, close=True, uses_grace=True)
     gate.run(kept, None)
     recent = Mock(begun_at=loop.time() - 1)
-    assert gate.remaining_grace_s([overdue, kept], 8) == GRACE_MIN_S
-    assert gate.remaining_grace_s([overdue, recent], 8) == pytest.approx(7, abs=0.1)
-    assert not returned
-    await asyncio.sleep(REOPEN_AFTER_S + 1)
-    assert (returned, gate.remaining_grace_s([overdue], 8)) == ([kept], 8)
+    alone = gate.watch_grace(lambda: [overdue, kept], 8)
+    beside_long_step = gate.watch_grace(lambda: [overdue, recent], 8)
+    in_flight = [overdue, recent]
+    beside_short_step = gate.watch_grace(lambda: in_flight, 8)
+    assert not alone()
+    await asyncio.sleep(2 * GRACE_MIN_S)
+    assert (alone(), beside_short_step(), returned) == (True, False, [])
+    in_flight.remove(recent)
+    assert beside_short_step()
+    await asyncio.sleep(REOPEN_AFTER_S)
+    after_reopening = gate.watch_grace(lambda: [overdue], 8)
+    assert (returned, beside_long_step()) == ([kept], False)
+    await asyncio.sleep(1.1)
+    assert (beside_long_step(), after_reopening()) == (True, False)

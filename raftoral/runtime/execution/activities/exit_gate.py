@@ -49,14 +49,20 @@ class ExitGate(Runner):
         await poll_until(lambda: all(each.over for each in attempts), grace_s)
         self._sink.loop.call_later(REOPEN_AFTER_S, self._open)
 
-    def remaining_grace_s(self, in_flight: list[Attempt], grace_s: float) -> float:
-        """Return a stop's grace period, without the part that all its attempts have had since the gate closed."""
-        if self.closed_at is None or not self._uses_grace:
-            return grace_s
-        now = self._sink.loop.time()
-        starts = [each.begun_at or now for each in in_flight if each not in self._waiting]
-        used_s = now - max(self.closed_at, max(starts, default=now))
-        return max(grace_s - used_s, min(grace_s, GRACE_MIN_S))
+    def watch_grace(
+        self, in_flight: Callable[[], list[Attempt]], grace_s: float
+    ) -> Callable[[], bool]:
+        """For a stop that starts now, return a check that each attempt has had ``grace_s`` since the gate closed."""
+        closed_at, stop_at = self.closed_at, self._sink.loop.time()
+
+        def is_over() -> bool:
+            now = self._sink.loop.time()
+            if closed_at is None or not self._uses_grace or now - stop_at < GRACE_MIN_S:
+                return False
+            starts = [each.begun_at or now for each in in_flight() if each not in self._waiting]
+            return bool(starts) and now - max(closed_at, *starts) >= grace_s
+
+        return is_over
 
     def _open(self) -> None:
         self.closed_at = None
