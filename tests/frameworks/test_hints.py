@@ -94,6 +94,20 @@ async def test_a_relay_that_shares_the_connection_or_its_cache_is_not_woken(url,
         assert await pause_ms(listener) == 250
 
 
+@pytest.mark.parametrize(("sends_begin", "expected_ms"), [(False, 2), (True, 250)])
+@in_virtual_time
+async def test_sqlite_gets_no_hint_if_reads_are_in_transactions(sql, sends_begin, expected_ms):
+    """The relay's receipt would fail the next transaction that reads and then writes."""
+    sql.create_table()
+    if sends_begin:
+        sa.event.listen(sql._source, "begin", lambda each: each.exec_driver_sql("BEGIN"))
+    with closing(hints.Listener(sql._database)) as listener:
+        await listener.pause(0)
+        with sql._source.begin() as connection:
+            sql.start(connection, nap, id="a")
+        assert await pause_ms(listener) == expected_ms
+
+
 def test_a_row_is_written_where_sockets_are_forbidden(sql, monkeypatch):
     """Some test suites replace the class."""
     sql.create_table()
