@@ -144,6 +144,7 @@ def test_the_cluster_is_healthy_and_survives_a_lost_disk_and_a_release_meanwhile
         machines.restart(1)
         assert client.show(client.start("trial", "bob", id="before").id).version == 1
         assert machines.passes(*ACTIVATE.commands()[0])
+        until(lambda: "raftoral.audit" in (machines.project / "1.log").read_text())
         assert client.show(client.start("trial", "cy", id="after").id).version == 2
         machines.start(2)
         machines.kill(1)
