@@ -9,7 +9,7 @@ import pytest
 
 from raftoral import Registry, pytest_plugin, slips, testing
 from raftoral.lint.check import check_paths
-from raftoral.replay.slips.direct_calls import CHECKS_PER_SITE_MAX
+from raftoral.replay.slips.direct_calls import CALLS_PER_SITE_MAX, CHECKS_PER_SITE_MAX, check_caller
 
 PLANTS = """
 import functools, logging, time
@@ -110,6 +110,19 @@ def test_a_long_loop_is_checked_only_at_first(garden):
     """Each check reads the stack, which would park the run as slow code. Later lines and runs are checked."""
     flows = garden('for n in range(1000): plants.JOBS["water"](n)\nplant.prune()')
     assert len(warnings_of(flows)) == len(warnings_of(flows)) == CHECKS_PER_SITE_MAX + 1
+
+
+def test_a_very_long_loop_is_not_even_counted(garden, monkeypatch):
+    """Counting would triple the cost of each call. The next run is checked again."""
+    flows = garden('for n in range(5000): plants.JOBS["water"](n)')
+    calls = []
+
+    def count(*args):
+        calls.append(check_caller(*args))
+
+    monkeypatch.setattr("raftoral.replay.effects.activities.check_caller", count)
+    assert len(warnings_of(flows)) == len(warnings_of(flows)) == CHECKS_PER_SITE_MAX
+    assert len(calls) == 2 * (CALLS_PER_SITE_MAX + 1)
 
 
 def test_a_direct_call_goes_ahead_and_is_logged_once(garden, caplog, monkeypatch):

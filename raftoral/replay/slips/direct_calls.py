@@ -18,6 +18,10 @@ DIRECT_CALL: Final = "RPY05"
 
 CHECKS_PER_SITE_MAX: Final = 20
 """How often a replay checks one call site. A check costs many calls, so a long loop would count as slow code."""
+CALLS_PER_SITE_MAX: Final = 2_000
+"""After this many calls from one site, a replay no longer even counts those of that activity."""
+exempt_replays: Final[dict[str, object]] = {}
+"""The `current_log_fields` of the last such replay, by the activity's name."""
 _checks: Final[ContextVar[dict[tuple[int, int, str], int]]] = ContextVar("direct_call_checks")
 
 _OTHER_CALLERS: Final = tuple(
@@ -61,9 +65,11 @@ def check_caller(caller: FrameType | None, name: str, function: Callable[..., An
         checks = {}
         _checks.set(checks)
     site = id(caller.f_code), caller.f_lasti, name
-    if (count := checks.get(site, 0)) == CHECKS_PER_SITE_MAX:
+    count = checks[site] = checks.get(site, 0) + 1
+    if count > CALLS_PER_SITE_MAX:
+        exempt_replays[name] = current_log_fields.get()
+    if count > CHECKS_PER_SITE_MAX:
         return
-    checks[site] = count + 1
     stack = workflow_stack(caller)
     if stack is None or inspect.isgeneratorfunction(function) or is_allowed_in(stack, DIRECT_CALL):
         return
