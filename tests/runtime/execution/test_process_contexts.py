@@ -1,8 +1,16 @@
 """The attempts of one activity process share no context."""
 
+import decimal
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from importlib import import_module
+
 import pytest
+from asgiref.sync import async_to_sync
 
 from raftoral import BlockingNode, Registry
+from raftoral.runtime.execution.activities.process_context import run_isolated
 from tests.runtime.execution.tenants import serve
 
 
@@ -13,3 +21,35 @@ def test_an_attempt_has_the_variables_of_the_import_and_not_of_the_previous_atte
     with BlockingNode(Registry.of(serve), groups=1, activity_processes=1) as node:
         first, second = node.run(serve.task, "north"), node.run(serve.task, "south")
     assert first == second == [first[0], "of the import", 28, "EUR", "ROUND_HALF_UP", True]
+
+
+def _in_local_context():
+    with decimal.localcontext():
+        import_module("precise")
+
+
+def _in_thread():
+    with ThreadPoolExecutor() as pool:
+        pool.submit(import_module, "precise").result()
+
+
+def _in_async_task():
+    async def task():
+        import_module("precise")
+
+    async_to_sync(task)()
+
+
+@pytest.mark.parametrize(
+    ("job", "precision"), [(_in_local_context, 28), (_in_thread, 28), (_in_async_task, 50)]
+)
+def test_an_import_lasts_only_if_it_has_changed_the_attempts_own_context(
+    job, precision, tmp_path, monkeypatch
+):
+    """Django runs an async task in another thread, and copies its context back."""
+    (tmp_path / "precise.py").write_text("import decimal\ndecimal.getcontext().prec = 50")
+    monkeypatch.syspath_prepend(tmp_path)
+    process = Context()
+    process.run(run_isolated, job)
+    del sys.modules["precise"]
+    assert process.run(decimal.getcontext).prec == precision

@@ -9,7 +9,7 @@ import decimal
 import sys
 import threading
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,32 +18,45 @@ _DECIMAL_SETTINGS: Final = ("prec", "rounding", "Emin", "Emax", "capitals", "cla
 _UNSET: Final = object()
 
 
+class _Import(NamedTuple):
+    """The context around one import. ``originals`` has the objects of which ``after`` has copies."""
+
+    before: Context
+    after: Context
+    originals: Context
+    is_in_main_thread: bool
+
+
 def run_isolated(job: Callable[[], None]) -> None:
     """Run a job in a copy of the current context, which then receives only the changes of the job's imports."""
     # Every way to import calls this function. A public finder would have to replace each module's loader.
     importer: Any = sys.modules["importlib._bootstrap"]
     load = importer._find_and_load  # noqa: SLF001
-    kept = copy_context()
+    imports: list[_Import] = []
 
-    def load_and_keep(name: str, *args: Any, **kwargs: Any) -> Any:
-        if name in sys.modules or threading.current_thread() is not threading.main_thread():
+    def load_and_record(name: str, *args: Any, **kwargs: Any) -> Any:
+        if name in sys.modules:
             return load(name, *args, **kwargs)
-        before = _snapshot()
-        # This import includes the nested ones.
-        importer._find_and_load = load  # noqa: SLF001
+        known = len(sys.modules)
+        before, is_main = _snapshot(), threading.current_thread() is threading.main_thread()
+        if is_main:  # This import includes the nested ones.
+            importer._find_and_load = load  # noqa: SLF001
         try:
             return load(name, *args, **kwargs)
         finally:
-            importer._find_and_load = load_and_keep  # noqa: SLF001
-            kept.run(_apply_changes, before, copy_context())
+            if is_main:
+                importer._find_and_load = load_and_record  # noqa: SLF001
+            if len(sys.modules) != known:  # A job may repeat a failing import without end.
+                imports.append(_Import(before, _snapshot(), copy_context(), is_main))
 
-    importer._find_and_load = load_and_keep  # noqa: SLF001
+    context = _snapshot()
+    importer._find_and_load = load_and_record  # noqa: SLF001
     try:
-        _snapshot().run(job)
+        context.run(job)
     finally:
         importer._find_and_load = load  # noqa: SLF001
-        for variable, value in kept.items():
-            variable.set(value)
+        for each in [*imports]:
+            _apply_changes(each, context)
 
 
 def _snapshot() -> Context:
@@ -55,18 +68,23 @@ def _snapshot() -> Context:
     return context
 
 
-def _apply_changes(before: Context, after: Context) -> None:
-    """Repeat an import's changes in the current context.
+def _apply_changes(load: _Import, job: Context) -> None:
+    """Repeat an import's changes in the current context, after its job has ended in the context ``job``.
 
     A variable that the job had already changed is left out, since the import's value may derive from the job's.
+    So are the changes that stayed in another thread, or in a `decimal.localcontext`.
     """
-    for variable, value in after.items():
+    for variable, value in load.after.items():
+        has_reached_job = load.originals[variable] is job.get(variable, _UNSET)
         if isinstance(value, decimal.Context):
-            earlier = before.get(variable, decimal.DefaultContext)
-            target = variable.get(decimal.DefaultContext).copy()
-            for name in _DECIMAL_SETTINGS:
-                if getattr(value, name) != getattr(earlier, name):
-                    setattr(target, name, getattr(value.copy(), name))
-            variable.set(target)
-        elif before.get(variable, _UNSET) is variable.get(_UNSET):
+            if has_reached_job:
+                earlier = load.before.get(variable, decimal.DefaultContext)
+                target = variable.get(decimal.DefaultContext).copy()
+                for name in _DECIMAL_SETTINGS:
+                    if getattr(value, name) != getattr(earlier, name):
+                        setattr(target, name, getattr(value, name))
+                variable.set(target)
+        elif load.before.get(variable, _UNSET) is variable.get(_UNSET) and (
+            load.is_in_main_thread or has_reached_job
+        ):
             variable.set(value)
