@@ -53,9 +53,7 @@ def resolve(owner: Any, *, metadata: bool = False) -> Resolved:
     With ``metadata``, `Annotated` types are kept.
     """
     with suppress(Exception):
-        # Since Python 3.14, a wrapper without annotations, such as an activity, has empty hints instead of raising.
-        if isinstance(owner, type) or hasattr(owner, "__annotations__"):
-            return Resolved(typing.get_type_hints(owner, include_extras=metadata), {})
+        return Resolved(typing.get_type_hints(owner, include_extras=metadata), {})
     resolved = Resolved({}, {})
     for source in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         try:

@@ -41,7 +41,7 @@ workflow text version 1 edition 2 () -> string {
 @activity("in_parts")
 async def in_parts() -> None:
     """Store a part, and then do some work."""
-    await remember("first", work, "first")
+    await remember("first", work.function, "first")
     await work("card")
 
 
