@@ -142,7 +142,6 @@ SHAPES = {
 }
 
 
-@pytest.mark.in_ci(2)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_documented_items_fit(shape):
     """As a result and as an argument. One more row does not."""

@@ -9,7 +9,6 @@ from tests.harness.sim.stack.links import SCENARIOS, THIN_LOG, THIN_SNAPSHOT, Sl
 THIN = (THIN_LOG, THIN_SNAPSHOT)
 
 
-@pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "scenario",
