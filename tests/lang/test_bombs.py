@@ -15,16 +15,22 @@ from tests.lang.bombs import COMPILED, RUN
 
 
 @pytest.fixture(scope="module")
-def outcomes() -> dict[str, dict[str, object]]:
-    """Try all bombs once; a child that is killed has died of its limits."""
+def outcomes(request) -> dict[str, dict[str, object]]:
+    """Try the selected bombs once; a child that is killed has died of its limits."""
+    selected = [item for item in request.session.items if item.path == request.path]
+    names = [item.callspec.params["name"] for item in selected]
     done = subprocess.run(
-        [sys.executable, "-m", "tests.lang.bombs"], capture_output=True, text=True, check=True
+        [sys.executable, "-m", "tests.lang.bombs", *names],
+        capture_output=True,
+        text=True,
+        check=True,
     )
     found = [json.loads(line) for line in done.stdout.splitlines()]
     return {f"{one['kind']} {one['name']}": one for one in found}
 
 
-@pytest.mark.release
+@pytest.mark.in_ci("braces", "constants", "constants of records", "holders of themselves", "name")
+@pytest.mark.long
 @pytest.mark.xdist_group("bombs")
 @pytest.mark.parametrize("name", COMPILED)
 def test_a_source_is_answered_within_its_limits(
