@@ -2,6 +2,7 @@
 
 import fcntl
 import gc
+import re
 from functools import lru_cache
 from pathlib import Path
 from unittest.mock import patch
@@ -9,11 +10,20 @@ from unittest.mock import patch
 import pytest
 
 TESTS = Path(__file__).parent
+LONG_MODULE = re.compile(rb"^pytestmark = .*\bpytest\.mark\.(long|release)\b", re.MULTILINE)
 
 
 def pytest_load_initial_conftests():
     """Nearly all that imports and collection create stays alive."""
     gc.set_threshold(0)
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Spare the quick set the import of the modules that have only long tests."""
+    is_candidate = config.option.markexpr == "not long" and collection_path.match("test_*.py")
+    if is_candidate and LONG_MODULE.search(collection_path.read_bytes()):
+        return True
+    return None
 
 
 def pytest_collection_finish():

@@ -64,6 +64,7 @@ def test_no_option_of_any_command_drops_a_value(capsys):
         ("start --bootstrap --peers 127.0.0.1:1", "--bootstrap starts a new cluster"),
     ],
 )
+@pytest.mark.usefixtures("no_wait_for_node")
 def test_what_would_be_ignored_is_refused(line, cause, capsys):
     """With exit code 2, before anything happens."""
     assert main(line.split()) == 2

@@ -205,6 +205,7 @@ def test_wrong_calls_exit_with_2() -> None:
         (["start", "--http", "127.0.0.1:0", "--app", "json:nothing"], "nothing named"),
     ],
 )
+@pytest.mark.usefixtures("no_wait_for_node")
 def test_what_cannot_work_exits_with_2(
     args: list[str], says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

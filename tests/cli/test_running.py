@@ -272,6 +272,7 @@ def test_show_caps_the_messages(served: Served, capsys: pytest.CaptureFixture[st
     assert "and 1,002 more; --json lists all" in shown
 
 
+@pytest.mark.usefixtures("no_wait_for_node")
 def test_not_now_is_5(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """After the client's patience an unavailable cluster exits with 5."""
     monkeypatch.setattr("raftoral.client.connection._PAUSE_SECONDS", 10.0)

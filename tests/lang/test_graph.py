@@ -166,6 +166,9 @@ def test_the_picture_of_the_reference_is_that_of_the_workflow(rewrite: bool) -> 
 
 def test_the_picture_of_the_examples_is_that_of_its_file() -> None:
     """The picture in the list of workflows is what `raftoral graph` draws of the file beside it."""
-    (found,) = [each for name, each in workflows().items() if "patterns.deferred_choice" in name]
+    (file,) = asset("workflows").rglob("*deferred_choice.rwf")
+    source = Source(file.name, file.read_text()).clean()
+    items = parse(source, Diagnostics()).items
+    (found,) = [each for each in items if isinstance(each, ast.WorkflowDef) and each.block]
     page = (asset("workflows") / "README.md").read_text()
-    assert f"```mermaid\n{mermaid(*found)}```\n" in page
+    assert f"```mermaid\n{mermaid(found, source)}```\n" in page

@@ -17,13 +17,16 @@ from raftoral.runtime.base.logs import WithoutFrames
 from tests.waiting import until_async
 
 PROGRAM = """
-import asyncio, json, os, sentry_sdk
+import asyncio, json, os, sys, sentry_sdk
 from sentry_sdk.transport import Transport
 
 class Printing(Transport):
     def capture_envelope(self, envelope):
         print(envelope.serialize().decode())
 
+# Sentry imports every library that it supports, and the agents' SDKs take seconds.
+for name in "agents", "anthropic", "langchain_core", "langgraph", "mcp", "openai", "pydantic_ai":
+    sys.modules[name] = None
 sentry_sdk.init("http://key@127.0.0.1/1", transport=Printing, traces_sample_rate=1, send_default_pii=True)
 
 from starlette.applications import Starlette

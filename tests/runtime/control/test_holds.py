@@ -253,7 +253,7 @@ async def test_a_run_is_held_only_if_nothing_else_continues_it():
         assert await runs["update"].result(5) == "update"
 
 
-@pytest.mark.may_warn("does not limit a start")
+@pytest.mark.warns("does not limit a start")
 @pytest.mark.sampled
 @pytest.mark.parametrize("end", ["resolve", "pause", "cancel", "terminate"])
 @virtual
@@ -416,7 +416,8 @@ async def test_nobody_is_told_to_undo_what_a_saga_will_compensate():
         await state(node)
         assert resolve_commands(await node.show("r"))[0].startswith("do not undo step card")
         FAULTS.clear()
-        assert await state(node, after=3600) == "cancelled"
+        await node.reaches("r", "cancelled", 3600)
+        assert await state(node, after=60) == "cancelled"
         assert ([*DONE.values()], await causes(node)) == (["card", "revert card"], [])
 
 

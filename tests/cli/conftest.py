@@ -1,0 +1,9 @@
+"""Fixtures for the tests of commands."""
+
+import pytest
+
+
+@pytest.fixture
+def no_wait_for_node(monkeypatch):
+    """Skip the seconds for which a command waits for a local node to start."""
+    monkeypatch.setattr("raftoral.cli.options._await_node", str)
