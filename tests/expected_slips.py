@@ -1,4 +1,4 @@
-"""The markers `warns` and `may_warn`. Raftoral's warnings bypass `pytest.warns` and the warning filters."""
+"""The marker `warns`. Raftoral's warnings bypass `pytest.warns` and the warning filters."""
 
 import pytest
 
@@ -8,15 +8,15 @@ def _unreported(item):
     return item.config.stash[plugin._REPORTER]._slips
 
 
-def _texts(item, marker):
-    return [text for mark in item.iter_markers(marker) for text in mark.args]
+def _texts(item):
+    return [text for mark in item.iter_markers("warns") for text in mark.args]
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item):
     """Fail a test that lacks a warning which it expects."""
     result = yield
-    for text in _texts(item, "warns"):
+    for text in _texts(item):
         if not any(text in slip.message for slip in [*_unreported(item)]):
             pytest.fail(f"no warning has the text {text!r}")
     return result
@@ -27,5 +27,5 @@ def pytest_runtest_makereport(item):
     """Keep expected warnings out of the summary."""
     slips = _unreported(item)
     for slip in [*slips]:
-        if any(text in slip.message for text in _texts(item, "warns") + _texts(item, "may_warn")):
+        if any(text in slip.message for text in _texts(item)):
             del slips[slip]

@@ -66,7 +66,7 @@ def test_drawn(): warn("a wanted one")
 @pytest.mark.warns("wanted")
 def test_missing(): pass
 
-@pytest.mark.may_warn("allowed", "absent")
+@pytest.mark.warns("allowed")
 def test_others(): warn("allowed"), warn("a surprise")
 """
 

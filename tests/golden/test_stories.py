@@ -22,11 +22,12 @@ def stored(release):
     return msgpack.unpackb(lzma.decompress((folder / stories.FILE).read_bytes()))
 
 
-@pytest.mark.may_warn("`heartbeat` has no effect")
 @pytest.mark.sampled
 @each_release
-def test_a_run_continues_alike_after_each_event(release, tmp_path):
+def test_a_run_continues_alike_after_each_event(release, tmp_path, request):
     """An upgrade may come after any event, so each must leave the same steps pending and the same events to settle."""
+    if release.name.startswith("0.5.0-"):
+        request.applymarker(pytest.mark.warns("`heartbeat` has no effect"))
     record = stored(release)
     modules = stories.load(record["sources"], tmp_path, release.name)
     assert {type(code) for _, code, *_ in record["histories"]} == {bytes, list}, "both languages"

@@ -50,7 +50,7 @@ def test_a_refund_without_a_fallback_is_attempted_again(middle):
     assert Shipping(packed(middle), "refund bill").retry() == ("completed", "pack refund bill")
 
 
-@pytest.mark.may_warn("was never yielded")
+@pytest.mark.warns("was never yielded")
 def test_a_new_deposit_gets_a_refund_of_its_own():
     """The cheque was for the earlier one."""
     run = Shipping(packed(refund_or_cheque), "refund bill")

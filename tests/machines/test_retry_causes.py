@@ -248,7 +248,7 @@ def test_a_stopped_run_gets_new_time_limits(body, how, takes):
 
 def by_signal():
     """Wait an hour for a signal."""
-    if (yield from ReceiveSignal("go").timeout("1h")) is None:
+    if (yield from ReceiveSignal("go", int).timeout("1h")) is None:
         raise WorkflowFailed("TooLate")
 
 
@@ -257,7 +257,6 @@ def by_callback():
     yield from (yield from Callback("ok").timeout("1h")).wait()
 
 
-@pytest.mark.may_warn("RPY27")
 @pytest.mark.parametrize("body", [by_signal, by_callback])
 def test_a_wait_has_its_whole_time_again_and_no_more(body):
     """That holds for each of several retries."""
@@ -270,7 +269,6 @@ def test_a_wait_has_its_whole_time_again_and_no_more(body):
 
 
 @pytest.mark.sampled
-@pytest.mark.may_warn("RPY27")
 @pytest.mark.parametrize("body", [by_signal, by_race])
 def test_a_run_that_failed_by_a_timeout_waits_again(body):
     """The timeout is what ended it."""

@@ -156,9 +156,14 @@ def test_a_failure_stays_although_the_last_generation_did_not_reach_its_fallback
     assert run.retry() == ("completed", "pack bill")
 
 
-@pytest.mark.may_warn("was never yielded")
 @pytest.mark.parametrize("depth", [0, 2])
-@pytest.mark.parametrize(("down", "work"), [("air label", "label"), ("air road", "air")])
+@pytest.mark.parametrize(
+    ("down", "work"),
+    [
+        ("air label", "label"),
+        pytest.param("air road", "air", marks=pytest.mark.warns("was never yielded")),
+    ],
+)
 def test_a_failed_child_is_a_fallback_if_it_has_done_work(depth, down, work):
     """Otherwise the first choice gets another attempt."""
 
@@ -275,7 +280,7 @@ def test_a_sleep_that_has_passed_is_not_repeated_for_an_earlier_failure():
     assert Shipping(body, "notify bill").retry() == ("completed", "bill")
 
 
-@pytest.mark.may_warn("was never yielded")
+@pytest.mark.warns("was never yielded")
 def test_a_cut_for_another_history_or_a_damaged_one_is_refused():
     """The run can still be retried."""
     run = Shipping(ship, "air road")

@@ -90,8 +90,13 @@ def test_the_failure_of_a_loser_stays_in_a_repeated_saga():
     assert run.retry() == ("completed", "pack bill")
 
 
-@pytest.mark.may_warn("was never yielded")
-@pytest.mark.parametrize(("down", "work"), [("air label", "label"), ("air road", "air")])
+@pytest.mark.parametrize(
+    ("down", "work"),
+    [
+        ("air label", "label"),
+        pytest.param("air road", "air", marks=pytest.mark.warns("was never yielded")),
+    ],
+)
 def test_a_winner_that_failed_continues_if_it_has_done_work(down, work):
     """Otherwise the loser gets another attempt."""
 

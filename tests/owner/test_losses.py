@@ -5,7 +5,7 @@ import pytest
 from tests.harness.runs.player import play
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @pytest.mark.long
 def test_a_run_that_was_terminated_before_its_turn_has_lost_no_attempt():
     """So a cancellation after its retry has no outcome to resolve, and books nothing."""
@@ -26,11 +26,13 @@ def test_a_run_that_was_terminated_before_its_turn_has_lost_no_attempt():
     assert not record.services.calls
 
 
-@pytest.mark.may_warn("has no effect in queue")
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "before"),
-    [({"queue": "k"}, []), ({}, [{"do": "pause"}])],
+    [
+        pytest.param({"queue": "k"}, [], marks=pytest.mark.warns("has no effect in queue")),
+        ({}, [{"do": "pause"}]),
+    ],
     ids=["queued", "paused"],
 )
 def test_a_fork_from_within_a_pause_loses_attempts(options, before):

@@ -307,11 +307,18 @@ def handlers_of(street):
     }
 
 
-@pytest.mark.may_warn("an effect is true")
 @pytest.mark.warns("RPY30")
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    "name", ["dropping", "updating", "bound", "yielding", "awaiting", "returning"]
+    "name",
+    [
+        "dropping",
+        pytest.param("updating", marks=pytest.mark.warns("an effect is true")),
+        "bound",
+        "yielding",
+        "awaiting",
+        "returning",
+    ],
 )
 def test_a_handler_that_tries_to_take_a_step_is_refused(name):
     """The sender is not told that a change was made, and the run keeps waiting."""

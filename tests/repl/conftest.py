@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftoral import slips
 from raftoral.cli import main
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import Signal, Takes, run
@@ -19,11 +20,6 @@ from tests.repl import shop
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """The workflow in `shop` waits for a signal with a plain timeout."""
-    item.add_marker(pytest.mark.may_warn("RPY27"))
 
 
 @pytest.fixture(autouse=True)
@@ -39,11 +35,13 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     )
     options = {"real": True, "signals": [Signal("approve", {"by": "eve"}, "3h")]}
     mocks = {shop.charge: Takes("2s", "p-1")}
-    run(shop.order, shop.Order("ann@example.com", ["lamp", "desk"]), mocks=mocks, **options).save(
-        "paid.rhx"
-    )
-    with pytest.raises(KeyError):
-        run(shop.order, shop.Order("bo@example.com", ["lamp", "sofa"]), **options)
+    with slips.capture() as warnings:
+        run(
+            shop.order, shop.Order("ann@example.com", ["lamp", "desk"]), mocks=mocks, **options
+        ).save("paid.rhx")
+        with pytest.raises(KeyError):
+            run(shop.order, shop.Order("bo@example.com", ["lamp", "sofa"]), **options)
+    assert any("RPY27" in each.message for each in warnings)
     Path("parked.rhx").write_bytes(write_rhx(RECENT_RUNS.pop()[0]))
     Path("cut.rhx").write_bytes(Path("paid.rhx").read_bytes()[:200])
     Path("flipped.rhx").write_bytes(Path("paid.rhx").read_bytes().replace(b"r-lamp", b"r-lump"))

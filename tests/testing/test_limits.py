@@ -91,14 +91,17 @@ def test_a_real_activity_within_its_limits_takes_no_time():
     assert outcome(Compute("step", quick).timeout("1m").heartbeat("1m")) == ("done", 0)
 
 
-@pytest.mark.may_warn("has no effect in queue")
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("queue", "seconds"),
     [
-        (Queue("q", concurrency=2), 30),
+        pytest.param(
+            Queue("q", concurrency=2), 30, marks=pytest.mark.warns("has no effect in queue")
+        ),
         (Queue("q", per_key=1), 30),
-        (Queue("q", rate=2, per="1m"), 130),
+        pytest.param(
+            Queue("q", rate=2, per="1m"), 130, marks=pytest.mark.warns("has no effect in queue")
+        ),
         ("unknown", 10),
     ],
 )

@@ -44,7 +44,7 @@ def test_an_error_has_the_class_that_a_client_gets(runs, kind):
     assert errors._errors_by_code(errors.RaftoralError)[WorkflowFailed.code] is WorkflowFailed
 
 
-@pytest.mark.may_warn("was never yielded")
+@pytest.mark.warns("was never yielded")
 @pytest.mark.parametrize(("delay", "position"), [("12s", 1), ("1m", 3)])
 def test_a_mock_responds_in_its_own_time(delay, position):
     """The update that loses its race is compensated, and blocks the winner for ten seconds at most."""

@@ -39,8 +39,13 @@ def in_order(make, customers, **options):
     return "".join(args[0] for _, args in tested.calls), tested.result
 
 
-@pytest.mark.may_warn("has no effect in queue")
-@pytest.mark.parametrize(("fair", "order"), [(True, "abcaba"), (False, "aaabbc")])
+@pytest.mark.parametrize(
+    ("fair", "order"),
+    [
+        (True, "abcaba"),
+        pytest.param(False, "aaabbc", marks=pytest.mark.warns("has no effect in queue")),
+    ],
+)
 def test_the_keys_of_steps_take_turns(fair, order):
     """Only in a fair queue."""
     queue = Queue("q", concurrency=1, fair=fair)

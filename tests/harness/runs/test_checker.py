@@ -60,7 +60,7 @@ REGRESSIONS = [
 ]
 """Each has a ``name``, the ``story`` and the ``law`` that it broke. One that is ``open`` still breaks it.
 
-It may name its ``place``, and a ``mutant`` that restores the fault.
+It may name its ``place``, and a ``mutant`` that restores the fault. ``warns`` has the texts of its warnings.
 """
 
 EXEMPT = {
@@ -187,10 +187,11 @@ def _play(regression):
 
 
 @pytest.mark.long
-@pytest.mark.may_warn(
-    "`heartbeat` has no effect", "has no effect in queue", "which is not deployed"
+@pytest.mark.parametrize(
+    "regression",
+    [pytest.param(each, marks=pytest.mark.warns(*each.get("warns", ()))) for each in REGRESSIONS],
+    ids=lambda each: each["name"],
 )
-@pytest.mark.parametrize("regression", REGRESSIONS, ids=lambda each: each["name"])
 def test_a_story_that_broke_a_law_keeps_all_laws(regression):
     """A fault that was fixed stays fixed, and one that is fixed is no longer listed as open."""
     record = _play(regression)

@@ -671,12 +671,13 @@ def test_a_fork_goes_on_from_the_steps_that_it_was_given() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.may_warn("joined a failed run")
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("policy", "running", "completed", "failed"),
     [
-        ("join", "joins", "joins", "joins"),
+        pytest.param(
+            "join", "joins", "joins", "joins", marks=pytest.mark.warns("joined a failed run")
+        ),
         ("reject", RunConflict, RunConflict, RunConflict),
         ("retry_failed", "joins", "joins", "begins"),
     ],

@@ -157,9 +157,12 @@ async def test_a_family_in_all_groups_is_retried_and_deleted():
         assert await node.list() == []
 
 
-@pytest.mark.may_warn("has no effect in queue")
 @pytest.mark.long
-@pytest.mark.parametrize("queue", [OLD, NEW], ids=["plain", "fair"])
+@pytest.mark.parametrize(
+    "queue",
+    [pytest.param(OLD, marks=pytest.mark.warns("has no effect in queue")), NEW],
+    ids=["plain", "fair"],
+)
 @in_virtual_time
 async def test_a_queue_keeps_its_limit_for_runs_in_all_groups(queue):
     """Its name is in a slot that moves, but it stays."""

@@ -105,7 +105,7 @@ async def counts(node):
     return queue.running, queue.waiting
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @pytest.mark.long
 @run
 async def test_children_wait_for_a_permit_and_keep_it_through_their_generations():
@@ -143,7 +143,7 @@ async def test_a_child_cannot_wait_for_the_permit_of_a_run_that_waits_for_it(how
         assert (await counts(node), STARTED) == ((0, 0), [])
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @pytest.mark.long
 @pytest.mark.parametrize("end", ["cancel", "terminate"])
 @run
@@ -161,7 +161,7 @@ async def test_children_leave_the_queue_with_their_parent_and_return_with_its_re
         assert (await node.reaches("p", "completed")).result == ["a", "b"]
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @pytest.mark.long
 @run
 async def test_a_failed_child_waits_again_when_its_parent_is_retried():
@@ -174,7 +174,7 @@ async def test_a_failed_child_waits_again_when_its_parent_is_retried():
         assert await counts(node) == (0, 2)
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @run
 async def test_the_child_of_a_losing_branch_leaves_the_queue():
     """It never starts."""
@@ -186,7 +186,7 @@ async def test_the_child_of_a_losing_branch_leaves_the_queue():
 
 
 @pytest.mark.long
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @run
 async def test_a_waiting_child_can_be_migrated_paused_and_resumed():
     """It starts on the new version, with a permit."""
@@ -200,7 +200,7 @@ async def test_a_waiting_child_can_be_migrated_paused_and_resumed():
         assert (await counts(node), STARTED) == ((1, 0), ["a", "b"])
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @run
 async def test_an_outbox_that_is_full_of_queued_children_drains(monkeypatch):
     """Each start adds a request for a permit to that same outbox."""
@@ -228,7 +228,7 @@ async def test_a_parent_waits_for_the_upgrade_and_delays_no_other_run(monkeypatc
         assert (await counts(node), (await node.show("p")).reason) == ((1, 1), "")
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @run
 async def test_a_version_may_give_the_children_of_live_runs_another_queue():
     """Those that were requested keep theirs."""
@@ -275,7 +275,7 @@ workflow batch version 1 (customer: string) -> string {
 """
 
 
-@pytest.mark.may_warn("has no effect in queue")
+@pytest.mark.warns("has no effect in queue")
 @pytest.mark.long
 @run
 async def test_the_language_queues_children_and_a_timeout_includes_their_wait():
