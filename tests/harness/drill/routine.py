@@ -300,9 +300,13 @@ class Drill:
         self._verdict.lost += [f"{run} is unknown" for run in missing]
 
     async def _check_doctor(self) -> None:
-        for code, output in await asyncio.gather(*map(self._doctor, self._nodes)):
-            if code:
-                self._verdict.doctor.append(output)
+        for _ in range(3):  # A group has no leader for a moment while leaders are being spread.
+            reports = await asyncio.gather(*map(self._doctor, self._nodes))
+            failures = [output for code, output in reports if code]
+            if not failures or not all("no leader is known" in each for each in failures):
+                break
+            await asyncio.sleep(1)
+        self._verdict.doctor += failures
 
     def _check_ledger(self) -> None:
         audit, verdict = self._ledger.read(), self._verdict
