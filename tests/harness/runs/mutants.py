@@ -295,7 +295,10 @@ def _delete_the_mail(right):
 
 
 def _refuse_every_update(_right):
-    return lambda *args: args[-1]._replace(ok=False, answer=["No", "", {}])
+    def refuse(_wait, _handler, _argument, event, _pace):
+        return event._replace(ok=False, answer=["No", "", {}])
+
+    return refuse
 
 
 def _continue_last(right):
