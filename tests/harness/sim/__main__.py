@@ -13,7 +13,7 @@ from tests.harness.sim.cluster import Options
 from tests.harness.sim.mutants import MUTANTS
 from tests.harness.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
 from tests.harness.sim.stack.growing import GROWTH, GROWTH_MUTANTS
-from tests.harness.sim.stack.incidents import HEALTH, HEALTH_MUTANTS
+from tests.harness.sim.stack.incidents import HEALTH, HEALTH_MUTANTS, READ_MUTANTS, READS
 from tests.harness.sim.stack.layer import GROUPS, MARKS, ROUTINE, SLICES, WORKFLOWS
 from tests.harness.sim.stack.links import LINKS
 from tests.harness.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
@@ -81,6 +81,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned += [(each, ROUTINE) for each in ROUTINE_MUTANTS]
         planned += [(each, OPERATIONS) for each in OPERATION_MUTANTS]
         planned += [(each, HEALTH) for each in HEALTH_MUTANTS]
+        planned += [(each, READS) for each in READ_MUTANTS]
         planned += [(each, SEATS) for each in SEAT_MUTANTS]
         planned += [(each, STREAMS) for each in STREAM_MUTANTS]
         planned += [(each, ZONES) for each in ZONE_MUTANTS]

@@ -4,7 +4,7 @@ import pytest
 
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.soak import quiet
-from tests.harness.sim.stack.incidents import CUT, FAULTS, Incident
+from tests.harness.sim.stack.incidents import CUT, FAILING_READS, FAULTS, Incident
 
 pytestmark = pytest.mark.long
 
@@ -20,6 +20,14 @@ def test_health_is_true(fault):
         report = Incident(1, Options(), [fault]).run()
     assert report.violation is None, report.violation
     assert report.count[fault]
+
+
+def test_failing_reads_are_reported_without_any_other_symptom():
+    """The node stays ready, and its links and disk work."""
+    with quiet():
+        report = Incident(1, Options(), [FAILING_READS]).run()
+    assert report.violation is None, report.violation
+    assert report.count["failing nodes explained"]
 
 
 def test_a_node_whose_readiness_comes_and_goes_explains_its_failures():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from dataclasses import replace
 from functools import partial
@@ -44,6 +45,8 @@ CUT, DELAY, SLOW_DISK, WRONG_CLOCK, AHEAD = FAULTS = (
     "wrong clocks",
     "times ahead",
 )
+FAILING_READS: Final = "failing reads"
+"""A fault that no seed selects. The others have further symptoms, which hide whether failed requests are reported."""
 UNREACHABLE: Final = {"link_cut", "link_unstable", "node_silent", "no_majority"}
 CAUSES: Final = {*UNREACHABLE, "requests_failing", "disk_slow"}
 """The codes that explain failed calls."""
@@ -101,10 +104,23 @@ class Incident(StackCluster):
             self.sync_seconds[random.choice(sorted(self.nodes))] = random.choice((0.4, 1.0, 3.0))
         if WRONG_CLOCK in self.kinds and AHEAD not in self.kinds:
             self._set_clocks([victim], random.choice((-1, 1)) * random.choice((20_000, YEAR_MS)))
+        if FAILING_READS in self.kinds:
+            self._fail_reads(self.engine_of(self.nodes[victim]).host)
         if AHEAD in self.kinds:
             self._start_all_ahead()
         else:
             self._note_faults()
+
+    def _fail_reads(self, host) -> None:
+        read_barrier = host.read_barrier
+
+        async def failing(group, *, timeout):
+            if FAILING_READS in self._started_at:
+                await asyncio.sleep(timeout)
+                raise Unavailable("the read has timed out")
+            return await read_barrier(group, timeout=timeout)
+
+        host.read_barrier = failing
 
     def _note_faults(self) -> None:
         self._started_at = dict.fromkeys(self.kinds, self.events.now)
@@ -227,6 +243,9 @@ HEALTH: Final = Layer(
     Incident,
     (*FAULTS, "times set back", "failing nodes unready", "failing nodes explained"),
 )
+READS: Final = Layer(
+    "reads", partial(Incident, kinds=[FAILING_READS]), (FAILING_READS, "failing nodes explained")
+)
 
 
 # ------------------------------------------------------------------ planted bugs
@@ -242,13 +261,15 @@ def _every_link_is_cut(_right: object) -> object:
     return lambda cluster: [(cluster.nodes[0].id, each.id) for each in cluster.nodes[1:]]
 
 
-HEALTH_MUTANTS: Final = (
+READ_MUTANTS: Final = (
     Mutant(
         "doctor ignores requests that fail",
         SymptomExchange,
         "_refreshed",
         _without_failing_requests,
     ),
+)
+HEALTH_MUTANTS: Final = (
     Mutant("doctor ignores what peers report", SymptomExchange, "known", _own_symptoms_only),
     Mutant("doctor blames links that work", health, "_cut_links", _every_link_is_cut),
 )
