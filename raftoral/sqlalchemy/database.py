@@ -21,7 +21,6 @@ from raftoral.errors import UsageError
 from raftoral.sqlalchemy.sessions import Guard, rolled_back_on_error
 from raftoral.sqlalchemy.tables import TYPES
 from raftoral.sqlalchemy.write_lock import defer_write_lock
-from raftoral.transactions import hints
 from raftoral.transactions.database import (
     MYSQL,
     NODE_WAIT_S,
@@ -96,8 +95,6 @@ class Database:
 
     @property
     def hint_address(self) -> str:
-        if self.engine.url.query.get("cache") == "shared":
-            return ""  # In SQLite, an early poll would then fail on the writer's table lock.
         # Through the application's only connection, an early poll would read the row before its commit.
         return "" if isinstance(self.engine.pool, sa.StaticPool) else self.label
 
@@ -139,16 +136,6 @@ class Database:
         self._connection = connection
         self._translation = _translation_of(self.engine)
         return self
-
-    def send_hint(self) -> None:
-        """Wake the relay for a row of the application's open transaction."""
-        if self.vendor == SQLITE:
-            # By default, the driver starts a transaction only at its first write. If it starts earlier, a prompt
-            # receipt would fail the caller's next transaction between a read and a write.
-            driver = self._connection.connection.driver_connection
-            if self._connection.dispatch.begin or getattr(driver, "autocommit", None) is False:
-                return
-        hints.send(self)
 
     @contextmanager
     def separately(self) -> Iterator[Database | None]:

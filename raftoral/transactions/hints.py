@@ -15,6 +15,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from raftoral.at_fork import close_in_forks
+from raftoral.transactions.database import SQLITE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -30,11 +31,14 @@ EMPTY_POLLS_BURST: Final = 10
 
 HINTS_READ_MAX: Final = 1_000
 
-_IS_SUPPORTED: Final = sys.platform == "linux"
+
+def _is_supported(database: Database) -> bool:
+    """SQLite fails a reader's write after another connection's, so a prompt receipt would often fail the caller."""
+    return sys.platform == "linux" and database.vendor != SQLITE
 
 
 def _socket_name(database: Database, *, for_tasks: bool) -> str | None:
-    if not (_IS_SUPPORTED and (address := database.hint_address)):
+    if not (_is_supported(database) and (address := database.hint_address)):
         return None
     outbox = ascii((address, database.plain_name("outbox"), for_tasks))
     return f"\0raftoral-outbox-{sha256(outbox.encode()).hexdigest()[:32]}"

@@ -5,6 +5,7 @@ import socket
 import sys
 from contextlib import closing
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
@@ -18,14 +19,26 @@ from tests.waiting import until
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
 
 POLL_S = 0.25
+SERVER = "postgresql+psycopg://test@127.0.0.1"
 
 
 @pytest.fixture
-def sql(tmp_path):
-    """Return an outbox without tables."""
-    return Transactions(
-        sa.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sa.NullPool), outbox=True
-    )
+def sql():
+    """Return an outbox on a server that is never connected to."""
+    return outbox_at(f"{SERVER}/{uuid4().hex}")
+
+
+@pytest.fixture
+def served(postgres):
+    """Return an outbox with its tables."""
+    sql = outbox_at(f"{SERVER}:{postgres.port}/{postgres.new_database()}")
+    sql.create_table()
+    return sql
+
+
+def outbox_at(url):
+    """Return an outbox that keeps no connection."""
+    return Transactions(sa.create_engine(url, poolclass=sa.NullPool), outbox=True)
 
 
 async def pause_ms(listener):
@@ -80,7 +93,7 @@ async def test_another_relay_gets_the_hints_once_the_first_has_ended(sql):
 @pytest.mark.parametrize(
     ("url", "pool"),
     [
-        ("sqlite://", sa.StaticPool),
+        (SERVER, sa.StaticPool),
         ("sqlite:///file:db?mode=memory&cache=shared&uri=true", sa.QueuePool),
     ],
 )
@@ -94,10 +107,11 @@ async def test_a_relay_that_shares_the_connection_or_its_cache_is_not_woken(url,
         assert await pause_ms(listener) == 250
 
 
-@pytest.mark.parametrize(("sends_begin", "expected_ms"), [(False, 2), (True, 250)])
+@pytest.mark.parametrize("sends_begin", [False, True])
 @in_virtual_time
-async def test_sqlite_gets_no_hint_if_reads_are_in_transactions(sql, sends_begin, expected_ms):
-    """The relay's receipt would fail the next transaction that reads and then writes."""
+async def test_sqlite_gets_no_hint(tmp_path, sends_begin):
+    """The relay's receipt would fail a write after a read: in a transaction, a savepoint or a cursor's loop."""
+    sql = outbox_at(f"sqlite:///{tmp_path}/db")
     sql.create_table()
     if sends_begin:
         sa.event.listen(sql._source, "begin", lambda each: each.exec_driver_sql("BEGIN"))
@@ -105,33 +119,32 @@ async def test_sqlite_gets_no_hint_if_reads_are_in_transactions(sql, sends_begin
         await listener.pause(0)
         with sql._source.begin() as connection:
             sql.start(connection, nap, id="a")
-        assert await pause_ms(listener) == expected_ms
-
-
-def test_a_row_is_written_where_sockets_are_forbidden(sql, monkeypatch):
-    """Some test suites replace the class."""
-    sql.create_table()
-    with sql._source.begin() as connection, monkeypatch.context() as patch:
-        patch.setattr(socket, "socket", lambda *_: pytest.fail("no network"))
-        assert sql.start(connection, nap, id="a") == "a"
+        assert await pause_ms(listener) == 250
 
 
 @pytest.mark.long
-def test_a_node_that_does_not_poll_delivers_each_committed_row(sql, monkeypatch):
+def test_a_row_is_written_where_sockets_are_forbidden(served, monkeypatch):
+    """Some test suites replace the class."""
+    with served._source.begin() as connection, monkeypatch.context() as patch:
+        patch.setattr(socket, "socket", lambda *_: pytest.fail("no network"))
+        assert served.start(connection, nap, id="a") == "a"
+
+
+@pytest.mark.long
+def test_a_node_that_does_not_poll_delivers_each_committed_row(served, monkeypatch):
     """A row that is rolled back is hinted too, and stays undelivered."""
     monkeypatch.setattr(relay, "POLL_S", 3600)
-    sql.create_table()
 
     def start(run_id, end):
-        with sql._source.connect() as connection:
-            sql.start(connection, nap, id=run_id)
+        with served._source.connect() as connection:
+            served.start(connection, nap, id=run_id)
             end(connection)
 
     start("a", sa.Connection.commit)
-    with node_of([sql]) as node:
+    with node_of([served]) as node:
         until(node.list)
         start("dropped", sa.Connection.rollback)
-        name = hints._socket_name(sql._database(), for_tasks=False)
+        name = hints._socket_name(served._database(), for_tasks=False)
         until(lambda: name[1:] in Path("/proc/net/unix").read_text())
         start("b", sa.Connection.commit)
         until(lambda: {each.id for each in node.list()} == {"a", "b"})

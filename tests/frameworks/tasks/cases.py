@@ -138,11 +138,12 @@ def test_a_hint_is_sent_at_the_commit_except_in_tests(monkeypatch, is_testing):
 
 
 @pytest.mark.parametrize("mode", [None, "deferred", "IMMEDIATE"])
-def test_sqlite_gets_hints_only_if_its_transactions_wait_for_the_lock(monkeypatch, mode):
-    """Otherwise a receipt would often fail the caller's next transaction."""
+def test_sqlite_gets_no_hints_in_any_mode(monkeypatch, mode):
+    """A receipt would often fail the caller's next write, such as one inside `iterator()`."""
     monkeypatch.setitem(connection.settings_dict["OPTIONS"], "transaction_mode", mode)
+    monkeypatch.setattr("sys.platform", "linux")
     database = Database("default")
-    assert bool(database.hint_address) == (mode == "IMMEDIATE" or database.vendor != "sqlite")
+    assert bool(hints._socket_name(database, for_tasks=True)) == (database.vendor != "sqlite")
 
 
 @pytest.mark.parametrize("autocommit", [True, False])

@@ -1,6 +1,6 @@
 """Checks random restores: `python -m tests.harness.restores --minutes 10 [--seed N]`.
 
-With ``HINTS=lost``, no hint reaches a node.
+Its SQLite database gets hints, as a database server would, unless ``HINTS=lost`` is set.
 """
 
 import logging
@@ -11,6 +11,6 @@ from tests import seeds
 from tests.harness.restores.checker import check
 
 logging.disable(logging.ERROR)
-if os.environ.get("HINTS") == "lost":
-    hints.send = lambda _database: None
+if os.environ.get("HINTS") != "lost":
+    hints._is_supported = lambda _database: True
 seeds.main(check)
