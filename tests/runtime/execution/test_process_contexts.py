@@ -28,6 +28,13 @@ def _in_local_context():
         import_module("precise")
 
 
+def _before_a_restored_copy():
+    import_module("precise")
+    saved = decimal.getcontext().copy()
+    decimal.getcontext().prec = 3
+    decimal.setcontext(saved)
+
+
 def _in_thread():
     with ThreadPoolExecutor() as pool:
         pool.submit(import_module, "precise").result()
@@ -41,7 +48,13 @@ def _in_async_task():
 
 
 @pytest.mark.parametrize(
-    ("job", "precision"), [(_in_local_context, 28), (_in_thread, 28), (_in_async_task, 50)]
+    ("job", "precision"),
+    [
+        (_in_local_context, 28),
+        (_in_thread, 28),
+        (_in_async_task, 50),
+        (_before_a_restored_copy, 50),
+    ],
 )
 def test_an_import_lasts_only_if_it_has_changed_the_attempts_own_context(
     job, precision, tmp_path, monkeypatch

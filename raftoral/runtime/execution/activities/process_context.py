@@ -77,13 +77,13 @@ def _apply_changes(load: _Import, job: Context) -> None:
     for variable, value in load.after.items():
         has_reached_job = load.originals[variable] is job.get(variable, _UNSET)
         if isinstance(value, decimal.Context):
-            if has_reached_job:
-                earlier = load.before.get(variable, decimal.DefaultContext)
-                target = variable.get(decimal.DefaultContext).copy()
-                for name in _DECIMAL_SETTINGS:
-                    if getattr(value, name) != getattr(earlier, name):
-                        setattr(target, name, getattr(value, name))
-                variable.set(target)
+            earlier = load.before.get(variable, decimal.DefaultContext)
+            for name in _DECIMAL_SETTINGS:
+                setting = getattr(value, name)
+                # The job may have replaced its context with a copy.
+                job_has_it = has_reached_job or setting == getattr(job.get(variable), name, _UNSET)
+                if job_has_it and setting != getattr(earlier, name):
+                    setattr(decimal.getcontext(), name, setting)
         elif load.before.get(variable, _UNSET) is variable.get(_UNSET) and (
             load.is_in_main_thread or has_reached_job
         ):
