@@ -35,6 +35,11 @@ def _before_a_restored_copy():
     decimal.setcontext(saved)
 
 
+def _undone():
+    import_module("precise")
+    decimal.getcontext().prec = 28
+
+
 def _in_thread():
     with ThreadPoolExecutor() as pool:
         pool.submit(import_module, "precise").result()
@@ -52,6 +57,7 @@ def _in_async_task():
     [
         (_in_local_context, 28),
         (_in_thread, 28),
+        (_undone, 28),
         (_in_async_task, 50),
         (_before_a_restored_copy, 50),
     ],

@@ -72,18 +72,18 @@ def _apply_changes(load: _Import, job: Context) -> None:
     """Repeat an import's changes in the current context, after its job has ended in the context ``job``.
 
     A variable that the job had already changed is left out, since the import's value may derive from the job's.
-    So are the changes that stayed in another thread, or in a `decimal.localcontext`.
+    So are the changes that stayed in another thread, and the `decimal` settings that the job has undone.
     """
     for variable, value in load.after.items():
         has_reached_job = load.originals[variable] is job.get(variable, _UNSET)
         if isinstance(value, decimal.Context):
             earlier = load.before.get(variable, decimal.DefaultContext)
             for name in _DECIMAL_SETTINGS:
-                setting = getattr(value, name)
+                old, new = getattr(earlier, name), getattr(value, name)
+                final = getattr(job.get(variable), name, old)
                 # The job may have replaced its context with a copy.
-                job_has_it = has_reached_job or setting == getattr(job.get(variable), name, _UNSET)
-                if job_has_it and setting != getattr(earlier, name):
-                    setattr(decimal.getcontext(), name, setting)
+                if old not in (new, final) and (has_reached_job or final == new):
+                    setattr(decimal.getcontext(), name, new)
         elif load.before.get(variable, _UNSET) is variable.get(_UNSET) and (
             load.is_in_main_thread or has_reached_job
         ):
