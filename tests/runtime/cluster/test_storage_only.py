@@ -303,7 +303,9 @@ async def test_a_node_that_only_keeps_reconnecting_loses_its_runs(tmp_path, role
         await finish(node, parents)
         for _ in range(5):
             await asyncio.sleep(1)
-            assert not (await asyncio.wait_for(node.status(), 0.5)).waiting
+            status = await asyncio.wait_for(node.status(), 0.5)
+            assert not status.waiting
+            assert not status.nodes[SECOND].alive
         pods.network.loses = lambda *_: False
         await asyncio.sleep(60)
         reconnecting.cancel()
