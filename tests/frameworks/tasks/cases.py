@@ -148,7 +148,7 @@ def test_sqlite_gets_no_hints_in_any_mode(monkeypatch, mode):
 
 @pytest.mark.parametrize("autocommit", [True, False])
 def test_everywhere_a_hinted_relay_commits_each_statement(monkeypatch, autocommit):
-    """Otherwise a connection that goes silent would keep its locks. The node does not poll."""
+    """Otherwise a connection that goes silent would keep its locks. A node with hints does not poll."""
     execute, commits = Database.execute, []
 
     def watched(self, sql, **parameters):
@@ -161,7 +161,8 @@ def test_everywhere_a_hinted_relay_commits_each_statement(monkeypatch, autocommi
         connection.settings_dict, "AUTOCOMMIT", autocommit or connection.vendor == "sqlite"
     )
     monkeypatch.setattr(roles, "is_testing", lambda: False)
-    monkeypatch.setattr(task_relay, "POLL_S", 3600 if sys.platform == "linux" else 0.02)
+    has_hints = sys.platform == "linux" and connection.vendor != "sqlite"
+    monkeypatch.setattr(task_relay, "POLL_S", 3600 if has_hints else 0.02)
     monkeypatch.setattr(Database, "execute", watched)
     jobs.note.enqueue("first")
     node.start()
