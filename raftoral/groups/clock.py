@@ -126,7 +126,6 @@ class PeerClocks:
         self._monotonic = clock.monotonic
         self._boottime = clock.boottime
         self._last_contact: dict[NodeId, float] = {}
-        self._connected_at: dict[NodeId, float] = {}
         self._walls: dict[NodeId, float] = {}
         """Each peer's wall clock, as an offset. `_own`, `_median` and `_steady` are offsets too."""
         self._own = self._own_offset()
@@ -144,25 +143,6 @@ class PeerClocks:
     def heard(self, node: NodeId) -> None:
         """Record that a message was received from ``node``."""
         self._last_contact[node] = self._monotonic()
-
-    def connected(self, node: NodeId) -> None:
-        """Record a handshake. It counts as a message, unless the previous connection has carried none.
-
-        A peer that does not receive our responses keeps reconnecting, and would otherwise never lose its runs.
-        """
-        previous = self._connected_at.get(node)
-        now = self._connected_at[node] = self._monotonic()
-        if previous is None or self._last_contact[node] > previous:
-            self._last_contact[node] = now
-
-    def is_unconfirmed(self, node: NodeId) -> bool:
-        """Return whether neither the last connection with ``node`` nor the one before has carried a message."""
-        return node in self._connected_at and self._last_contact[node] < self._connected_at[node]
-
-    def connection_idle_s(self, node: NodeId) -> float:
-        """Return the seconds since the last message or handshake from ``node``."""
-        age = self._monotonic() - self._connected_at.get(node, -math.inf)
-        return min(age, self.seconds_since(node))
 
     def record_wall(self, node: NodeId, wall: Millis) -> None:
         """Record the wall-clock time that ``node`` reported."""

@@ -283,35 +283,6 @@ async def test_one_application_node_takes_over_if_the_two_reach_only_the_third(t
         assert all(host.led_groups for host in hosts)
 
 
-@pytest.mark.parametrize("roles", ["aas", "aaa"])
-@in_virtual_time
-async def test_a_node_that_only_keeps_reconnecting_loses_its_runs(tmp_path, roles):
-    """A proxy that passes bytes in one direction delivers handshakes, and nothing else. Probes stay quick."""
-    async with cluster_of(tmp_path, roles) as pods:
-        await asyncio.sleep(30)
-        parents = await start_parents(node := at(pods, FIRST))
-        assert (await node.status()).nodes[SECOND].owned_runs
-        pods.network.loses = lambda sender, to, _frame: 2 in (sender, to)
-
-        async def reconnect():
-            while True:
-                await asyncio.sleep(0.1)
-                pods.network.connect_all()
-
-        reconnecting = asyncio.create_task(reconnect())
-        await asyncio.sleep(20)
-        await finish(node, parents)
-        for _ in range(5):
-            await asyncio.sleep(1)
-            status = await asyncio.wait_for(node.status(), 0.5)
-            assert not status.waiting
-            assert not status.nodes[SECOND].alive
-        pods.network.loses = lambda *_: False
-        await asyncio.sleep(60)
-        reconnecting.cancel()
-        assert pods.engines[SECOND].host.led_groups
-
-
 @in_virtual_time
 async def test_only_an_application_node_is_asked_for_the_key(tmp_path, caplog):
     """Without the key, it could not take over."""
