@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, cast
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import (
     ActivityEnded,
+    AttemptFailed,
     CancelRequested,
     ChildRequested,
     RunEnded,
@@ -300,6 +301,10 @@ def _check(
     for (kind, path), times in settled.items():
         if times > 1:
             found.wrong.append(f"{run_id}/{path}: {kind} is settled {times} times")
+    failures = [each for each in events if isinstance(each, AttemptFailed)]
+    for path, times in Counter(each.path for each in failures if each.error[0] == "Busy").items():
+        if times > attempts[f"busy {run_id}/{first.generation}/{path}"]:
+            found.wrong.append(f"{run_id}/{path} has more failures than its activity raised")
     for event in events:
         if isinstance(event, ActivityEnded):
             found.steps += 1

@@ -30,6 +30,9 @@ from tests.harness.sim.stack.flows import FLOWS
 
 chance = SystemRandom()
 
+FAILURES_MAX = 5
+"""A longer series of failures could use up a step's retries, or back off beyond the end of the chaos run."""
+
 
 def note(kind: str) -> None:
     """Write one line to the journal; one write, so lines of several processes do not mix."""
@@ -39,6 +42,13 @@ def note(kind: str) -> None:
         os.write(file, line)
     finally:
         os.close(file)
+
+
+def fail_at_random(probability: float) -> None:
+    """Raise ``Busy`` with this probability in a step's first attempts, and write that to the journal."""
+    if current_attempt().attempt <= FAILURES_MAX and chance.random() < probability:
+        note("busy")
+        raise WorkflowFailed("Busy", "try again")
 
 
 async def work(value: int) -> int:
@@ -51,8 +61,7 @@ async def work(value: int) -> int:
 async def flaky(value: int) -> int:
     """Fail half of the time."""
     note("work")
-    if chance.random() < 0.5:
-        raise WorkflowFailed("Busy", "try again")
+    fail_at_random(0.5)
     return value
 
 
@@ -79,8 +88,7 @@ async def book(value: int) -> str:
 async def unbook(_booking: str) -> None:
     """Take a booking back, some time."""
     note("work")
-    if chance.random() < 0.3:
-        raise WorkflowFailed("Busy", "try again")
+    fail_at_random(0.3)
 
 
 async def fetch() -> int:
