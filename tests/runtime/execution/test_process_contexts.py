@@ -72,3 +72,68 @@ def test_an_import_lasts_only_if_it_has_changed_the_attempts_own_context(
     process.run(run_isolated, job)
     del sys.modules["precise"]
     assert process.run(decimal.getcontext).prec == precision
+
+
+@pytest.fixture
+def money(tmp_path, monkeypatch):
+    """The file of a module that nothing has imported yet."""
+    monkeypatch.syspath_prepend(tmp_path)
+    yield tmp_path / "lazy_money.py"
+    del sys.modules["lazy_money"]
+
+
+@pytest.mark.parametrize("is_lazy", [False, True])
+@pytest.mark.parametrize("line", ["CTX = getcontext()", "setcontext(CTX := Context(prec=50))"])
+def test_the_decimal_context_that_a_module_holds_is_that_of_each_attempt(money, line, is_lazy):
+    """Its settings and flags still do not reach the next attempt."""
+    money.write_text(f"from decimal import *\n{line}")
+    process, amounts = Context(), []
+
+    def job():
+        held = import_module("lazy_money").CTX
+        assert (held.rounding, held.flags[decimal.Inexact]) == (decimal.ROUND_HALF_EVEN, False)
+        held.rounding = decimal.ROUND_HALF_UP
+        amounts.append(str(round(decimal.Decimal("2.665"), 2)))
+        assert held.flags[decimal.Inexact]
+        if len(amounts) == 1:
+            held.rounding = decimal.ROUND_HALF_EVEN
+
+    if not is_lazy:
+        process.run(import_module, "lazy_money")
+    for _ in range(3):
+        process.run(run_isolated, job)
+    assert amounts == ["2.67"] * 3
+
+
+def test_an_import_keeps_only_its_own_traps(money):
+    """The attempt's trap was also on during the import."""
+    money.write_text("from decimal import *\ngetcontext().traps[FloatOperation] = True")
+
+    def job():
+        decimal.getcontext().traps[decimal.Inexact] = True
+        import_module("lazy_money")
+
+    process = Context()
+    process.run(run_isolated, job)
+    traps = process.run(decimal.getcontext).traps
+    assert (traps[decimal.FloatOperation], traps[decimal.Inexact]) == (True, False)
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_a_variable_of_an_import_lasts_unless_its_attempt_resets_it(money, is_reset):
+    """Its value is a `decimal` context, which must not be taken for the current one."""
+    money.write_text(
+        "import contextvars, decimal\n"
+        "rules = contextvars.ContextVar('rules')\n"
+        "token = rules.set(decimal.Context(prec=5))"
+    )
+
+    def job():
+        module = import_module("lazy_money")
+        if is_reset:
+            module.rules.reset(module.token)
+
+    process = Context()
+    process.run(run_isolated, job)
+    assert (import_module("lazy_money").rules not in process) == is_reset
+    assert process.run(decimal.getcontext).prec == 28

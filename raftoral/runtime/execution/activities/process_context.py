@@ -8,13 +8,22 @@ from __future__ import annotations
 import decimal
 import sys
 import threading
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_DECIMAL_SETTINGS: Final = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
+
+def _find_decimal_variable() -> ContextVar[decimal.Context]:
+    """Return the private variable of `decimal`, or an unused one if Python was built without it."""
+    empty = Context()
+    empty.run(decimal.getcontext)
+    return next(iter(empty), ContextVar("unused"))
+
+
+_DECIMAL: Final = _find_decimal_variable()
+_DECIMAL_SETTINGS: Final = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 _UNSET: Final = object()
 
 
@@ -49,42 +58,72 @@ def run_isolated(job: Callable[[], None]) -> None:
             if len(sys.modules) != known:  # A job may repeat a failing import without end.
                 imports.append(_Import(before, _snapshot(), copy_context(), is_main))
 
-    context = _snapshot()
+    initial, context = _snapshot(), copy_context()
     importer._find_and_load = load_and_record  # noqa: SLF001
     try:
         context.run(job)
     finally:
         importer._find_and_load = load  # noqa: SLF001
+        final = context.run(_snapshot)
+        _restore_decimal(initial)
         for each in [*imports]:
-            _apply_changes(each, context)
+            _apply_changes(each, context, final)
+        _adopt_equal_decimal(context)
 
 
 def _snapshot() -> Context:
     """Copy the current context, including the `decimal` context, which code changes in place."""
     context = copy_context()
-    for variable, value in context.items():
-        if isinstance(value, decimal.Context):
-            context.run(variable.set, value.copy())
+    if _DECIMAL in context:
+        context.run(_DECIMAL.set, context[_DECIMAL].copy())
     return context
 
 
-def _apply_changes(load: _Import, job: Context) -> None:
-    """Repeat an import's changes in the current context, after its job has ended in the context ``job``.
+def _settings(context: decimal.Context) -> dict[Any, Any]:
+    """Return the settings by name, and each trap by its signal."""
+    return {name: getattr(context, name) for name in _DECIMAL_SETTINGS} | context.traps.copy()
+
+
+def _set_decimal(key: Any, value: Any) -> None:
+    """Change one of the `_settings` in the current `decimal` context."""
+    if isinstance(key, str):
+        setattr(decimal.getcontext(), key, value)
+    else:
+        decimal.getcontext().traps[key] = value
+
+
+def _restore_decimal(initial: Context) -> None:
+    """Undo a job's changes in place. Jobs get no copy, since a module may hold the result of `getcontext`."""
+    if _DECIMAL in initial:
+        for key, value in _settings(initial[_DECIMAL]).items():
+            _set_decimal(key, value)
+        decimal.getcontext().flags = initial[_DECIMAL].flags
+
+
+def _adopt_equal_decimal(job: Context) -> None:
+    """Keep the job's `decimal` context if it has the settings of ours, since one of its imports may hold it."""
+    ours = _DECIMAL.get(decimal.DefaultContext)
+    if _DECIMAL in job and _settings(job[_DECIMAL]) == _settings(ours):
+        job[_DECIMAL].flags = ours.flags.copy()
+        _DECIMAL.set(job[_DECIMAL])
+
+
+def _apply_changes(load: _Import, job: Context, final: Context) -> None:
+    """Repeat an import's changes in the current context. Its job ran in ``job``, and ``final`` is the last snapshot.
 
     A variable that the job had already changed is left out, since the import's value may derive from the job's.
-    So are the changes that stayed in another thread, and the `decimal` settings that the job has undone.
+    So are the changes that stayed in another thread, and those that the job has undone.
     """
     for variable, value in load.after.items():
         has_reached_job = load.originals[variable] is job.get(variable, _UNSET)
-        if isinstance(value, decimal.Context):
+        if variable is _DECIMAL:
             earlier = load.before.get(variable, decimal.DefaultContext)
-            for name in _DECIMAL_SETTINGS:
-                old, new = getattr(earlier, name), getattr(value, name)
-                final = getattr(job.get(variable), name, old)
+            old, last = _settings(earlier), _settings(final.get(variable, earlier))
+            for key, new in _settings(value).items():
                 # The job may have replaced its context with a copy.
-                if old not in (new, final) and (has_reached_job or final == new):
-                    setattr(decimal.getcontext(), name, new)
-        elif load.before.get(variable, _UNSET) is variable.get(_UNSET) and (
-            load.is_in_main_thread or has_reached_job
-        ):
-            variable.set(value)
+                if old[key] not in (new, last[key]) and (has_reached_job or last[key] == new):
+                    _set_decimal(key, new)
+        elif load.is_in_main_thread or has_reached_job:
+            before = load.before.get(variable, _UNSET)
+            if before is variable.get(_UNSET) and before is not job.get(variable, _UNSET):
+                variable.set(value)
