@@ -105,6 +105,15 @@ def test_the_decimal_context_that_a_module_holds_is_that_of_each_attempt(money, 
     assert amounts == ["2.67"] * 3
 
 
+def test_an_import_that_replaces_the_decimal_context_leaves_the_old_one_unchanged(money):
+    """The application may still pass that one as an argument."""
+    money.write_text("from decimal import *\nsetcontext(Context(prec=50))")
+    process, old = Context(), decimal.Context(prec=9)
+    process.run(decimal.setcontext, old)
+    process.run(run_isolated, lambda: import_module("lazy_money"))
+    assert (old.prec, process.run(decimal.getcontext).prec) == (9, 50)
+
+
 def test_an_import_keeps_only_its_own_traps(money):
     """The attempt's trap was also on during the import."""
     money.write_text("from decimal import *\ngetcontext().traps[FloatOperation] = True")

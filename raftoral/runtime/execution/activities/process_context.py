@@ -122,6 +122,9 @@ def _apply_changes(load: _Import, job: Context, final: Context) -> None:
             for key, new in _settings(value).items():
                 # The job may have replaced its context with a copy.
                 if old[key] not in (new, last[key]) and (has_reached_job or last[key] == new):
+                    if load.originals[variable] is not decimal.getcontext():
+                        # The import has not changed this object, which a module may still use.
+                        decimal.setcontext(decimal.getcontext().copy())
                     _set_decimal(key, new)
         elif load.is_in_main_thread or has_reached_job:
             before = load.before.get(variable, _UNSET)
