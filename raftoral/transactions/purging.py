@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import RaftoralError, ResultExpired, UnknownRun
 from raftoral.replay import history
 from raftoral.replay.effects import as_span
-from raftoral.transactions import outbox, text
+from raftoral.transactions import missing_rows, outbox, text
 from raftoral.transactions.database import first_rows, listed, now
 from raftoral.transactions.rows import hex_of
 from raftoral.transactions.steps import missing_table_error
@@ -25,19 +25,24 @@ if TYPE_CHECKING:
 BATCH: Final = 500
 
 
-def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -> int:
+def purge(
+    database: Database, call_node: Callable[..., Any], older_than: Span, *, is_watched: bool = False
+) -> int:
     """Delete the delivered messages and the unneeded results older than ``older_than``; return the number of results.
 
-    ``call_node(method, run_id)`` calls a method of the cluster's node or client.
+    ``call_node(method, run_id)`` calls a method of the cluster's node or client. With ``is_watched``, the table
+    gets a marker if it has none; see `missing_rows`.
     """
     before = now() - millis_of(as_span(older_than))
     if not database.columns("results"):
         raise missing_table_error(database)
+    if is_watched:
+        missing_rows.create_marker(database)
     has_outbox = bool(database.columns("outbox"))
     while has_outbox and _delete_messages(database, before):
         pass
     oldest_needed = functools.cache(functools.partial(_oldest_needed, database, call_node))
-    deleted, after = 0, "0" * 32
+    deleted, after = 0, missing_rows.MARKER
     sql = (
         "SELECT {key}, run_id, generation FROM {results} WHERE created_at <= :created_at AND {key} > :key "
         f"ORDER BY {{key}} {first_rows(database, BATCH)}"
@@ -58,6 +63,7 @@ def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -
         if keys:
             among, values = listed("key", keys)
             with database.autocommit():
+                missing_rows.note_purge(database, before)
                 delete = f"DELETE FROM {{results}} WHERE {{key}} IN {among}"
                 deleted += database.execute(delete, **values).changed
         after = rows[-1][0]
@@ -72,6 +78,7 @@ def _delete_messages(database: Database, before: int) -> bool:
     with database.autocommit():
         rows = database.execute(sql, state=outbox.DELIVERED, updated_at=before).rows
         if rows:
+            missing_rows.note_purge(database, before)
             among, values = listed("id", [id for (id,) in rows])
             delete = f"DELETE FROM {{outbox}} WHERE state = :state AND id IN {among}"
             database.execute(delete, state=outbox.DELIVERED, **values)

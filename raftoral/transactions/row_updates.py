@@ -21,11 +21,14 @@ ROWS_PER_UPDATE: Final = 32
 SHARED_PAYLOAD_BYTES_MAX: Final = 8 * 1024
 """A larger encrypted payload gets its own statement, since servers limit the size of one."""
 
-_CONFLICTS: Final = ("40P01", "40001", 1213)
+_CONFLICTS: Final = ("40P01", "40001", 1020, 1213)
 """The values of `error_code` for a deadlock or a serialization failure."""
 
 Changes: TypeAlias = dict[int, dict[str, Any]]
-"""The new values of columns, by the id of their row."""
+"""The new values of columns, by the id of their row. Those in `_IDENTITY` are conditions instead."""
+
+_IDENTITY: Final = ("request", "target")
+"""A database that has gone back gives the id of a lost row to a new one, which differs in these columns."""
 
 
 def update_all(database: Database, changes: Changes) -> None:
@@ -62,9 +65,13 @@ def _update(database: Database, batch: Changes) -> None:
     if text.unfit(database, "outbox", {"error": rows[0].get("error")}):
         rows[0]["error"] = text.in_ascii(rows[0]["error"])
     among, parameters = listed("id", [*batch])
-    assignments = []
+    assignments, conditions = [], [f"id IN {among}", "state <> :state1"]
     for name, first in rows[0].items():
-        if all(row[name] == first for row in rows):
+        if name in _IDENTITY:
+            expected, values = listed(name, [row[name] for row in rows])
+            parameters |= values
+            conditions.append(f"{name} IN {expected}")
+        elif all(row[name] == first for row in rows):
             parameters[name] = first
             assignments.append(f"{name} = :{name}")
         else:
@@ -73,5 +80,5 @@ def _update(database: Database, batch: Changes) -> None:
             assignments.append(f"{name} = CASE id {cases} ELSE {name} END")
     # Any other plan would wait for the rows that the application's open transactions have inserted.
     index = " FORCE INDEX (PRIMARY)" if database.vendor == MYSQL else ""
-    sql = f"UPDATE {{outbox}}{index} SET {', '.join(assignments)} WHERE id IN {among} AND state <> :state1"
+    sql = f"UPDATE {{outbox}}{index} SET {', '.join(assignments)} WHERE {' AND '.join(conditions)}"
     database.execute(sql, state1=DELIVERED, **parameters)

@@ -1,6 +1,7 @@
 """Plays a story up to the loss, and then twice to its end: after a plain restart, and after a restore by the guide.
 
-A third play has a plain restart after an outage, in each hour of which rows are committed.
+A third play has a plain restart after an outage, in each hour of which rows are committed. In a fourth, the
+cluster keeps its data and the database goes back.
 """
 
 import asyncio
@@ -31,7 +32,8 @@ def check_story(story, folder):
 
 async def _play(story, folder, clock):
     async with AsyncExitStack() as stack:
-        site = Site(folder / "site", clock, story.groups)
+        missing_rows = None if story.dump is None else "park"
+        site = Site(folder / "site", clock, story.groups, missing_rows=missing_rows)
         stack.push_async_callback(site.stop)
         await _play_until_loss(story, site, folder / "copy")
         lost = await laws.observe(site)
@@ -43,6 +45,11 @@ async def _play(story, folder, clock):
             down = site.clone(folder / "down")
             stack.push_async_callback(down.stop)
             counts += laws.check_deadlines(story, await _play_outage(story, down, lost.runs))
+
+        if story.dump is not None:
+            older = site.clone(folder / "older")
+            stack.push_async_callback(older.stop)
+            counts += await _play_older_database(story, older, lost)
 
         clock.hour = story.restore
         await control.start()
@@ -76,6 +83,22 @@ async def _play_until_loss(story, site, copy):
         await site.settle()
         if is_due and story.is_copied_at_rest:
             await _copy(story, site, copy)
+        if site.clock.hour == story.dump:
+            site.copy_database(site.folder / "app.db", site.folder / "dump.db")
+
+
+async def _play_older_database(story, site, before):
+    site.clock.hour = story.loss
+    await site.start()
+    site.copy_database(site.folder / "dump.db", site.folder / "app.db")
+    lost = {*before.books} - {*(await laws.observe(site)).books}
+    named = await site.damaged_runs()
+    for site.clock.hour in range(story.loss + 1, story.end + 1):
+        await _send_rows(story, site, {})
+        await site.settle()
+    after = await laws.observe(site)
+    await site.stop()
+    return laws.check_older_database(lost, named, before, after)
 
 
 async def _play_outage(story, site, runs):
@@ -158,6 +181,9 @@ async def _play_to_end(story, site):
         await _attend(site)
         await _send_rows(story, site, {})
         await _attend(site)
+    if story.dump is not None:
+        named = await site.damaged_runs()
+        assert not named, f"runs are named although the database has lost nothing: {named}"
     outcome = await laws.observe(site)
     await site.stop()
     return outcome

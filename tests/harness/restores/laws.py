@@ -1,6 +1,6 @@
 """The laws of a restore. Each limit that excuses another path is a row of "Limits of the outbox" in the reference.
 
-`check_deadlines` is the law of a plain restart.
+`check_deadlines` is the law of a plain restart, and `check_older_database` that of a database that has gone back.
 """
 
 import re
@@ -44,6 +44,22 @@ def check(story, lost, restarted, restored):
     return Counter(f"runs: {_judge(story, each, restarted, restored)}" for each in story.orders)
 
 
+def check_older_database(lost, named, before, after):
+    """Exactly the runs with a ``lost`` booking are named, and none of them books or pays again."""
+    damaged = {entry.split()[0] for entry in lost}
+    assert {*map(_order_id, named)} == damaged, f"other runs are named: {named}, not {damaged}"
+    for entry in {*after.books, *after.paid} - {*before.books, *before.paid}:
+        assert entry.split()[0] not in damaged, f"a run has built on a lost commit: {entry}"
+    for run in after.runs.values():
+        assert run.status != "parked" or run.id in named, f"a whole run is parked: {run.reason}"
+    return Counter(f"damaged runs: {after.runs[id].status}" for id in named)
+
+
+def _order_id(run_id):
+    """Return the id that a run or a child has in its payments and bookings."""
+    return ".".join([run_id.partition("/")[0], *re.findall(r"/\d+/stage(\d+)", run_id)])
+
+
 def check_deadlines(story, outcome):
     """A signal that was committed before a receive's deadline wins. Return how many timers ended in each way.
 
@@ -52,11 +68,8 @@ def check_deadlines(story, outcome):
     sent = {}
     for row in outcome.rows:
         if row.name == "go":
-            id = ".".join(
-                [row.run_id.partition("/")[0], *re.findall(r"/\d+/stage(\d+)", row.run_id)]
-            )
             hour = (row.created_at / 1000 - outcome.origin.timestamp()) // 3600
-            sent.setdefault(id, []).append(hour)
+            sent.setdefault(_order_id(row.run_id), []).append(hour)
     return Counter(
         f"timers: {ending}"
         for order in story.orders

@@ -3,8 +3,9 @@
 import asyncio
 import io
 import shutil
+import sqlite3
 import time
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -16,7 +17,7 @@ from raftoral.cli import bulk
 from raftoral.groups.clock import SystemClock
 from raftoral.runtime.schedules import alarms
 from raftoral.sqlalchemy import Transactions
-from raftoral.transactions import relay
+from raftoral.transactions import loss_report, relay
 from tests.harness.restores.stories import play
 from tests.waiting import until_async
 
@@ -31,6 +32,7 @@ def skipping_clock():
         patch.object(SystemClock, "boottime", lambda _: time.monotonic() + clock.hour * 3600),
         patch.multiple(relay, POLL_S=0.02, RETRY_S=0.05),
         patch.object(alarms, "POLL_S", 0.04),
+        patch.object(loss_report, "POLL_S", 0.04),
     )
     with ExitStack() as stack:
         for each in patches:
@@ -49,20 +51,41 @@ async def command(*words):
 class Site:
     """Everything in one folder. ``paid`` is the provider's ledger: the hour at which it first saw each key."""
 
-    def __init__(self, folder, clock, groups, paid=()):
+    def __init__(self, folder, clock, groups, paid=(), missing_rows=None):
         self.folder, self.data, self.clock = folder, folder / "data", clock
         self.paid, self.node, self._groups = dict(paid), None, groups
         folder.mkdir(exist_ok=True)
         self.engine = sa.create_engine(f"sqlite:///{folder}/app.db", connect_args={"timeout": 60})
         sa.event.listen(self.engine, "connect", lambda db, _: db.execute("pragma synchronous=0"))
-        self.sql = Transactions(self.engine, outbox=True)
+        self.sql = Transactions(self.engine, outbox=True, missing_rows=missing_rows)
+        self._missing_rows = missing_rows
         self.sql.create_table()
         self.query("create table if not exists books (entry text)")
 
     def clone(self, folder):
         """Return a copy of this stopped site."""
         shutil.copytree(self.folder, folder)
-        return Site(folder, self.clock, self._groups, self.paid)
+        return Site(folder, self.clock, self._groups, self.paid, self._missing_rows)
+
+    def copy_database(self, source, target):
+        """Replace the contents of one database file, whose connections stay open, with those of another."""
+        with (
+            closing(sqlite3.connect(source, 60)) as old,
+            closing(sqlite3.connect(target, 60)) as new,
+        ):
+            old.backup(new)
+
+    async def damaged_runs(self):
+        """Return the runs that the node names for a missing row, after a comparison that starts now."""
+        compared, compare = [], loss_report.LossReport._compare
+
+        async def counted(report):
+            await compare(report)
+            compared.append({*report._lost})
+
+        with patch.object(loss_report.LossReport, "_compare", counted):
+            await until_async(lambda: compared)
+        return compared[0]
 
     def query(self, sql):
         """Return the rows of a statement."""
@@ -133,6 +156,9 @@ async def _idle_state(engine):
         each.tick()
     await asyncio.sleep(0.002)
     is_busy = clock._running_attempt() or any(each._driver.fences._queues for each in executors)
+    rows = [run.earlier_rows for each in executors for run in each.cached.values()]
+    is_busy = is_busy or any(each and each.is_looking for each in rows)
+    is_busy = is_busy or any(each.unscanned for each in engine.row_watches.by_table.values())
     if is_busy or not (clock._is_idle() and engine.redelivery.is_done):
         return None
     return [each.store.applied for each in engine.host.groups.values()]

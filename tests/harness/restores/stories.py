@@ -61,6 +61,8 @@ class Story:
     orders: list[Order] = field(default_factory=list)
     outage: int = 0
     """For how many hours from ``loss`` on the node is down in another play, in which it keeps its disk."""
+    dump: int | None = None
+    """With `missing_rows="park"`, the hour to which the database goes back at ``loss`` in another play."""
 
     @property
     def loses_nothing(self):
@@ -87,6 +89,8 @@ def generate(seed):
     )
     story.orders = [_order(random, story, f"o{n}") for n in range(random.choice((5, 15, 30)))]
     story.outage = random.randint(1, 3)
+    if random.random() < 0.5:
+        story.dump = random.randint(0, loss)
     return story
 
 

@@ -9,7 +9,8 @@ from raftoral.runtime.control.lost_rows import Restores
 from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.execution.driver.outbox_questions import OutboxAnswers
 from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
-from raftoral.transactions import relay, sending
+from raftoral.runtime.execution.restores.row_guard import EarlierRows, RowGuard
+from raftoral.transactions import missing_rows, relay, sending
 from tests.harness.restores.checker import check, check_story
 from tests.harness.restores.stories import Order, Stage, Story
 from tests.waiting import until_async
@@ -32,7 +33,19 @@ OUTAGE.orders = [
     for n in range(4)
 ]
 
+OLDER = Story(2, "restore", True, 1, 1, 1, 2, pauses_timers=False, restores=1, dump=0)
+OLDER.orders = [
+    Order(f"o{hour}", hour, [Stage("work"), Stage("signal")], signals=[2]) for hour in (0, 1)
+]
+
 FAULTS = {
+    "a run has built on a lost commit": (
+        OLDER,
+        RowGuard,
+        "_update",
+        lambda *_: EarlierRows((0, 0)),
+    ),
+    "other runs are named": (OLDER, missing_rows, "_may_be_purged", lambda *_: True),
     "a timer beat a signal that was committed in time": (
         OUTAGE,
         OutboxAnswers,
@@ -78,6 +91,11 @@ def test_signals_in_time_win_after_an_outage(tmp_path):
     """The next timer of each run has no signal."""
     counts = check_story(OUTAGE, tmp_path)
     assert counts["timers: beaten by a signal after their deadline"] == counts["timers: fired"] == 8
+
+
+def test_a_database_that_goes_back_parks_the_damaged_run(tmp_path):
+    """The run whose booking is in the dump continues."""
+    assert check_story(OLDER, tmp_path)["damaged runs: parked"] == 1
 
 
 async def recover_late(self, recover=relay._Relay.recover):

@@ -1,0 +1,133 @@
+"""Reads from histories which rows the application's databases must have.
+
+A successful step whose row is watched has the outcome ``done`` in its `ActivityEnded`. This module only reads a
+group's state; `raftoral.transactions.missing_rows` compares the steps with a table.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import may_be_sealed
+from raftoral.ids import RunId
+from raftoral.machines import keyspace
+from raftoral.machines.children import lineage
+from raftoral.machines.records import runs
+from raftoral.machines.retry import reuse
+from raftoral.machines.runs import restored_runs
+from raftoral.replay.attempt_outcomes import step_outcomes
+from raftoral.replay.display.describe import step_name
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptOutcome,
+    ChildRequested,
+    StepSkipped,
+    decode,
+    is_kind,
+)
+from raftoral.replay.transactional import Committed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftoral.kv import Reader
+    from raftoral.machines.records.runs import Run
+
+PAGE_EVENTS: Final = 500
+"""After how many events a page of runs ends."""
+
+_DONE: Final = AttemptOutcome.DONE.encode()
+
+
+def may_have_row(data: bytes) -> bool:
+    """Return whether an event may end a step with a watched row, without decoding it."""
+    return is_kind(data, ActivityEnded) and _DONE in data
+
+
+def of_run(
+    reader: Reader, run: Run, start: int = 0, decrypt: Callable[[bytes], bytes] | None = None
+) -> list[Committed]:
+    """Return the committed steps of a run's generation, from position ``start`` on.
+
+    A step is left out if an operator has skipped its compensation, since nothing builds on it any more.
+    """
+    events, times = runs.page(reader, run, start, run.length - start)
+    skips: list[Any] = [decode(data) for data in events if is_kind(data, StepSkipped)]
+    skipped = {each.path for each in skips}
+    steps = of_events(reader, run, start, events, times, decrypt)
+    return [each for each in steps if UNDO + each.path not in skipped]
+
+
+def of_events(
+    reader: Reader,
+    run: Run,
+    start: int,
+    events: Sequence[bytes],
+    times: Sequence[int],
+    decrypt: Callable[[bytes], bytes] | None = None,
+) -> list[Committed]:
+    """Return the committed steps among the events that a run has from position ``start`` on."""
+    ends = [offset for offset, data in enumerate(events) if may_have_row(data)]
+    if not ends:
+        return []
+    ahead, restored_at = runs.clock_ahead(reader, run), restored_runs.lost_until(reader)
+    completed_at = runs.end_time(reader, run) - ahead if run.status == runs.COMPLETED else 0
+    copied, steps = _count_copied(reader, run), []
+    for offset in ends:
+        end: Any = decode(decrypt(events[offset]) if decrypt else events[offset])
+        path, at = end.path, times[offset] - ahead
+        if path.endswith(OUTCOME):  # A saga has found the row of a step in doubt.
+            path = path.removeprefix(UNDO).removesuffix(OUTCOME)
+        record = reuse.find(reader, run.id, path) if run.retried else None
+        is_of_source = start + offset < copied or (run.source and record and record.answer)
+        if not (end.ok and end.outcome) or is_of_source:
+            continue
+        is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
+        # The lost cluster may have completed a restored run, and purged its rows.
+        is_restored = times[offset] + run.clock_offset < restored_at
+        steps.append(
+            Committed(
+                run_id=run.id,
+                lineage=lineage.of_run(run),
+                first_generation=record.other if record and not record.call else run.keys,
+                last_generation=run.generation,
+                path=path,
+                activity="" if is_sealed else step_name(end),
+                sealed_call=end.call if is_sealed else b"",
+                position=start + offset,
+                at=at,
+                started_at=run.started_at - ahead,
+                completed_at=at if is_restored else completed_at,
+            )
+        )
+    return steps
+
+
+def _count_copied(reader: Reader, run: Run) -> int:
+    """Return how many events a fork has copied from its source; 0 once it has continued as new."""
+    if not run.source:
+        return 0
+    first: Any = decode(runs.event(reader, run, 0))
+    return int(run.source.rpartition("@")[2]) if first.at <= run.started_at else 0
+
+
+def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
+    """Return the committed steps of a group's next runs, newest first, and where to continue; empty at the end."""
+    prefix, events = keyspace.LISTS + keyspace.EVERYTHING, 0
+    steps: list[Committed] = []
+    for key, _ in reader.scan(prefix, after, reverse=True):
+        if events >= PAGE_EVENTS:
+            return steps, key
+        if run := runs.find(reader, RunId(key[len(prefix) + 8 :].decode())):
+            steps += of_run(reader, run)
+            events += 1 + run.length
+    return steps, b""
+
+
+def has_later_work(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
+    """Return whether anything but the ``lost`` steps may have taken effect after the first of them."""
+    later = [*map(decode, runs.history(reader, run.id, lost[0].position))]
+    effects = {path for path, each in step_outcomes(later).items() if each.may_have_effect}
+    has_child = any(isinstance(each, ChildRequested) for each in later)
+    return has_child or not effects <= {each.path for each in lost}

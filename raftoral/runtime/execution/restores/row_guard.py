@@ -1,0 +1,232 @@
+"""Keeps the runs of one group from building on a step whose row the database has lost.
+
+An attempt looks for the earlier rows of its own table inside its transaction. All other rows are looked up just before
+the attempt. A database loses only its newest commits, so the row of a step *vouches* for the rows that the step has
+found: later steps look for that row alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import shlex
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.machines.records import runs
+from raftoral.registry import calls
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.history import AttemptOutcome, StepSkipped, is_kind
+from raftoral.replay.transactional import EARLIER_ROW_IS_MISSING, table_of
+from raftoral.runtime.execution.restores import committed_steps
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftoral.ids import GroupId
+    from raftoral.kv import Reader
+    from raftoral.machines.records.runs import Run
+    from raftoral.replay.transactional import Committed, Loss
+    from raftoral.replay.waits import ComputeWait
+    from raftoral.runtime.execution.driver.driver import CachedRun
+    from raftoral.runtime.execution.driver.fences import Fences
+    from raftoral.runtime.execution.driver.port import Port
+    from raftoral.runtime.execution.restores.row_watches import RowWatch, RowWatches
+
+ROWS_PER_ATTEMPT: Final = 32
+"""If more rows lack a voucher, as after a fan-out or a load, the steps of the run share one look-up."""
+
+LOOK_UP_VALID_S: Final = 2.0
+"""How long a look-up serves the steps that were requested before it."""
+
+
+@dataclass(slots=True)
+class EarlierRows:
+    """What the owner of a run knows about its rows, in one epoch and generation."""
+
+    scope: tuple[int, int]
+    is_suspect: bool = False
+    """Whether a row was missing, so that the next look-up covers the whole history."""
+    fallback: str = ""
+    """Why the run parks even if that look-up finds all rows."""
+    position: int = 0
+    unvouched: dict[RowWatch, list[Committed]] = field(default_factory=dict)
+    first_attempts: dict[str, int] = field(default_factory=dict)
+    """For each open step, the length of the history whose rows all its attempts have looked for."""
+    is_looking: bool = False
+    found_until: int = 0
+    found_at: float = -math.inf
+    """The length of the history whose rows the last look-up has found, and when it ended."""
+    loss: Loss | None = None
+
+
+class Clearance(NamedTuple):
+    """Whether an attempt may start. If it may not and there is no ``reason`` to park, a look-up is in flight."""
+
+    may_start: bool
+    reason: str = ""
+    rows: list[list[Any]] | None = None
+    """See `StepInfo.failure`."""
+
+
+class RowGuard:
+    """Guards the steps of one group. Call all methods on the node's loop."""
+
+    def __init__(self, watches: RowWatches, group: GroupId, port: Port) -> None:
+        self._watches, self._all = watches, [*watches.by_table.values()]
+        self._group, self._port = group, port
+        self._loop = asyncio.get_running_loop()
+
+    def on_loaded(self) -> None:
+        """Have the group's stored histories compared with the tables."""
+        for watch in self._all:
+            watch.unscanned[self._group] = object()
+
+    def on_settled(self, run: Run, base: int, events: Sequence[bytes]) -> None:
+        """Have new events compared with the tables. Every member does, since an owner may fail with its database."""
+        reader = self._port.reader
+        if any(map(committed_steps.may_have_row, events)):
+            times = [runs.clock(reader) - run.clock_offset] * len(events)
+            # The state may be ahead of these events, and so lack the first and the last one of their generation.
+            current = run._replace(source="", status=runs.RUNNING)
+            steps = committed_steps.of_events(reader, current, base, events, times)
+            for watch in self._all:
+                watch.new += watch.candidates(steps)
+
+    def watch_of(self, fences: Fences, wait: ComputeWait) -> RowWatch | None:
+        """Return the watch of the table in which this node writes the row of a step."""
+        call, attempts = wait.effect.call, fences.attempts
+        watch = self._watches.of_activity(call.activity)
+        if watch is None or attempts.offers.is_remote(call) or not fences.is_transactional(wait):
+            return None
+        # Two functions that are not registered may have one name, and a history has only that.
+        is_same = self._watches.by_table.get(table_of(attempts.implementation(call)[0])) is watch
+        return watch if is_same else None
+
+    def before_attempt(
+        self, fences: Fences, cached: CachedRun, wait: ComputeWait, wake: Callable[[], None]
+    ) -> Clearance:
+        """Return whether an attempt may start. ``wake`` is called at the end of a look-up that this starts."""
+        run, own = cached.core.run, self.watch_of(fences, wait)
+        is_guarded = (
+            wait.path.startswith(UNDO)
+            or fences.is_transactional(wait)
+            # Another member, or this node before a restart, may have parked the run.
+            or run.refused
+            or any(run.id in each.named or self._group in each.unscanned for each in self._all)
+        )
+        if not is_guarded:
+            return Clearance(may_start=True)
+        state = self._update(cached)
+        if state.loss is not None or (state.fallback and not state.is_suspect):
+            reader, activity = self._port.reader, wait.effect.call.activity
+            why = _reason(reader, run, wait.path, state.loss) if state.loss else state.fallback
+            return Clearance(may_start=False, reason=calls.refusal(activity, wait.path, why))
+        ours = state.unvouched.get(own, []) if own else []
+        has_others = any(steps for watch, steps in state.unvouched.items() if watch is not own)
+        is_current = (
+            state.found_until >= min(wait.since + 1, run.length)
+            and self._loop.time() < state.found_at + LOOK_UP_VALID_S
+        )
+        if state.is_suspect or ((has_others or len(ours) > ROWS_PER_ATTEMPT) and not is_current):
+            self._look_up(cached, state, wake)
+            return Clearance(may_start=False)
+        if own is None:
+            return Clearance(may_start=True)
+        if wait.attempt == 1 and wait.outcome is AttemptOutcome.NOT_STARTED:
+            state.first_attempts.setdefault(wait.path, run.length)
+        return Clearance(may_start=True, rows=[[*each] for each in ours])
+
+    def on_missing_row(self, cached: CachedRun, fallback: str = EARLIER_ROW_IS_MISSING) -> None:
+        """Have the run's next step look up its whole history, which tells all that is lost."""
+        run = cached.core.run
+        cached.earlier_rows = EarlierRows(
+            (run.epoch, run.generation), is_suspect=True, fallback=fallback
+        )
+        for watch in self._all:
+            watch.named.add(run.id)
+
+    def _update(self, cached: CachedRun) -> EarlierRows:
+        """Return the state of a run, with the steps that it has committed since the last call."""
+        run, reader, state = cached.core.run, self._port.reader, cached.earlier_rows
+        scope = run.epoch, run.generation
+        if state is None or state.scope != scope or _has_skip(reader, run, state.position):
+            state = cached.earlier_rows = EarlierRows(scope)
+        decrypt = cached.core.decrypted.event if cached.core.decrypted else None
+        for new in committed_steps.of_run(reader, run, state.position, decrypt):
+            if watch := self._watches.of_activity(new.activity):
+                steps = state.unvouched.setdefault(watch, [])
+                if vouched := state.first_attempts.pop(new.path, 0):
+                    steps[:] = [each for each in steps if each.position >= vouched]
+                steps.append(new)
+        state.position = run.length
+        return state
+
+    def _look_up(self, cached: CachedRun, state: EarlierRows, wake: Callable[[], None]) -> None:
+        """Start looking for the unvouched rows in all tables, unless that is in flight or the node is starting."""
+        tables = [(watch.look_up, [*steps]) for watch, steps in state.unvouched.items()]
+        if state.is_looking or not all(look_up for look_up, _ in tables):
+            return
+        state.is_looking = True
+        futures = [asyncio.wrap_future(look_up(steps)) for look_up, steps in tables if look_up]
+        done = partial(self._on_looked_up, cached, state, state.position, wake)
+        asyncio.gather(*futures, return_exceptions=True).add_done_callback(done)
+
+    def _on_looked_up(
+        self,
+        cached: CachedRun,
+        state: EarlierRows,
+        position: int,
+        wake: Callable[[], None],
+        responses: asyncio.Future[list[Loss | BaseException]],
+    ) -> None:
+        state.is_looking = False
+        losses = [each for each in responses.result() if not isinstance(each, BaseException)]
+        if len(losses) < len(responses.result()) or cached.earlier_rows is not state:
+            return  # The step's alarm starts another look-up.
+        loss = next((each for each in losses if each.steps), None)
+        if loss and not state.is_suspect:
+            self.on_missing_row(cached, fallback="")
+        elif loss:
+            state.loss = loss
+        else:
+            state.is_suspect, state.found_until, state.found_at = False, position, self._loop.time()
+            for steps in state.unvouched.values():
+                found = sum(each.position < position for each in steps)
+                del steps[: max(0, found - ROWS_PER_ATTEMPT // 2)]
+        wake()
+
+
+def _has_skip(reader: Reader, run: Run, start: int) -> bool:
+    events, _ = runs.page(reader, run, start, run.length - start) if start else ([], [])
+    return any(is_kind(data, StepSkipped) for data in events)
+
+
+def _reason(reader: Reader, run: Run, path: str, loss: Loss) -> str:
+    """Return why the step at ``path`` is not attempted, with the operator's choices as commands."""
+    first, run_id = loss.steps[0], shlex.quote(run.id)
+    choices = [f"To drop the run, use `raftoral terminate {run_id}`, which compensates nothing."]
+    # A fork would repeat the later work under new keys, and no parent waits for the fork of a child.
+    if "/" not in run.id and not committed_steps.has_later_work(reader, run, loss.steps):
+        choices.append(
+            f"To do the lost steps again, follow that with `raftoral fork {run_id} --at {first.position}`, and send "
+            "the run's later signals to the fork."
+        )
+    if any(path == UNDO + each.path for each in loss.steps):
+        choices.append(
+            f"To drop only this compensation, use `raftoral skip {run_id} {shlex.quote(path)}`."
+        )
+    return (
+        f"is not attempted: the database {loss.database} has lost the SQL of this run's committed "
+        f"{step_names(loss.steps)}. A plain `raftoral resume` parks the run again. {' '.join(choices)} "
+        f"If you have redone `{first.path}` by hand, execute {loss.insert}; and then `raftoral resume {run_id}`"
+    )
+
+
+def step_names(steps: Sequence[Committed]) -> str:
+    """Return the first few steps for a message."""
+    names = ", ".join(f"`{each.path}`" for each in steps[:3])
+    if len(steps) == 1:
+        return f"step {names}"
+    return f"steps {names} and {len(steps) - 3} more" if len(steps) > 3 else f"steps {names}"

@@ -1,0 +1,115 @@
+"""What one node knows about each table with ``missing_rows="park"``.
+
+A `RowWatch` joins the node's groups, which have the histories, to `raftoral.transactions.loss_report`, which has the
+table. Call all methods on the node's loop.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.codec import unpack_trusted
+from raftoral.ids import MANAGEMENT
+from raftoral.machines.records import runs
+from raftoral.replay.transactional import TABLES, services_of, table_of
+from raftoral.runtime.execution.restores import committed_steps
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterable, Sequence
+    from concurrent.futures import Future
+
+    from raftoral.ids import GroupId, RunId
+    from raftoral.registry.app import Registry
+    from raftoral.replay.transactional import Committed, Loss
+    from raftoral.runtime.base.routing import Routing
+
+NEW_STEPS_MAX: Final = 100_000
+
+
+class RowWatches:
+    """The watches of one node, by table."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        tables = (getattr(each, "watched", None) for each in services_of(registry.attachments()))
+        self.by_table = {each: RowWatch(self) for each in tables if each is not None}
+
+    def of_activity(self, name: str) -> RowWatch | None:
+        """Return the watch of the table in which the activity with this name has its rows."""
+        registered = self._registry.activities.get(name)
+        table: Hashable = table_of(registered.function) if registered else TABLES.get(name)
+        return self.by_table.get(table)
+
+
+class RowWatch:
+    """The state of one table on one node."""
+
+    def __init__(self, watches: RowWatches) -> None:
+        self._watches = watches
+        self.named: set[RunId] = set()
+        """The runs that lack a row, or are suspected of it."""
+        self.unscanned: dict[GroupId, object] = {}
+        """The groups whose stored histories have not been compared yet, each with a token of its last load."""
+        self.new: deque[Committed] = deque(maxlen=NEW_STEPS_MAX)
+        """The steps that the groups have applied since the last comparison."""
+        self.look_up: Callable[[list[Committed]], Future[Loss]] | None = None
+        """Compares steps with the table. It is set once the node has started."""
+
+    def candidates(self, steps: Iterable[Committed]) -> list[Committed]:
+        """Return the steps of this table, and the encrypted ones, which may be."""
+        of_activity = self._watches.of_activity
+        return [each for each in steps if each.sealed_call or of_activity(each.activity) is self]
+
+    async def own(self, routing: Routing, steps: Iterable[Committed]) -> list[Committed]:
+        """Return the `candidates` that belong to this table. Raises `CodecFailed`."""
+        plain = []
+        for each in steps:
+            if each.sealed_call:
+                call: Any = await routing.encryption.open(unpack_trusted(each.sealed_call))
+                plain.append(each._replace(activity=str(call[0]), sealed_call=b""))
+            else:
+                plain.append(each)
+        return self.candidates(plain)
+
+    async def take_news(self, routing: Routing) -> tuple[list[Committed], dict[GroupId, object]]:
+        """Return and clear `new`, and return `unscanned` without the groups that are not here."""
+        new, groups = [*self.new], self.unscanned.items()
+        self.new.clear()
+        return new, {group: token for group, token in groups if routing.is_here(group)}
+
+    async def groups(self, routing: Routing) -> list[GroupId]:
+        """Return the execution groups of this node."""
+        return [each for each in routing.groups() if each != MANAGEMENT and routing.is_here(each)]
+
+    async def page(
+        self, routing: Routing, group: GroupId, after: bytes
+    ) -> tuple[list[Committed], bytes]:
+        """Return the `candidates` in a `committed_steps.page`, and where to continue."""
+        if not routing.is_here(group):
+            return [], b""
+        steps, after = committed_steps.page(routing.state(group), after)
+        return self.candidates(steps), after
+
+    async def suspect(self, _routing: Routing, steps: Iterable[Committed]) -> list[RunId]:
+        """Add the runs of these steps to `named`, and return all runs in it."""
+        self.named.update(each.run_id for each in steps)
+        return [*self.named]
+
+    async def current_steps(self, routing: Routing, run_ids: Sequence[RunId]) -> list[Committed]:
+        """Return the `candidates` in some runs, as of the latest state of their groups."""
+        groups = {run_id: await routing.find_group(run_id) for run_id in run_ids}
+        for group in filter(routing.is_here, {*groups.values()}):
+            await routing.barrier(group)
+        steps = []
+        for run_id, group in groups.items():
+            if routing.is_here(group) and (run := runs.find(routing.state(group), run_id)):
+                steps += committed_steps.of_run(routing.state(group), run)
+        return self.candidates(steps)
+
+    async def finish(
+        self, _routing: Routing, scanned: dict[GroupId, object], cleared: set[RunId]
+    ) -> None:
+        """Record a comparison: the groups from `take_news` are scanned, and the runs in ``cleared`` lack no row."""
+        self.named -= cleared
+        self.unscanned = dict(self.unscanned.items() - scanned.items())

@@ -1,0 +1,202 @@
+"""Finds the committed steps that a table has lost, for ``missing_rows="park"``.
+
+A step is *lost* if its history says that it has committed a row, the row is absent, and no purge can have deleted it.
+Purges are recorded in the *marker*, a row of the table of results that goes back with the database:
+
+- ``generation`` is the time of the last purge, and ``created_at`` the newest cut-off of any purge.
+- ``failed_in`` is the time up to which rows of the outbox may have been purged before the marker existed.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from raftoral.replay.transactional import Loss
+from raftoral.transactions import outbox
+from raftoral.transactions.database import (
+    MYSQL,
+    NO_SUCH_TABLE,
+    POSTGRESQL,
+    Duplicate,
+    error_code,
+    listed,
+    now,
+)
+from raftoral.transactions.rows import as_mariadb_uuid, hex_of, key_from
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.replay.transactional import Committed
+    from raftoral.transactions.database import Database
+
+MARKER: Final = "0" * 32
+"""The key of the marker. A purge scans only the keys above it."""
+
+CLOCK_SKEW_MS: Final = 1_000
+"""By how much the clock of a purge may differ from the cluster's."""
+
+BATCH: Final = 500
+
+
+# ------------------------------------------------------------------ the marker
+def create_marker(database: Database) -> None:
+    """Insert the marker, unless the table has it or does not exist."""
+    try:
+        with database.autocommit():
+            if database.execute("SELECT 1 FROM {results} WHERE {key} = :key", key=MARKER).rows:
+                return
+    except Exception:
+        if database.columns("results"):
+            raise
+        return
+    has_outbox, oldest = bool(database.columns("outbox")), None
+    with suppress(Duplicate), database.autocommit():
+        if has_outbox:  # A purge deletes all delivered rows up to its cut-off.
+            sql = "SELECT MIN(updated_at) FROM {outbox} WHERE state = :state"
+            oldest = database.execute(sql, state=outbox.DELIVERED).rows[0][0]
+        database.execute(
+            "INSERT INTO {results} ({key}, run_id, generation, step, created_at, failed_in) "
+            "VALUES (:key, '', 0, 'purge', 0, :failed_in)",
+            key=MARKER,
+            failed_in=min(now(), oldest or now()),
+        )
+
+
+def note_purge(database: Database, before: int) -> None:
+    """Record in the marker, if there is one, that rows up to the time ``before`` are about to be deleted."""
+    database.execute(
+        "UPDATE {results} SET generation = CASE WHEN generation > :generation THEN generation ELSE :generation END, "
+        "created_at = CASE WHEN created_at > :created_at THEN created_at ELSE :created_at END WHERE {key} = :key",
+        key=MARKER,
+        generation=now(),
+        created_at=before,
+    )
+
+
+# ------------------------------------------------------------------ steps
+def lacks_any(database: Database, steps: Sequence[Committed], *, is_serializable: bool) -> bool:
+    """Return whether one of the steps is lost. An attempt calls this in its own transaction."""
+    if is_serializable and _have_rows(database, steps):
+        return False
+    # In MariaDB, a plain query would start the activity's snapshot early.
+    lock = " LOCK IN SHARE MODE" if database.vendor == MYSQL else ""
+    absent = _absent(database, "{results}", steps, lock)
+    return bool(absent and _lost(database, absent))
+
+
+def look_up(database: Database, steps: Sequence[Committed]) -> Loss:
+    """Return the steps that are lost. Call this outside a transaction."""
+    try:
+        with database.autocommit():
+            steps = _absent(database, "{results}", steps)
+    except Exception as error:
+        if error_code(error) not in NO_SUCH_TABLE:  # Only the tenants' schemas may have the table.
+            raise
+    if not steps:
+        return Loss([])
+    with database.own_transaction():
+        lost = _lost(database, steps)
+        return Loss(lost, database.label, _insert(database, lost[0]) if lost else "")
+
+
+def _lost(database: Database, steps: Sequence[Committed]) -> list[Committed]:
+    """Return the steps that have no row in any schema, and that no purge can have deleted."""
+    lost = [*steps]
+    for number, table in enumerate(_tables(database)):
+        if number == 0 and database.vendor in (POSTGRESQL, MYSQL):
+            # A write keeps a pooler from responding with a replica that lags.
+            database.execute(f"UPDATE {table} SET step = step WHERE 0 = 1")
+        lost = _absent(database, table, lost)
+        sql = f"SELECT generation, created_at FROM {table} WHERE {{key}} = :key"
+        for purged_at, cut_off in database.execute(sql, key=MARKER).rows:
+            lost = [each for each in lost if not _may_be_purged(each, purged_at, cut_off)]
+        if not lost:
+            break
+    return lost
+
+
+def _may_be_purged(step: Committed, purged_at: int, cut_off: int) -> bool:
+    had_completed = 0 < step.completed_at <= purged_at + CLOCK_SKEW_MS
+    return had_completed and step.started_at <= cut_off + CLOCK_SKEW_MS
+
+
+def _tables(database: Database) -> list[str]:
+    """Return the tables of results in all schemas, since a decorator may have chosen a tenant's."""
+    if database.vendor not in (POSTGRESQL, MYSQL):
+        return ["{results}"]
+    name = database.plain_name("results").rpartition(".")[2]
+    quote = "`" if database.vendor == MYSQL else '"'
+    sql = (
+        "SELECT table_schema, table_name FROM information_schema.tables WHERE table_name = :name "
+        "ORDER BY table_schema"
+    )
+    return [
+        ".".join(quote + each.replace(quote, 2 * quote) + quote for each in row)
+        .replace("{", "{{")
+        .replace("}", "}}")
+        for row in database.execute(sql, name=name).rows
+    ]
+
+
+def _absent(
+    database: Database, table: str, steps: Sequence[Committed], lock: str = ""
+) -> list[Committed]:
+    keys, found = [_keys(database, each) for each in steps], set[str]()
+    wanted = [key for each in keys for key in each]
+    for start in range(0, len(wanted), BATCH):
+        among, values = listed("key", wanted[start : start + BATCH])
+        sql = f"SELECT {{key}} FROM {table} WHERE {{key}} IN {among} AND result IS NOT NULL{lock}"
+        found.update(hex_of(key) for (key,) in database.execute(sql, **values).rows)
+    return [step for step, each in zip(steps, keys, strict=True) if found.isdisjoint(each)]
+
+
+def _have_rows(database: Database, steps: Sequence[Committed]) -> bool:
+    """Return True if the steps certainly have rows. Unlike a query, this takes no predicate lock in PostgreSQL."""
+    if any(each.first_generation < each.last_generation for each in steps):
+        return False  # After a retry, the key may have gone back to a bar.
+    inserted = database.execute(
+        "INSERT INTO {results} ({key}, run_id, generation, step, created_at) SELECT CAST(each AS uuid), '', 0, '', 0 "
+        "FROM unnest(string_to_array(:keys, ',')) AS each ON CONFLICT DO NOTHING RETURNING {key}",
+        keys=",".join(_keys(database, each)[0] for each in steps),
+    ).rows
+    for (key,) in inserted:
+        database.execute("DELETE FROM {results} WHERE {key} = :key", key=hex_of(key))
+    return not inserted
+
+
+def _keys(database: Database, step: Committed) -> list[str]:
+    """Return the keys that the row of a step may have. A retry gives some steps the keys of a later generation."""
+    generations = range(step.first_generation, step.last_generation + 1)
+    keys = [key_from(step.run_id, step.lineage, each, step.path, "") for each in generations]
+    return [*map(as_mariadb_uuid, keys)] if database.vendor == MYSQL else keys
+
+
+def _insert(database: Database, step: Committed) -> str:
+    """Return the statement with which an operator says that a step has been redone by hand."""
+
+    def literal(value: str) -> str:
+        escaped = value.replace("\\", "\\\\") if database.vendor == MYSQL else value
+        return "'" + escaped.replace("'", "''") + "'"
+
+    table = database.table("results")
+    return (
+        f"INSERT INTO {table} ({'`key`' if database.vendor == MYSQL else 'key'}, run_id, generation, step, "
+        f"created_at, result) VALUES ('{_keys(database, step)[-1]}', {literal(step.run_id)}, "
+        f"{step.last_generation}, {literal(step.path)}, {step.at}, '')"
+    )
+
+
+# ------------------------------------------------------------------ the outbox
+def lacks_start(database: Database, run_id: str, request: str, started_at: int) -> bool:
+    """Return whether the outbox lacks the row that has started a run, although no purge can have deleted it."""
+    sql = "SELECT 1 FROM {outbox} WHERE target = :target AND (request = :request OR lineage = :lineage)"
+    values = {"target": outbox.target_of(run_id), "request": request, "lineage": request}
+    if database.execute(sql, **values).rows:
+        return False
+    sql = "SELECT created_at, failed_in FROM {results} WHERE {key} = :key"
+    return any(
+        started_at > max(cut_off + CLOCK_SKEW_MS, unrecorded)
+        for cut_off, unrecorded in database.execute(sql, key=MARKER).rows
+    )

@@ -1,0 +1,522 @@
+"""A database that has gone back is noticed with `missing_rows="park"`, and no run builds on a lost commit."""
+
+import functools
+import re
+import time
+from contextlib import ExitStack
+
+import pytest
+import sqlalchemy as sa
+
+from raftoral import BlockingNode, Compute, Flow, ReceiveSignal, UsageError, activity, cli, workflow
+from raftoral.replay import history
+from raftoral.replay.activity.context import attempt_context
+from raftoral.security.keys import create_ring
+from raftoral.sqlalchemy import Transactions
+from raftoral.transactions import loss_report, missing_rows, relay, sending
+from tests.frameworks.bank import Bank, transfer
+from tests.frameworks.urls import new_url
+from tests.waiting import until
+
+pytestmark = [pytest.mark.xdist_group("frameworks"), pytest.mark.long]
+
+on_each_database = pytest.mark.parametrize("bank", ["sqlite", "postgres", "mariadb"], indirect=True)
+
+
+@pytest.fixture
+def new_bank(request, tmp_path, monkeypatch):
+    """Return a function that creates a bank. Its tables are dropped, since a server's other schemas count too."""
+    monkeypatch.setattr(relay, "POLL_S", 0.02)
+    monkeypatch.setattr(loss_report, "POLL_S", 0.02)
+    monkeypatch.setattr(loss_report, "RETRY_S", 0.02)
+    monkeypatch.setattr(missing_rows, "CLOCK_SKEW_MS", 0)
+    banks = []
+
+    def create(kind="sqlite", *arguments, **options):
+        banks.append(Bank(new_url(request, kind), tmp_path, *arguments, **options))
+        return banks[-1]
+
+    yield create
+    for each in banks:
+        each.sql.table.drop(each.engine, checkfirst=True)
+        each.engine.dispose()
+
+
+@pytest.fixture
+def bank(request, new_bank):
+    """Return a bank on SQLite, or on the kind of database that the test asks for."""
+    return new_bank(getattr(request, "param", "sqlite"))
+
+
+@pytest.fixture
+def compare(monkeypatch):
+    """Return a function that waits for a whole comparison of the histories with the table."""
+    ended, original = [], loss_report.LossReport._compare
+
+    async def counted(self):
+        await original(self)
+        ended.append(self)
+
+    def wait():
+        ended.clear()
+        until(lambda: len(ended) > 2)
+
+    monkeypatch.setattr(loss_report.LossReport, "_compare", counted)
+    return wait
+
+
+@pytest.fixture
+def no_report(monkeypatch):
+    """Let the report compare only once, at the node's start."""
+    monkeypatch.setattr(loss_report, "POLL_S", 60)
+
+
+@pytest.fixture
+def watches(monkeypatch):
+    """Return a list that gets the `RowWatch` of each node, in the order of their starts."""
+    found, original = [], loss_report.LossReport.__init__
+
+    def noted(self, node, source, watch):
+        original(self, node, source, watch)
+        found.append(watch)
+
+    monkeypatch.setattr(loss_report.LossReport, "__init__", noted)
+    return found
+
+
+@on_each_database
+@pytest.mark.usefixtures("no_report")
+def test_no_step_builds_on_a_lost_debit(bank, watches):
+    """That holds for credits and for both kinds of compensation, and needs no report."""
+    with bank.running():
+        until(lambda: watches and not watches[0].unscanned)
+        bank.debit("kept")
+        restore = bank.dump()
+        bank.debit("credited")
+        bank.debit("refunded")
+        bank.debit("wired", refund="wire")
+        bank.debit("once", "once")
+        restore()
+        for name in ("credited", "refunded", "wired", "once"):
+            view = bank.decide(name, name in ("credited", "once"))
+            assert view.status == "parked"
+            assert "has lost the SQL of this run's committed step `debit`" in view.reason
+        assert bank.decide("kept", False).status == "failed"
+    assert (bank.ledger(), bank.wired) == (["kept debit", "kept refund"], [])
+
+
+@on_each_database
+def test_exactly_the_damaged_runs_are_named(bank, caplog):
+    """The log and the warning have live and ended runs, with their steps. A plain step then parks too."""
+    with bank.running() as node:
+        bank.debit("kept")
+        bank.debit("half")
+        restore = bank.dump()
+        bank.decide("half")
+        bank.debit("live", credit="wire")
+        restore()
+        until(lambda: bank.named() == {"half", "live"})
+        (warning,) = bank.warnings()
+        assert warning.severity == "warning"
+        assert (
+            "half (step `credit`, from event 3), live (step `debit`, from event 1)" in warning.text
+        )
+        assert re.search("run half: .* from event 3 on: credit", caplog.text)
+        assert bank.decide("live").status == "parked"
+        assert bank.decide("kept").status == "completed"
+        node.delete("half")
+        until(lambda: bank.named() == {"live"})
+    with bank.running() as node:  # The node adopts the parked run before it has scanned.
+        until(lambda: bank.named() == {"live"})
+        assert bank.settled("live").status == "parked"
+    assert bank.wired == []
+
+
+@on_each_database
+@pytest.mark.parametrize("road", ["terminate", "fork", "skip", "insert"])
+def test_each_printed_road_leads_to_a_right_ledger(bank, road):
+    """A plain resume parks the run again."""
+    with bank.running() as node:
+        restore = bank.dump()
+        bank.debit("it's")
+        restore()
+        reason = bank.decide("it's", False).reason
+        until(bank.warnings)
+        epoch = node.show("it's").epoch
+        node.resume("it's")
+        until(lambda: node.show("it's").epoch > epoch and bank.settled("it's").reason == reason)
+        if road == "insert":
+            bank.query("insert into ledger values ('it''s debit')")
+            bank.query(re.search("INSERT .*;", reason)[0])
+            bank.follow(reason, "resume")
+        else:
+            bank.follow(reason, "skip" if road == "skip" else "terminate")
+        if road == "fork":
+            bank.follow(reason, "fork")
+            (fork,) = (each.id for each in node.list() if each.id != "it's")
+            bank.decide(fork, False)
+        until(lambda: node.show("it's").ended)
+        if road in ("terminate", "fork"):
+            node.delete("it's")
+        until(lambda: not bank.warnings())
+    assert bank.ledger() == (["it's debit", "it's refund"] if road in ("fork", "insert") else [])
+
+
+def test_a_restore_of_the_cluster_repeats_the_lost_steps(bank, compare, tmp_path):
+    """A backup that is too new is reported again."""
+    with bank.running() as node:
+        bank.debit("a")
+        (tmp_path / "older").write_bytes(b"".join(node.backup()))
+        restore = bank.dump()
+        bank.decide("a")
+        (tmp_path / "newer").write_bytes(b"".join(node.backup()))
+    restore()
+    for name in ("newer", "older"):
+        words = ["restore", str(tmp_path / name), "--data", str(tmp_path / f"of-{name}")]
+        assert cli.main(words, ends_process=False) == 0
+    with bank.running("of-newer"):
+        until(lambda: bank.named() == {"a"})
+    with bank.running("of-older"):
+        assert bank.decide("a").status == "completed"
+        compare()
+        assert not bank.warnings()
+    assert bank.ledger() == ["a credit", "a debit"]
+
+
+@workflow("mailed", version=1)
+def mailed() -> Flow[None]:
+    """Do plain work between two entries."""
+    yield from Compute("debit", "post", "debit")
+    yield from Compute("mail", "wire", "mail")
+    yield from ReceiveSignal("approved", bool)
+    yield from Compute("credit", "post", "credit")
+
+
+def test_no_fork_is_offered_that_would_repeat_other_work(bank):
+    """The mail after the lost step has been sent."""
+    bank.workflows.append(mailed)
+    with bank.running() as node:
+        restore = bank.dump()
+        node.start_run("mailed", id="a")
+        until(lambda: bank.wired)
+        restore()
+        reason = bank.decide("a").reason
+    assert "raftoral terminate a" in reason
+    assert "fork" not in reason
+
+
+@pytest.mark.usefixtures("no_report")
+@pytest.mark.parametrize("lost", [0, 39])
+def test_any_lost_row_of_a_wide_fan_out_is_found(bank, lost):
+    """The next group shares one look-up, in place of 40 keys in each of its attempts."""
+    with bank.running() as node:
+        node.start_run("batch", {"name": "a", "sizes": [40, -40]}, id="a")
+        until(lambda: len(bank.ledger()) == 40)
+        bank.query(f"delete from raftoral_results where step = 'group0[{lost}]/post'")
+        assert bank.decide("a").status == "parked"
+    assert len(bank.ledger()) == 40
+
+
+@pytest.mark.usefixtures("no_report")
+def test_a_step_looks_for_few_rows_and_its_reason_has_all(bank, monkeypatch):
+    """Each step vouches for those before it, so the cost of a step does not grow with its history."""
+    counts, lacks_any = [], missing_rows.lacks_any
+
+    def counted(database, steps, **options):
+        counts.append(len(steps))
+        return lacks_any(database, steps, **options)
+
+    monkeypatch.setattr(missing_rows, "lacks_any", counted)
+    with bank.running() as node:
+        restore = bank.dump()
+        node.start_run("batch", {"name": "a", "sizes": [*[1] * 10, -1]}, id="a")
+        until(lambda: len(bank.ledger()) == 10)
+        restore()
+        reason = bank.decide("a").reason
+    assert counts == [1] * 10
+    assert "steps `group0[0]/post`, `group1[0]/post`, `group2[0]/post` and 7 more" in reason
+
+
+@on_each_database
+def test_purges_retries_forks_and_generations_are_no_loss(bank, compare):
+    """The purge comes from a script without the option."""
+    script = Transactions(bank.engine, outbox=True)
+    with bank.running() as node:
+        compare()
+        node.run("batch", name="rounds", sizes=[1, 2], rounds=3)
+        for name, options in {"retried": {}, "renewed": {"new_keys": True}}.items():
+            bank.failing = {f"{name} credit"}
+            bank.debit(name)
+            assert bank.decide(name).status == "failed"
+            bank.failing = set()
+            node.retry(name, **options)
+            assert bank.settled(name).status == "completed"
+        bank.debit("source")
+        node.fork("source", 2, new_id="fork")
+        assert bank.decide("fork").status == "completed"
+        compare()
+        assert not bank.warnings()
+        assert script.purge(node, older_than="0s") > 10
+    with bank.running():
+        compare()
+        assert not bank.warnings()
+        assert bank.decide("source").status == "completed"
+
+
+def test_a_purge_that_was_lost_excuses_nothing(bank, compare):
+    """Its record goes back with the database."""
+    with bank.running() as node:
+        compare()
+        restore = bank.dump()
+        bank.debit("a")
+        bank.decide("a")
+        bank.sql.purge(node, older_than="0s")
+        restore()
+        until(lambda: bank.named() == {"a"})
+
+
+def test_a_result_without_a_row_is_no_loss(bank, compare):
+    """A decorator returns a default in place of the function's error."""
+    post = bank.activities[0].function
+
+    @functools.wraps(post)
+    def lenient(text):
+        try:
+            return post(text)
+        except Exception:
+            return None
+
+    bank.activities[0], bank.failing = activity("post")(lenient), {"a debit"}
+    with bank.running():
+        bank.debit("a")
+        assert bank.decide("a").status == "completed"
+        compare()
+        assert not bank.warnings()
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_each_database_is_compared_with_its_own_steps(new_bank, compare, tmp_path, is_encrypted):
+    """A step in one database waits for the rows of the other."""
+    bank, other = new_bank(), new_bank()
+    bank.activities.append(activity("other")(other.activities[0].function))
+    if is_encrypted:
+        create_ring(tmp_path / "keys")
+    with bank.running(**({"encryption": tmp_path / "keys"} if is_encrypted else {})):
+        bank.debit("whole", credit="other")
+        assert bank.decide("whole").status == "completed"
+        restore = bank.dump()
+        bank.debit("lost", credit="other")
+        restore()
+        assert bank.decide("lost").status == "parked"
+        compare()
+        until(lambda: bank.named() == {"lost"})
+    assert other.ledger() == ["whole credit"]
+
+
+def test_a_function_that_is_not_registered_is_watched(bank):
+    """A workflow passes it to `Compute`, and the registry has another activity of its database."""
+    plain = bank.sql.transactional(lambda connection: None)
+    renamed = activity("renamed")(bank.sql.transactional(lambda connection: None))
+
+    def direct() -> Flow[None]:
+        yield from Compute("plain", plain)
+        yield from Compute("renamed", renamed)
+
+    bank.workflows.append(workflow("direct", version=1)(direct))
+    with bank.running() as node:
+        restore = bank.dump()
+        node.run("direct")
+        restore()
+        until(lambda: any("steps `plain`, `renamed`" in each.text for each in bank.warnings()))
+
+
+def test_serializable_steps_are_guarded(new_bank):
+    """They look for rows by inserting them, and leave none behind."""
+    bank = new_bank("postgres", isolation_level="SERIALIZABLE")
+    with bank.running():
+        bank.debit("kept")
+        restore = bank.dump()
+        bank.debit("lost")
+        restore()
+        assert (bank.decide("kept").status, bank.decide("lost").status) == ("completed", "parked")
+    assert bank.query("select step from raftoral_results order by 1") == [
+        "credit",
+        "debit",
+        "purge",
+    ]
+
+
+def test_rows_in_the_schema_of_a_tenant_are_found(new_bank, compare):
+    """The steps have another search path than the node's own connection."""
+    bank = new_bank("postgres")
+    bank.query(
+        "create schema tenant; create table tenant.raftoral_results (like raftoral_results including all)"
+    )
+    options = {"options": "-c search_path=tenant,public"}
+    tenant = sa.create_engine(bank.engine.url, connect_args=options, poolclass=sa.NullPool)
+    original = bank.sql._database
+
+    def database():
+        found = original()
+        if attempt_context.get(None):
+            found.engine = tenant
+        return found
+
+    bank.sql._database = database
+    with bank.running():
+        bank.debit("kept")
+        bank.debit("lost")
+        compare()
+        assert not bank.warnings()
+        bank.query("delete from tenant.raftoral_results where run_id = 'lost'")
+        until(lambda: bank.named() == {"lost"})
+        assert (bank.decide("kept").status, bank.decide("lost").status) == ("completed", "parked")
+
+
+def test_a_plain_step_does_not_wait_for_a_database_that_is_down(bank, compare, monkeypatch):
+    """A compensation does, and continues by itself."""
+    with bank.running() as node:
+        bank.debit("plain", credit="wire")
+        bank.debit("undone", refund="wire")
+        compare()
+        calls = []
+        with monkeypatch.context() as outage:
+            outage.setattr(missing_rows, "look_up", lambda *_, steps: calls.append(steps) or 1 / 0)
+            node.signal("undone", "approved", False)
+            assert bank.decide("plain").status == "completed"
+            until(lambda: sum([each.run_id for each in steps] == ["undone"] for steps in calls) > 1)
+            assert bank.wired == ["plain credit"]
+        assert bank.settled("undone").status == "failed"
+    assert bank.wired == ["plain credit", "undone refund"]
+
+
+def test_the_other_members_notice_what_a_stopped_owner_has_committed(bank, watches, tmp_path):
+    """No connection breaks, and the new owner of a run withholds its plain step."""
+    with ExitStack() as stack:
+        nodes = []
+        for number in range(3):
+            options = {"join": nodes[0].status().nodes[0].address} if nodes else {"groups": 1}
+            node = BlockingNode(
+                bank.registry(), data=tmp_path / f"n{number}", listen="127.0.0.1:0", **options
+            )
+            nodes.append(stack.enter_context(node))
+        until(lambda: nodes[0].status().survives == 1)
+        bank.node, restore = nodes[0], bank.dump()
+        bank.debit("a", credit="wire")
+        owner = next(each for each in nodes if each.id == nodes[0].show("a").owner)
+        nodes.remove(owner)
+        owner.stop()
+        restore()
+        until(lambda: sum("a" in each.named for each in watches) == 2)
+        bank.node = nodes[0]
+        assert bank.decide("a").status == "parked"
+    assert bank.wired == []
+
+
+# ------------------------------------------------------------------ the outbox
+def send_start(bank, name, id):
+    """Commit the start of a transfer, and return the state and the error of its row once it has been tried."""
+    with bank.engine.begin() as connection:
+        bank.sql.start(connection, transfer, [name], id=id)
+    until(lambda: not bank.query("select 1 from raftoral_outbox where state = 'pending'"))
+    return [
+        bank.query(f"select {each} from raftoral_outbox order by id")[-1]
+        for each in ("state", "error")
+    ]
+
+
+@on_each_database
+def test_a_start_does_not_join_the_run_of_a_lost_row(bank, compare):
+    """It still joins one whose row is there, or has been purged."""
+    with bank.running() as node:
+        compare()
+        send_start(bank, "a", "purged")
+        time.sleep(0.002)
+        bank.sql.purge(node, older_than="0s")
+        time.sleep(0.002)
+        send_start(bank, "a", "kept")
+        restore = bank.dump()
+        send_start(bank, "a", "lost")
+        restore()
+        state, error = send_start(bank, "a", "lost")
+        assert (state, "which the database has lost" in error) == ("refused", True)
+        assert (
+            send_start(bank, "a", "kept") == send_start(bank, "a", "purged") == ["delivered", None]
+        )
+
+
+def test_a_purge_from_before_the_option_is_no_loss(new_bank, compare):
+    """It has left no marker. The steps from that time are not watched either."""
+    bank = new_bank("sqlite", None)
+    with bank.running() as node:
+        send_start(bank, "a", "a")
+        until(bank.ledger)
+        bank.sql.purge(node, older_than="0s")
+    bank.query("delete from raftoral_results")
+    bank.sql._service.watched = bank.sql._service
+    with bank.running():
+        compare()
+        assert send_start(bank, "a", "a") == ["delivered", None]
+        assert (bank.decide("a").status, bank.warnings()) == ("completed", [])
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgres", "mariadb"])
+def test_a_new_row_does_not_get_the_receipt_of_a_lost_one(new_bank, kind, monkeypatch):
+    """It has taken that row's id during the delivery. This needs no option."""
+    bank, start = new_bank(kind, None), sending.start
+
+    async def start_and_go_back(node, entry, *arguments):
+        await start(node, entry, *arguments)
+        if entry.run_id == "lost":
+            with bank.engine.begin() as connection:
+                connection.exec_driver_sql("delete from raftoral_outbox")
+                bank.sql.start(connection, transfer, ["new"], id="new")
+                connection.exec_driver_sql(f"update raftoral_outbox set id = {entry.id}")
+
+    monkeypatch.setattr(sending, "start", start_and_go_back)
+    with bank.running() as node:
+        assert send_start(bank, "lost", "lost") == ["delivered", None]
+        assert node.show("new").status == "running"
+
+
+# ------------------------------------------------------------------ without the option
+@pytest.mark.parametrize(
+    ("kind", "value", "has_note"),
+    [
+        ("sqlite", None, False),
+        ("postgres", None, True),
+        ("mariadb", None, True),
+        ("postgres", "ignore", False),
+    ],
+)
+def test_without_the_option_nothing_is_recorded_or_looked_up(new_bank, kind, value, has_note):
+    """Only a server that can fail over gets a note, and only until the user has chosen."""
+    bank, statements = new_bank(kind, value), []
+    sa.event.listen(bank.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+    with bank.running() as node:
+        bank.debit("a")
+        bank.decide("a")
+        assert not [
+            each for each in statements if "FROM raftoral_results" in each and "0 = 1" not in each
+        ]
+        events = map(history.decode, node.history("a").events)
+        assert [each.outcome for each in events if isinstance(each, history.ActivityEnded)] == [
+            "",
+            "",
+        ]
+        bank.sql.purge(node, older_than="0s")
+        assert bank.query("select 1 from raftoral_results") == []
+        notes = (
+            until(lambda: bank.warnings("unwatched_rows"))
+            if has_note
+            else bank.warnings("unwatched_rows")
+        )
+        assert [(each.severity, "missing_rows" in each.hint) for each in notes] == [
+            ("note", True)
+        ] * has_note
+
+
+def test_another_value_is_refused():
+    """The message has the two that exist."""
+    with pytest.raises(UsageError, match='must be "park" or "ignore", not \'report\''):
+        Transactions(sa.create_engine("sqlite://"), missing_rows="report")
