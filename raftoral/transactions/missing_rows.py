@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from raftoral.replay.transactional import Committed
     from raftoral.transactions.database import Database
+    from raftoral.transactions.rows import Row
 
 MARKER: Final = "0" * 32
 """The key of the marker. A purge scans only the keys above it."""
@@ -45,7 +46,7 @@ def create_marker(database: Database) -> None:
     """Insert the marker, unless the table has it or does not exist."""
     try:
         with database.autocommit():
-            if database.execute("SELECT 1 FROM {results} WHERE {key} = :key", key=MARKER).rows:
+            if _has_marker(database):
                 return
     except Exception:
         if database.columns("results"):
@@ -66,6 +67,8 @@ def create_marker(database: Database) -> None:
 
 def note_purge(database: Database, before: int) -> None:
     """Record in the marker, if there is one, that rows up to the time ``before`` are about to be deleted."""
+    if not _has_marker(database):
+        return  # The role of a purge needs the right to update only then.
     database.execute(
         "UPDATE {results} SET generation = CASE WHEN generation > :generation THEN generation ELSE :generation END, "
         "created_at = CASE WHEN created_at > :created_at THEN created_at ELSE :created_at END WHERE {key} = :key",
@@ -75,10 +78,21 @@ def note_purge(database: Database, before: int) -> None:
     )
 
 
+def _has_marker(database: Database) -> bool:
+    return bool(database.execute("SELECT 1 FROM {results} WHERE {key} = :key", key=MARKER).rows)
+
+
 # ------------------------------------------------------------------ steps
-def lacks_any(database: Database, steps: Sequence[Committed], *, is_serializable: bool) -> bool:
-    """Return whether one of the steps is lost. An attempt calls this in its own transaction."""
-    if is_serializable and _have_rows(database, steps):
+def newest_keys(database: Database, steps: Sequence[Committed]) -> list[str]:
+    """Return the usual key of each step, for `Row.claim`."""
+    return [_keys(database, each)[-1] for each in steps]
+
+
+def lacks_any(database: Database, steps: Sequence[Committed], row: Row) -> bool:
+    """Return whether one of the steps is lost. An attempt calls this in its own transaction, after its claim."""
+    if row.earlier_found == len(steps):
+        return False
+    if row.is_serializable and _have_rows(database, steps):
         return False
     # In MariaDB, a plain query would start the activity's snapshot early.
     lock = " LOCK IN SHARE MODE" if database.vendor == MYSQL else ""

@@ -50,6 +50,20 @@ def test_on_mariadb(mariadb):
     run_cases(database, "(sync or simulated) and not async")
 
 
+def test_missing_rows_in_the_setting(tmp_path):
+    """A lost row parks the run also before a step in a process, and `doctor` names it. A purge is no loss."""
+    done = subprocess.run(
+        [sys.executable, "-c", "from tests.frameworks.django_bank import main; main()"],
+        cwd=ROOT,
+        env={**os.environ, "BANK": str(tmp_path)},
+        capture_output=True,
+        text=True,
+    )
+    assert done.stdout.splitlines() == ["completed", "parked", "parked", "['once', 'twice']"], (
+        done.stderr
+    )
+
+
 def test_a_node_does_not_import_django():
     """Also when it runs an activity."""
     code = """if True:

@@ -222,9 +222,9 @@ def test_a_step_looks_for_few_rows_and_its_reason_has_all(bank, monkeypatch):
     """Each step vouches for those before it, so the cost of a step does not grow with its history."""
     counts, lacks_any = [], missing_rows.lacks_any
 
-    def counted(database, steps, **options):
+    def counted(database, steps, row):
         counts.append(len(steps))
-        return lacks_any(database, steps, **options)
+        return lacks_any(database, steps, row)
 
     monkeypatch.setattr(missing_rows, "lacks_any", counted)
     with bank.running() as node:
