@@ -153,10 +153,15 @@ class PeerClocks:
         heard = self._last_contact.get(node)
         return math.inf if heard is None else self._monotonic() - heard
 
+    def heard_within(self, seconds: float) -> set[NodeId]:
+        """Return the nodes whose last message is at most that old. This is far cheaper than asking for each."""
+        since = self._monotonic() - seconds
+        return {node for node, at in self._last_contact.items() if at >= since}
+
     def update_median(self) -> None:
         """Recompute the median, including our own clock. Call this on every heartbeat."""
         now = self._monotonic()
-        for node in [each for each in self._walls if self.seconds_since(each) > JUMP_HOLD_S]:
+        for node in self._walls.keys() - self.heard_within(JUMP_HOLD_S):
             del self._walls[node]
         self._own = self._own_offset()
         median = self._median = median_low([self._own, *self._walls.values()])

@@ -2,6 +2,9 @@
 
 A *probe* is a call that the peer responds to immediately. It shares the connection with all other frames, so it also
 measures the queue of a congested link, and its response proves that all earlier frames have been delivered.
+
+A node probes each new connection, and then regularly the partners in its groups. All other peers share one probe in
+each period, so the number of probes does not grow with the cluster.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import RaftoralError, UsageError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
 
     from raftoral.ids import NodeId
     from raftoral.transport.base import Transport
@@ -50,18 +53,32 @@ class RoundTrips:
         self._monotonic = monotonic
         self._links: dict[NodeId, _Link] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._shared_probe_at = -math.inf
+        self._needed_since = -math.inf
+        """The time after which `is_delivered` needs a probe to every peer."""
 
-    def tick(self) -> None:
+    def tick(self, partners: Container[NodeId]) -> None:
         """Send the probes that are due."""
-        now = self._monotonic()
+        now, others = self._monotonic(), []
         for node in self._transport.connected():
             link = self._links.get(node) or self._links.setdefault(node, _Link())
-            if now - link.probed_at >= PROBE_EVERY_S:
-                link.probed_at = now
-                link.pending.append(now)
-                task = asyncio.get_running_loop().create_task(self._probe(node, link, now))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+            if now - link.probed_at < PROBE_EVERY_S:
+                continue
+            if node in partners or link.probed_at <= self._needed_since:
+                self._start_probe(node, now)
+            else:
+                others.append((link.probed_at, node))
+        if others and now - self._shared_probe_at >= PROBE_EVERY_S:
+            self._shared_probe_at = now
+            self._start_probe(min(others)[1], now)
+
+    def _start_probe(self, node: NodeId, now: float) -> None:
+        link = self._links[node]
+        link.probed_at = now
+        link.pending.append(now)
+        task = asyncio.get_running_loop().create_task(self._probe(node, link, now))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _probe(self, node: NodeId, link: _Link, sent_at: float) -> None:
         try:
@@ -94,6 +111,10 @@ class RoundTrips:
         return seconds + trips * min(longest, ALLOWANCE_MAX_S)
 
     def is_delivered(self, *, seconds_ago: float) -> bool:
-        """Return whether all connected peers have read what this node sent until ``seconds_ago``."""
+        """Return whether all connected peers have read what this node sent until ``seconds_ago``.
+
+        The peers for which that is unknown get a probe.
+        """
         until = self._monotonic() - seconds_ago
+        self._needed_since = max(self._needed_since, until)
         return all(link.delivered_until >= until for link in self._links.values())

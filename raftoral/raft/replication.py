@@ -71,7 +71,7 @@ def send_missing_entries(core: Core) -> None:
 def flush(core: Core) -> None:
     """Send the batched heartbeats and appends: one append per follower, or more if the size limit requires."""
     if core.reads.needs_round:
-        broadcast_heartbeat(core)
+        broadcast_heartbeat(core, for_reads=True)
     if not core.appends_due:
         return
     core.appends_due = core.commit_due = False
@@ -148,14 +148,19 @@ def send_snapshot(core: Core, node: NodeId, progress: Progress) -> bool:
     return True
 
 
-def broadcast_heartbeat(core: Core) -> None:
-    """Send a heartbeat to every follower, carrying the current read round."""
-    reads = core.reads
+def broadcast_heartbeat(core: Core, *, for_reads: bool = False) -> None:
+    """Send a heartbeat to every follower, carrying the current read round.
+
+    A learner cannot confirm a round. So ``for_reads``, it gets one only if its own read may need the commit index.
+    """
+    reads, voters = core.reads, core.membership.all_voters
     context = reads.start_round(core.id) if reads.needs_round else reads.context()
     for node, progress in core.progress.items():
         if node != core.id:
             # Cap the commit index at match: the follower's later entries may be from another leader.
             commit = Index(min(progress.match, core.log.committed))
+            if for_reads and node not in voters and progress.commit_sent >= commit:
+                continue
             core.send(MessageType.HEARTBEAT, node, commit=commit, context=context)
             progress.commit_sent = commit
 

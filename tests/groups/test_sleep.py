@@ -180,3 +180,34 @@ def test_a_read_at_a_follower_sees_a_quiet_entry_at_once():
         assert one.commands() == [b"c"]
 
     run(test)
+
+
+def test_reads_reach_only_the_voters_and_the_learner_that_reads():
+    """Its read waits for no heartbeat, callers share a round, and reads that keep the leader busy wake nobody."""
+
+    async def test(cluster):
+        nodes = [cluster.node(number) for number in range(1, 6)]
+        for node in nodes:
+            node.host.sleep.with_peers = True
+            node.add(G1, learners=(4, 5))
+        await until_async(lambda: any(G1 in node.host.led_groups for node in nodes))
+        leader, learner = next(node for node in nodes if node.host.led_groups), nodes[3]
+        await quietly(leader, b"c")
+        await learner.host.read_barrier(G1, BEAT_S / 10)
+        assert learner.commands() == [b"c"]
+        await until_async(lambda: not any(node.host._awake for node in nodes))
+        await asyncio.sleep(4 * BEAT_S)
+        received = Counter()
+        cluster.network.loses = lambda _sender, to, frame: received.update([(to, frame.kind)])
+        await asyncio.gather(*(learner.host.read_barrier(G1, BEAT_S / 10) for _ in range(50)))
+        assert (received[4, Kind.RAFT], received[leader.id, Kind.RAFT]) == (1, 3)
+        cluster.network.loses = lambda _sender, to, frame: (
+            received.update([(to, frame.kind)]) or (to != 5 and frame.kind is Kind.RAFT)
+        )
+        reading = asyncio.create_task(leader.host.read_barrier(G1, 100 * BEAT_S))
+        await asyncio.sleep(3 * BEAT_S)
+        assert (reading.done(), received[5, Kind.RAFT]) == (False, 0)
+        cluster.network.loses = lambda *_: False
+        await reading
+
+    run(test)

@@ -121,9 +121,11 @@ class Node:
         self.cluster.introduce()
         self.host.start()
 
-    def add(self, gid: GroupId, voters: Sequence[int] = (1, 2, 3)) -> Group:
+    def add(
+        self, gid: GroupId, voters: Sequence[int] = (1, 2, 3), learners: Sequence[int] = ()
+    ) -> Group:
         """Drive a group that these nodes began."""
-        conf = ConfState(voters=tuple(NodeId(voter) for voter in voters))
+        conf = ConfState(voters=tuple(NodeId(voter) for voter in voters), learners=tuple(learners))
         return self.host.add_group(gid, Toy(), bootstrap=SnapshotMeta(Index(1), Term(1), conf))
 
     async def kill(self) -> None:

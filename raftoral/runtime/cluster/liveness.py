@@ -43,9 +43,15 @@ class Liveness:
         peers = {*members, *self._silent_s} - {self._node}
         if not any(map(self.responds, peers)) and [*voters] != [self._node]:
             elapsed = 0.0
-        for node in peers:
-            silent_s = self._silent_s.get(node, 0.0) + min(elapsed, self._election_s)
-            self._silent_s[node] = min(silent_s, self._host.heard(node))
+        before, elapsed = self._silent_s, min(elapsed, self._election_s)
+        self._silent_s = {
+            node: min(before.get(node, 0.0) + elapsed, self._host.heard(node))
+            for node in peers - self._host.heard_just_now()
+        }
+
+    def unresponsive(self) -> dict[NodeId, bool]:
+        """Return the observed nodes that do not respond, each with whether it is dead."""
+        return {node: self.is_dead(node) for node in self._silent_s if not self.responds(node)}
 
     def responds(self, node: NodeId) -> bool:
         """Return whether a node was heard from within the last election timeout."""

@@ -46,7 +46,7 @@ async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[War
         if clock() >= due or not host.groups[MANAGEMENT].leader or _is_restored_and_alone(host):
             foreign = {
                 seed: response.cluster
-                for seed, response in (await seeds.query()).items()
+                for seed, response in (await seeds.query(skips_peers=True)).items()
                 if isinstance(response, SeedInfo) and response.cluster not in ("", local.cluster)
             }
             due = clock() + RECHECK_EVERY_S

@@ -28,7 +28,16 @@ PARTS = (
     "debugger",
     "observing",
 )
-SLOW_PARTS = ("stored", "growth", "streams", "long_run", "release_check", "loops", "workers")
+SLOW_PARTS = (
+    "stored",
+    "growth",
+    "sizes",
+    "streams",
+    "long_run",
+    "release_check",
+    "loops",
+    "workers",
+)
 """These are measured only when they are named."""
 FIELDS = ("name", "value", "unit", "ratio", "against")
 

@@ -8,7 +8,7 @@ import pytest
 from raftoral.cli import main as command
 from raftoral.errors import UsageError
 from raftoral.runtime.cluster import seed_watch
-from raftoral.runtime.cluster.seeds import SeedInfo
+from raftoral.runtime.cluster.seeds import SeedInfo, Seeds
 from tests.harness.bench.processes import free_port
 from tests.runtime.pods import Pods, address, eventually
 from tests.security.sites import on
@@ -46,6 +46,14 @@ def test_the_smaller_cluster_id_gives_the_other_time_to_stop(monkeypatch, respon
     with pytest.raises(UsageError, match="s:1 of --join is in cluster"):
         run(seed_watch.watch_seeds(Mock(query=query), Mock(groups=[Mock()]), Mock(cluster="m"), []))
     assert query.await_count == queries
+
+
+def test_the_watch_dials_no_connected_peer():
+    """Its handshake has shown its cluster. A peer that is down may have been replaced."""
+    transport = Mock(connected=lambda: [2], call=AsyncMock(return_value=["other", 1, "", ""]))
+    seeds = Seeds(transport, Mock(join=["127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:4"]), Mock())
+    seeds.correct_addresses({2: "127.0.0.1:2", 3: "127.0.0.1:3"})
+    assert [*asyncio.run(seeds.query(skips_peers=True))] == ["127.0.0.1:3", "127.0.0.1:4"]
 
 
 @pytest.mark.parametrize("has_shrunk", [False, True])
