@@ -54,4 +54,4 @@ def _arguments(found: ResolvedSetting) -> list[str]:
         return [option if found.value else option.replace("--", "--no-")]
     if isinstance(found.value, list):
         return [option, ",".join(found.value)]
-    return [option, format_value(found.value)]
+    return [option, format_value(found.shown)]

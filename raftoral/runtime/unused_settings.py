@@ -84,7 +84,7 @@ def node_warnings(options: Mapping[str, Any], config: NodeConfig) -> Iterator[st
         if config.dev or not (config.http or config.grpc):
             stated.add("trust")  # Such a node does not need the variable.
         yield from _unread_settings(stated)
-        yield from _options_without_effect(config)
+        yield from _options_without_effect(options, config)
 
 
 def _unread_settings(stated: set[str]) -> Iterator[str]:
@@ -99,11 +99,14 @@ def _unread_settings(stated: set[str]) -> Iterator[str]:
                 yield f"this node ignores `{setting.name}` in the file of {PREFIX}CONFIG; {advice}"
 
 
-def _options_without_effect(config: NodeConfig) -> Iterator[str]:
+def _options_without_effect(options: Mapping[str, Any], config: NodeConfig) -> Iterator[str]:
     has_api = config.http or config.grpc
+    has_interval = config.backups_every != type(config)().backups_every
+    has_backups = config.backups or options.get("backups")  # A test's node drops the option.
     for option, is_stated, partner, has_partner in (
         ("plain_cells", config.plain_cells, "encryption", config.encryption is not None),
         ("tls_mode", config.tls_mode != "require", "tls", config.tls),
+        ("backups_every", has_interval, "backups", has_backups),
         ("https", config.https, "http", has_api),
         ("trust", config.trust not in ("none", os.environ.get(f"{PREFIX}TRUST")), "http", has_api),
     ):

@@ -16,6 +16,7 @@ import pytest
 
 from raftoral.cli.origin import VENDORED_WHEEL
 from tests.harness.bench.processes import free_port
+from tests.runtime.backup.s3 import s3_server, store_on
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
@@ -143,6 +144,28 @@ def test_a_new_project_is_tested_developed_and_installed(shell, language, tmp_pa
         until(lambda: http.get("/trials/c-2").json()["result"] == "subscribed to team")
         shell.folder = project
         assert "already" in shell.run(f"raftoral deploy --node {data}")
+
+
+def test_a_new_project_survives_a_lost_disk_with_a_bucket(shell, tmp_path):
+    """It refuses to start empty, and its waiting run ends after a restore from the prefix."""
+    shell.folder, data = tmp_path, tmp_path / "data"
+    shell.run("raftoral init free-trial")
+    shell.folder = tmp_path / "free-trial"
+    with s3_server() as port, store_on(port) as store:
+        env = {"RAFTORAL_DATA": str(data), "RAFTORAL_LISTEN": "127.0.0.1:0", **store.variables}
+        env |= {"RAFTORAL_BACKUPS": store.url, "RAFTORAL_BACKUPS_EVERY": "1s"}
+        with shell.service(**env) as http:
+            http.post("/trials/c-1").raise_for_status()
+            until(lambda: any(b"trial-c-1" in store.get(each) for each in store.names()[-1:]))
+        shutil.rmtree(data)
+        serve = f"python -m uvicorn free_trial.api:app --port {free_port()}"
+        with shell.start(serve, env, stderr=subprocess.PIPE, text=True) as empty:
+            assert f"raftoral restore {store.url}/auto-" in empty.communicate()[1]
+        with shell.start(f"raftoral restore {store.url} --data {data}", store.variables) as restore:
+            assert restore.wait() == 0
+        with shell.service(**env) as http:
+            http.post("/trials/c-1/subscribe?plan=team")
+            until(lambda: http.get("/trials/c-1").json()["result"] == "subscribed to team")
 
 
 def test_the_vendored_wheel_is_the_installed_one_without_its_c_module(shell, wheel, tmp_path):

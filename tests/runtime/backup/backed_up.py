@@ -1,4 +1,4 @@
-"""An application whose nodes back up every second. A backup stops midway while the file in `HANG` exists."""
+"""An application whose nodes repeat a failed backup quickly. A backup stops midway while the file in `HANG` exists."""
 
 import os
 import time
@@ -19,7 +19,7 @@ registry = Registry(workflows=[order])
 
 
 def _hurry():
-    regular.EVERY_S, regular.RETRY_S, regular.RESPONSE_S, regular.REST_FACTOR = 1, 0.2, 3, 0
+    regular.RETRY_S, regular.RESPONSE_S, regular.REST_FACTOR = 0.2, 3, 0
     write, hang = BackupFolder.write, Path(os.environ["HANG"])
 
     def write_slowly(self, part):

@@ -16,7 +16,8 @@ import pytest
 
 from raftoral import BlockingNode, RaftoralError, UsageError, cli, settings
 from raftoral.runtime.backup import backup_folder, regular
-from raftoral.runtime.backup.backup_folder import BackupFolder, newest_backups, outdated
+from raftoral.runtime.backup.backup_folder import BackupFolder
+from raftoral.runtime.backup.series import newest_backups, outdated
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.security.keys import create_ring
 from tests.ports import next_port
@@ -149,7 +150,7 @@ def test_a_lost_disk_is_restored_from_the_folder(backups, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("value", ["s3://shop/backups", "7", "own"])
+@pytest.mark.parametrize("value", ["gs://shop/backups", "7", "own"])
 def test_a_programs_own_variable_only_warns(tmp_path, monkeypatch, caplog, value):
     """The same value as an argument refuses the start."""
     monkeypatch.chdir(tmp_path)
@@ -215,11 +216,36 @@ def test_a_failed_backup_leaves_the_last_good_file(backups, tmp_path, monkeypatc
 
     monkeypatch.setattr(BackupFolder, "write", write_badly)
     monkeypatch.setattr(BackupFolder, "discard", lambda self: tries.append(discard(self)))
-    monkeypatch.setattr(regular, "EVERY_S", 0)
-    with node_of(tmp_path / "data", backups=backups):
+    with node_of(tmp_path / "data", backups=backups, backups_every=1):
         until(lambda: tries)
         assert [*backups.iterdir()] == [good]
     check_restores(good, tmp_path / "restored")
+
+
+@pytest.mark.parametrize("every", [0, 0.5, -1, "999ms"])
+def test_the_interval_is_at_least_a_second(every):
+    """Two backups of one second would have one name."""
+    with pytest.raises(UsageError, match="1 second or longer"):
+        node_of(None, backups_every=every)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("every", "is_due"), [("1h", False), (timedelta(minutes=15), True)])
+def test_the_interval_decides_whether_a_backup_is_due(backups, tmp_path, every, is_due):
+    """The last backup is 20 minutes old."""
+    with node_of(tmp_path / "data") as node:
+        name = f"auto-{datetime.now(UTC) - timedelta(minutes=20):%Y%m%d-%H%M%S}-1"
+        (backups / f"{name}.{node.status().cluster}.backup").touch()
+    with node_of(tmp_path / "data", backups=backups, backups_every=every) as node:
+        until(lambda: re.search(r'success.*task="backup".* [1-9]', node.metrics()))
+    assert len(finished(backups)) == 1 + is_due
+
+
+@pytest.mark.warns("`backups_every` has no effect without `backups`")
+def test_an_interval_alone_warns():
+    """Its user expects backups."""
+    with node_of(None, backups_every="1h") as node:
+        assert 'task="backup"' not in node.metrics()
 
 
 class Processes(ExitStack):
@@ -232,7 +258,7 @@ class Processes(ExitStack):
     def run(self, name, *words, **settings):
         """Start a process on the data folder ``name``."""
         settings = {"listen": "127.0.0.1:0", "groups": 1, **settings}
-        settings |= {"data": self.folder / name, "backups": self.backups}
+        settings |= {"data": self.folder / name, "backups": self.backups, "backups_every": "1s"}
         variables = {f"RAFTORAL_{key.upper()}": str(value) for key, value in settings.items()}
         process = subprocess.Popen(
             [sys.executable, "-m", *words],

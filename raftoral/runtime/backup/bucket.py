@@ -1,0 +1,227 @@
+"""Objects in an S3-compatible store, with the few methods of `pathlib.Path` that backups use.
+
+Only this module imports obstore, and only when a URL is used. The endpoint and the keys come from the ``AWS_``
+variables. Every method may block, and raises only `BucketError`.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import cache, cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftoral.runtime.backup_urls import BackupUrl, parse_url
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from obstore.store import S3Store
+
+    from raftoral.storage.backup import Source
+
+PART_BYTES: Final = 5 * 1024 * 1024
+"""The smallest part that S3 takes, since each request must end within 30 s. An object has at most 10,000."""
+
+_RESPONSE: Final = re.compile(
+    r"status code: (\d{3})(?:.*?<Code>([A-Z][a-z][A-Za-z]{1,40})</Code>)?", re.DOTALL
+)
+_CAUSES: Final = {
+    "ConnectionRefused": "the connection was refused",
+    "TimedOut": "it timed out",
+    "dns error": "the endpoint's name was not found",
+    "InvalidCertificate": "the endpoint's certificate is not trusted",
+    "InvalidUri": "the endpoint or AWS_REGION is invalid",
+    "InvalidHeaderValue": "an AWS_ variable has an invalid character, such as a newline",
+    "Missing AccessKeyId": "AWS_ACCESS_KEY_ID is missing",
+    "Missing SecretAccessKey": "AWS_SECRET_ACCESS_KEY is missing",
+    "BareRedirect": "the bucket is in another region than AWS_REGION",
+    "latest/api/token": "no keys are in the AWS_ variables, and the platform has supplied none",
+}
+"""Our own words for what an error of obstore may contain."""
+
+
+class BucketError(OSError):
+    """A URL is unusable, or a request has failed. The text has no secrets, so any view may show it."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(errno.EIO, text)
+
+    def __str__(self) -> str:
+        return str(self.strerror)
+
+
+def location(given: str | Path) -> Path | BucketPath:
+    """Return the folder, file, prefix or object that a text names. An unusable URL raises only when it is used."""
+    url = parse_url(given)
+    return Path(given) if url is None else BucketPath(_Bucket(url.scheme, url.bucket), url.key)
+
+
+class Status(NamedTuple):
+    """What a listing says of an object."""
+
+    st_size: int
+    st_mtime: float
+
+
+@dataclass(frozen=True)
+class BucketPath:
+    """An object or a prefix."""
+
+    bucket: _Bucket
+    key: str
+    status: Status = field(default=Status(0, 0), compare=False)
+
+    def __str__(self) -> str:
+        return str(BackupUrl(self.bucket.scheme, self.bucket.name, self.key))
+
+    def __truediv__(self, name: str) -> BucketPath:
+        return BucketPath(self.bucket, f"{self.key}/{name}".lstrip("/"))
+
+    @property
+    def name(self) -> str:
+        """The last part of the key."""
+        return self.key.rpartition("/")[2]
+
+    def iterdir(self) -> list[BucketPath]:
+        """Return the objects directly below this prefix, from all pages of the listing."""
+        with _request("list"):
+            objects = self.bucket.store.list_with_delimiter(self.key or None)["objects"]
+        return [
+            BucketPath(
+                self.bucket, each["path"], Status(each["size"], each["last_modified"].timestamp())
+            )
+            for each in objects
+        ]
+
+    def stat(self) -> Status:
+        """Return what `iterdir` has found; zeros for a path that does not come from there."""
+        return self.status
+
+    def exists(self) -> bool:
+        """Return whether the object is listed. To a key for one prefix, S3 reports a missing object as forbidden."""
+        return self in BucketPath(self.bucket, self.key.rpartition("/")[0]).iterdir()
+
+    def unlink(self, *, missing_ok: bool = True) -> None:
+        """Delete the object. A missing one is never an error, since S3 does not report it."""
+        with _request("delete"), suppress(FileNotFoundError):
+            self.bucket.store.delete(self.key)
+
+    @contextmanager
+    def open(self, _mode: str = "rb") -> Iterator[Source]:
+        """Read the object in one request. Some stores respond to a range in a way that obstore rejects."""
+        with _request("read"):
+            pieces = self.bucket.store.get(self.key).stream(min_chunk_size=64 * 1024)
+        yield _Reader(iter(pieces))
+
+    @contextmanager
+    def create(self) -> Iterator[Callable[[bytes], int]]:
+        """Yield a function that appends. The object appears only if the block ends without an error."""
+        with _request("write"):
+            store = self.bucket.store
+            from obstore import open_writer
+
+            writer = open_writer(store, self.key, buffer_size=PART_BYTES, max_concurrency=1)
+
+        def write(part: bytes) -> int:
+            with _request("write"):
+                return writer.write(part)
+
+        try:
+            yield write
+        except BaseException as error:
+            with suppress(BucketError), _request("write"):
+                writer.__exit__(type(error), error, None)  # This aborts the upload.
+            raise
+        with _request("write"):
+            writer.close()
+
+
+@dataclass(frozen=True)
+class _Bucket:
+    """A bucket, whose paths share one client. It has no ``name`` if its URL is unusable."""
+
+    scheme: str
+    name: str | None
+
+    @cached_property
+    def store(self) -> S3Store:
+        if self.scheme != "s3":
+            raise BucketError(
+                "the only URL for backups is s3://BUCKET/PREFIX; use that with AWS_ENDPOINT_URL, or a local path"
+            )
+        if self.name is None:
+            raise BucketError(
+                "the URL is invalid; write s3://BUCKET/PREFIX without @, ? or #, and put the keys and the endpoint "
+                "in AWS_ variables"
+            )
+        names = "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"
+        endpoint = next(filter(None, map(os.environ.get, names)), "https://")
+        if not endpoint.startswith(("https://", "http://")):  # obstore would panic.
+            raise BucketError("AWS_ENDPOINT_URL must start with https:// or http://")
+        try:
+            from obstore.store import S3Store
+        except ImportError:
+            raise BucketError(
+                "a bucket needs another package: pip install 'raftoral[s3]'"
+            ) from None
+        if _first_process() != os.getpid():
+            raise BucketError(
+                "this process was forked from one that has used a bucket, so its requests would hang; "
+                "start nodes only after the fork"
+            )
+        return S3Store(
+            self.name,
+            disable_bulk_delete=True,  # Not every store has it.
+            client_options={
+                "allow_http": endpoint.startswith("http://"),
+                "timeout": "1day",  # The default limits a whole download to 30 s.
+                "read_timeout": "30s",
+            },
+            # The default retries for three minutes, and so would hide the cause behind a timeout.
+            retry_config={"max_retries": 5, "retry_timeout": timedelta(seconds=15)},
+        )
+
+
+@cache
+def _first_process() -> int:
+    """Return the process that has started obstore's threads. A forked child inherits the result, but not them."""
+    return os.getpid()
+
+
+class _Reader:
+    """Reads exact sizes from the pieces of a download."""
+
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces, self._buffer = pieces, bytearray()
+
+    def read(self, size: int, /) -> bytes:
+        with _request("read"):
+            while len(self._buffer) < size and (piece := next(self._pieces, None)) is not None:
+                self._buffer += piece
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return data
+
+
+@contextmanager
+def _request(action: str) -> Iterator[None]:
+    """Keep only known words of an error, since a store's response can repeat the key's id and the session token."""
+    try:
+        yield
+    except (BucketError, KeyboardInterrupt, SystemExit):
+        raise
+    except BaseException as error:  # A panic in Rust is no `Exception`.
+        raise BucketError(f"a request to {action} failed: {_cause_of(error)}") from None
+
+
+def _cause_of(error: BaseException) -> str:
+    text = str(error)
+    if response := _RESPONSE.search(text):
+        return f"the store responded {response[1]} {response[2] or ''}".strip()
+    return next((cause for word, cause in _CAUSES.items() if word in text), type(error).__name__)

@@ -1,0 +1,35 @@
+"""Tells the URL of backups from a path. An unusable URL keeps only its scheme, since the rest may contain keys."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final, NamedTuple
+
+# One slash suffices, since `Path` drops the second. One letter is a drive of Windows.
+_ANY_URL: Final = re.compile(r"(?P<scheme>[a-zA-Z][a-zA-Z0-9+.-]+):/|[^/]{2,}:/")
+_S3_URL: Final = re.compile(r"[sS]3://?(?P<bucket>\w[\w.-]*)(?P<key>/[^@?#\x00-\x1f]*)?")
+
+
+class BackupUrl(NamedTuple):
+    """The URL of an object or a prefix. ``bucket`` is None unless it is a valid URL of S3."""
+
+    scheme: str
+    bucket: str | None = None
+    key: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.bucket or '...'}/{self.key}".rstrip("/")
+
+
+def parse_url(given: str | os.PathLike[str]) -> BackupUrl | None:
+    """Return the URL in a setting or an argument, or None if that is a local path."""
+    text = os.fspath(given).replace(os.sep, "/")
+    if found := _S3_URL.fullmatch(text):
+        parts = [part for part in (found["key"] or "").split("/") if part not in ("", ".")]
+        return (
+            BackupUrl("s3") if ".." in parts else BackupUrl("s3", found["bucket"], "/".join(parts))
+        )
+    if found := _ANY_URL.match(text):
+        return BackupUrl((found["scheme"] or "s3").lower())
+    return None
