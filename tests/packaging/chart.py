@@ -225,6 +225,17 @@ def test_the_server_accepts_a_release_its_pod_and_an_upgrade(name, tmp_path):
     assert stateful_set(namespace)["spec"]["replicas"] == 4
 
 
+def test_a_bucket_is_a_setting_without_a_volume():
+    """The interval goes with it."""
+    manifest = render({"backups": {"url": "s3://copies/shop", "every": "1h"}})
+    (nodes,) = (each for each in yaml.safe_load_all(manifest) if each["kind"] == "StatefulSet")
+    pod = nodes["spec"]["template"]["spec"]
+    settings = {each["name"]: each.get("value") for each in pod["containers"][0]["env"]}
+    assert settings["RAFTORAL_BACKUPS"] == "s3://copies/shop"
+    assert settings["RAFTORAL_BACKUPS_EVERY"] == "1h"
+    assert "volumes" not in pod
+
+
 def test_workers_are_clients_without_the_nodes_secrets():
     """Their own values replace the nodes', and an autoscaler can own their number."""
     objects = by_name(render(EVERYTHING))
@@ -279,6 +290,8 @@ def test_helm_adopts_the_objects_of_the_manifest():
         ("orders", {"monitoring": {"enabled": True}}, "needs monitoring.tokenSecretName"),
         ("orders", {"workers": {"enabled": True}}, "need workers.tokenSecretName"),
         ("orders", {"workers": {"slot": 4}}, "slot"),
+        ("orders", {"backups": {"url": "gs://copies"}}, "url"),
+        ("orders", {"backups": {"url": "s3://copies", "claimName": "offsite"}}, "either"),
         ("my.orders", {}, "use a letter"),
     ],
 )
