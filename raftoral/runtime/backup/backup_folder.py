@@ -7,6 +7,7 @@ import math
 import os
 import time
 from contextlib import suppress
+from pathlib import Path
 from shutil import disk_usage
 from typing import TYPE_CHECKING, Final
 
@@ -16,7 +17,6 @@ from raftoral.system import sync_file, sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
     from typing import BinaryIO
 
     from raftoral.runtime.backup.series import Place
@@ -45,6 +45,10 @@ class BackupFolder(BackupSeries):
             not self._is_own(each) and abs(time.time() - status.st_mtime) < GROWING_S
             for each, status in files_in(self.path, f".{self._cluster}.partial").items()
         )
+
+    def shares_disk_with(self, data: str) -> bool:
+        """Return whether the folder is on the file system of the folder ``data``."""
+        return self.path.stat().st_dev == Path(data).stat().st_dev
 
     def start(self) -> None:
         """Open a new file, after deleting what a crash has left, and the oldest backups if that makes room."""

@@ -92,6 +92,10 @@ class BackupSeries(ABC):
         """Return whether another node is known to be writing a backup of this cluster."""
         return False
 
+    def shares_disk_with(self, data: str) -> bool:
+        """Return whether the backups are on the file system of the folder ``data``."""
+        return False
+
     @abstractmethod
     def start(self) -> None:
         """Start a new backup."""

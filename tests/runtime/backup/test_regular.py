@@ -248,6 +248,26 @@ def test_an_interval_alone_warns():
         assert 'task="backup"' not in node.metrics()
 
 
+@pytest.mark.long
+def test_doctor_notes_backups_on_the_disk_of_the_data(backups, tmp_path, monkeypatch, capsys):
+    """It still succeeds. The note ends once another file system is mounted there."""
+    data, stat = tmp_path / "data", Path.stat
+
+    def stat_after_mount(path, **options):
+        return SimpleNamespace(st_dev=-1) if path == backups else stat(path, **options)
+
+    def codes():
+        return [each.code for each in node.status().warnings]
+
+    with node_of(data, backups=backups, backups_every=1) as node:
+        until(lambda: finished(backups))
+        assert codes().count("backups_beside_data") == 1
+        assert cli.main(["doctor", "--node", str(data)], ends_process=False) == 0
+        assert f"note: the backups in {backups} are on the same" in capsys.readouterr().out
+        monkeypatch.setattr(Path, "stat", stat_after_mount)
+        until(lambda: "backups_beside_data" not in codes())
+
+
 class Processes(ExitStack):
     """Real processes of the application, which share one folder of backups."""
 
