@@ -28,4 +28,5 @@ rejects a module that has no place in this order.
 - `views`, `canary_views`, `worker_views`, `settings`: results as plain values; the table of settings.
 - `marks`, `park_codes`, `peer_records`: which fields are secret; why a run is parked; reading and writing responses
   across releases.
+- `backup_urls`: tells the URL of backups from a path.
 """

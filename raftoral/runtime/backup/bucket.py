@@ -12,7 +12,7 @@ import re
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import cache, cached_property
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -28,16 +28,20 @@ if TYPE_CHECKING:
 PART_BYTES: Final = 5 * 1024 * 1024
 """The smallest part that S3 takes, since each request must end within 30 s. An object has at most 10,000."""
 
+_ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_SIGNING: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
+
 _RESPONSE: Final = re.compile(
     r"status code: (\d{3})(?:.*?<Code>([A-Z][a-z][A-Za-z]{1,40})</Code>)?", re.DOTALL
 )
 _CAUSES: Final = {
     "ConnectionRefused": "the connection was refused",
     "TimedOut": "it timed out",
+    "response body": "the response was cut off",
     "dns error": "the endpoint's name was not found",
     "InvalidCertificate": "the endpoint's certificate is not trusted",
+    "InvalidContentType": "the endpoint does not use TLS",
     "InvalidUri": "the endpoint or AWS_REGION is invalid",
-    "InvalidHeaderValue": "an AWS_ variable has an invalid character, such as a newline",
     "Missing AccessKeyId": "AWS_ACCESS_KEY_ID is missing",
     "Missing SecretAccessKey": "AWS_SECRET_ACCESS_KEY is missing",
     "BareRedirect": "the bucket is in another region than AWS_REGION",
@@ -160,21 +164,13 @@ class _Bucket:
                 "the URL is invalid; write s3://BUCKET/PREFIX without @, ? or #, and put the keys and the endpoint "
                 "in AWS_ variables"
             )
-        names = "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"
-        endpoint = next(filter(None, map(os.environ.get, names)), "https://")
-        if not endpoint.startswith(("https://", "http://")):  # obstore would panic.
-            raise BucketError("AWS_ENDPOINT_URL must start with https:// or http://")
+        endpoint = _checked_endpoint()
         try:
             from obstore.store import S3Store
         except ImportError:
             raise BucketError(
                 "a bucket needs another package: pip install 'raftoral[s3]'"
             ) from None
-        if _first_process() != os.getpid():
-            raise BucketError(
-                "this process was forked from one that has used a bucket, so its requests would hang; "
-                "start nodes only after the fork"
-            )
         return S3Store(
             self.name,
             disable_bulk_delete=True,  # Not every store has it.
@@ -188,10 +184,15 @@ class _Bucket:
         )
 
 
-@cache
-def _first_process() -> int:
-    """Return the process that has started obstore's threads. A forked child inherits the result, but not them."""
-    return os.getpid()
+def _checked_endpoint() -> str:
+    """Return the endpoint, after checking the variables for the mistakes at which obstore would panic."""
+    for name in (*_ENDPOINTS, *_SIGNING):
+        if re.search(r"\s", os.environ.get(name, "")):
+            raise BucketError(f"{name} contains a space or a newline; remove it")
+    endpoint = next(filter(None, map(os.environ.get, _ENDPOINTS)), "https://")
+    if not endpoint.startswith(("https://", "http://")):
+        raise BucketError("AWS_ENDPOINT_URL must start with https:// or http://")
+    return endpoint
 
 
 class _Reader:

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from raftoral import UsageError, cli, settings
-from raftoral.runtime.backup import bucket, regular
+from raftoral.runtime.backup import regular
 from raftoral.runtime.backup.backup_bucket import BackupBucket
-from raftoral.runtime.backup.bucket import PART_BYTES, BucketError, location
+from raftoral.runtime.backup.bucket import PART_BYTES, location
 from raftoral.runtime.backup_urls import parse_url
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.security.keys import create_ring
@@ -185,7 +185,8 @@ def test_the_command_checks_its_upload_and_overwrites_nothing(store, capsys):
     assert not has_keys(str(capsys.readouterr()))
     store.faults = {"GET": "cut"}
     assert command("restore", named, "--data", "new") == 1
-    assert f"cannot read {named}" in capsys.readouterr().err
+    shown = capsys.readouterr().err
+    assert f"cannot read {named}: a request to read failed: the response was cut off" in shown
     assert not Path("new").exists()
     store.faults = {}
     check_restores(store.url, "new")
@@ -244,6 +245,9 @@ def test_an_empty_node_refuses_a_bucket_that_it_cannot_list(store, monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"127.0.0.1:{store.port}")
     with pytest.raises(UsageError, match="must start with https://"):
         node_of("data", backups=store.url).start()
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", f"{KEY}\n")
+    with pytest.raises(UsageError, match="AWS_ACCESS_KEY_ID contains a space or a newline"):
+        node_of("data", backups=store.url).start()
 
 
 @pytest.mark.long
@@ -269,10 +273,3 @@ def test_the_url_wins_over_the_applications_own_bucket(store, monkeypatch):
     monkeypatch.setenv("AWS_BUCKET_NAME", "uploads")
     store.put("one")
     assert [each.name for each in location(store.url).iterdir()] == ["one"]
-
-
-def test_a_forked_process_gets_an_error_instead_of_hanging(monkeypatch):
-    """The threads of obstore are only in its parent."""
-    monkeypatch.setattr(bucket, "_first_process", os.getppid)
-    with pytest.raises(BucketError, match="start nodes only after the fork"):
-        location("s3://copies/shop").iterdir()
