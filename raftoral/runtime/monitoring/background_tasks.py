@@ -32,7 +32,7 @@ _JOBS: Final = {
     background.INTERCEPTOR: "report ended runs to the interceptor",
     background.CODEC: "encrypt or decrypt with the codec",
     background.DNS: "look up the seed",
-    background.BACKUP: "write a backup to the folder",
+    background.BACKUP: "write a backup to",
 }
 
 
