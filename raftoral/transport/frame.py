@@ -48,6 +48,8 @@ class Kind(IntEnum):
     SNAPSHOT_ACK = 10  # transfer id, parts received, verdict
     BULK = 11  # like HELLO, but opens a connection for SNAPSHOT frames only
     IDLE = 12  # [group, term, commit index], ...; only once the cluster's data format is 3 or later
+    PROOF = 13  # padding; only if both ends have offered it in their HELLO
+    PROVED = 14  # wall clock in ms; confirms a PROOF
 
 
 _KINDS: Final = tuple(Kind)

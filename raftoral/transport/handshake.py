@@ -5,26 +5,43 @@ yet, or that calls an address, connects as an unidentified peer (node 0).
 
 With TLS, a connection is trusted only as far as its certificate. The name in the HELLO must match the
 certificate, and the node id must belong to that name. This authenticates every frame on the connection.
+
+After their HELLOs, two members *prove* the connection: each sends a large PROOF frame, and confirms the other's with
+PROVED. So a link that passes only one direction, or only small packets, is as silent as one that is cut. Releases up
+to 0.11 offer no proof, and connect without one.
 """
 
 from __future__ import annotations
 
+from hashlib import shake_128
 from typing import Final
 
 from raftoral.errors import PeerError
-from raftoral.ids import NO_NODE, Millis, NodeId
+from raftoral.ids import NO_NODE, GroupId, Millis, NodeId
 from raftoral.transport.base import NAME_LENGTH_MAX, Local
 from raftoral.transport.frame import PROTOCOL_VERSION, Frame, Kind, fields_of, frame_of
 
 UNIDENTIFIED_MAX: Final = 64
 """The most connections from unidentified peers that a node accepts at a time."""
 STARTING: Final = "the called node is still starting"
+UNPROVED: Final = (
+    "the nodes exchanged small frames, but a frame of 10 KB did not pass in both directions; "
+    "check the link's MTU, and any firewall or proxy"
+)
+
+OFFERS_PROOF: Final = GroupId(1)
+"""Takes the place of a HELLO's group, which earlier releases ignore."""
+PROOF: Final = frame_of(Kind.PROOF, shake_128().digest(10_000))
+"""It exceeds a jumbo frame, also on a link that compresses, and fits into TCP's initial window."""
 
 
-def hello_frame(local: Local, wall: Millis, *, is_bulk: bool = False) -> Frame:
+def hello_frame(
+    local: Local, wall: Millis, *, is_bulk: bool = False, offers_proof: bool = False
+) -> Frame:
     """Return the first frame that a node sends on a connection. ``wall`` is its wall-clock time."""
     kind = Kind.BULK if is_bulk else Kind.HELLO
-    return frame_of(kind, PROTOCOL_VERSION, local.cluster, local.node, local.name, wall)
+    frame = frame_of(kind, PROTOCOL_VERSION, local.cluster, local.node, local.name, wall)
+    return frame._replace(group=OFFERS_PROOF) if offers_proof else frame
 
 
 def read_hello(frame: Frame) -> tuple[int, Local, Millis]:

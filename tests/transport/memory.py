@@ -82,6 +82,7 @@ class MemoryTransport:
         self.on_read: Callable[[], None] = lambda: None
         self.on_partial_frame: Callable[[NodeId, bool], None] = lambda _node, _is_bulk: None
         self.on_peer_up: Callable[[NodeId, Millis], None] = lambda _node, _wall: None
+        self.bulk_failures: dict[NodeId, str] = {}
         self.on_peer_down: Callable[[NodeId], None] = lambda _node: None
         self.address = address
         self.peers: dict[NodeId, str] = {}

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftoral.transport.tunnels.carrier import Carrier
 
 HANDSHAKE_BYTES_MAX: Final = 64 * 1024
-"""How much a caller may send until the inner handshake is done, including the HTTP request."""
+"""How much a caller may send until its HELLO is accepted, including the HTTP request."""
 SCHEME_BY_FIRST_BYTE: Final = {b"G": "http", b"P": "grpc"}
 """A WebSocket starts with GET, and HTTP/2 with PRI. No frame and no TLS record starts with these letters."""
 
@@ -67,7 +67,7 @@ class Tunnel(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Pass the payload on to the inner connection."""
-        if not self._inner.is_open and not self._inner.has_dialled:
+        if not self._inner.is_accepted and not self._inner.has_dialled:
             if not self._handshake_bytes and (scheme := SCHEME_BY_FIRST_BYTE.get(data[:1])):
                 self._carrier = load_scheme(scheme).carrier(None)
             self._handshake_bytes += len(data)

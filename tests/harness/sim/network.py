@@ -303,6 +303,7 @@ class SimTransport:
         self.is_removed: Callable[[NodeId], object] = lambda _node: None
         self.on_expelled: Callable[[], None] = lambda: None
         self.on_stranger: Callable[[Local], None] = lambda _dialler: None
+        self.bulk_failures: dict[NodeId, str] = {}
         self.has_stopped: Callable[[NodeId], object] = lambda _node: None
         self.on_step: Callable[[str], None] = lambda _what: None
         """Called before frames leave; it may raise to kill the process."""
