@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import signal
 import sys
 import threading
 from contextlib import contextmanager
@@ -34,7 +35,7 @@ from raftoral import (
     activity,
     workflow,
 )
-from raftoral.api import roles, workers
+from raftoral.api import host_signals, roles, workers
 from raftoral.django import nodes, project, recording
 from raftoral.django.database import Database
 from raftoral.runtime.execution import threads
@@ -43,6 +44,7 @@ from raftoral.testing import run
 from tests.frameworks import contract, deadlines, growing, old_tables
 from tests.frameworks.contract import *  # noqa: F403
 from tests.frameworks.contract import _fresh  # noqa: F401
+from tests.harness.bench.processes import free_port
 
 pymysql.install_as_MySQLdb()
 settings.configure(
@@ -484,6 +486,28 @@ def test_an_asgi_server_starts_and_stops_the_node(project_node):
     assert sent == ["lifespan.startup.complete", "lifespan.shutdown.complete"]
     with pytest.raises(Unavailable):
         project_node.list()
+
+
+def test_a_signal_ends_an_asgi_servers_wait_for_the_cluster(project_node, monkeypatch):
+    """The server's own handler gets the signal too, and is restored."""
+    monkeypatch.setattr(host_signals, "AFTER_SIGNAL_S", 0.3)
+    sent = []
+
+    def handler(number, _frame):
+        sent.append(number)
+
+    async def receive():
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGTERM)
+
+    async def send(message):
+        sent.append(message["type"])
+
+    before = signal.signal(signal.SIGTERM, handler)
+    with override_settings(RAFTORAL={**settings.RAFTORAL, "join": [f"127.0.0.1:{free_port()}"]}):
+        asyncio.run(app.with_lifespan(None)({"type": "lifespan"}, receive, send))
+    assert signal.signal(signal.SIGTERM, before) is handler
+    assert sent == [signal.SIGTERM, "lifespan.startup.failed"]
+    assert not project_node.is_server
 
 
 def test_a_mistake_in_the_setting_is_named():

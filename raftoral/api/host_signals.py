@@ -1,0 +1,72 @@
+"""Ends a node's start in an ASGI server's start-up hook when that server is told to stop.
+
+Such a server only notes the signal, and acts on it after the hook has returned. A start that waits for a majority
+may never return.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import NodeStopped
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator
+    from types import FrameType
+
+AFTER_SIGNAL_S: Final = 5.0
+"""How long a start may continue after the signal, so that an ordinary one is followed by a graceful stop."""
+
+
+@asynccontextmanager
+async def cancelled_after_signal() -> AsyncIterator[None]:
+    """Cancel the block `AFTER_SIGNAL_S` after the first SIGTERM or SIGINT, and raise `NodeStopped` then."""
+    loop, limit, is_over = asyncio.get_running_loop(), asyncio.timeout(None), False
+
+    def set_limit() -> None:
+        if not is_over and limit.when() is None:
+            limit.reschedule(loop.time() + AFTER_SIGNAL_S)
+
+    def on_signal() -> None:
+        if not is_over:
+            loop.call_soon_threadsafe(set_limit)
+
+    try:
+        async with limit:
+            with ExitStack() as handlers:
+                if threading.current_thread() is threading.main_thread():
+                    for number in (signal.SIGTERM, signal.SIGINT):
+                        handlers.enter_context(_chained(number, on_signal))
+                yield
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise NodeStopped(
+            f"the server was told to stop, and this node had not started {AFTER_SIGNAL_S:g} s later"
+        ) from None
+    finally:
+        is_over = True
+
+
+@contextmanager
+def _chained(number: signal.Signals, on_signal: Callable[[], None]) -> Iterator[None]:
+    """Call ``on_signal`` before the host's handler. Without one, the signal ends the wait by itself, or is ignored."""
+    host_handler = signal.getsignal(number)
+    if not callable(host_handler) or host_handler is signal.default_int_handler:
+        yield
+        return
+
+    def handler(received: int, frame: FrameType | None) -> None:
+        on_signal()
+        host_handler(received, frame)
+
+    signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        if signal.getsignal(number) is handler:  # The host may have installed another meanwhile.
+            signal.signal(number, host_handler)
