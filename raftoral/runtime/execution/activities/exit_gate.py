@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.runtime.base.tasks import poll_until
 from raftoral.runtime.execution.activities.runners import Runner
+from raftoral.runtime.execution.activities.stop_log import logging_awaited
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,7 +47,8 @@ class ExitGate(Runner):
             self.closed_at = self._sink.loop.time()
             for attempt in attempts:
                 self._return_to_run(attempt)
-        await poll_until(lambda: all(each.over for each in attempts), grace_s)
+        with logging_awaited(lambda: [each for each in attempts if not each.over]):
+            await poll_until(lambda: all(each.over for each in attempts), grace_s)
         self._sink.loop.call_later(REOPEN_AFTER_S, self._open)
 
     def watch_grace(

@@ -1,0 +1,49 @@
+"""Logs which activities a stop is waiting for."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from raftoral.runtime.base.logs import escape_record
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral.runtime.execution.activities.attempt import Attempt
+
+log = logging.getLogger("raftoral.stopping")
+log.addFilter(escape_record)
+
+EVERY_S: Final = 10.0
+NAMED_MAX: Final = 10
+
+
+@contextmanager
+def logging_awaited(awaited: Callable[[], list[Attempt]]) -> Iterator[None]:
+    """Name the ``awaited`` attempts every `EVERY_S`, until the block ends."""
+    loop = asyncio.get_running_loop()
+
+    def report() -> None:
+        nonlocal timer
+        timer = loop.call_later(EVERY_S, report)
+        names = [
+            f"{each.effect.call.activity} (run {each.context.run_id}, step {each.context.path})"
+            for each in awaited()
+        ]
+        if len(names) > NAMED_MAX:
+            names[NAMED_MAX:] = [f"and {len(names) - NAMED_MAX:,} more"]
+        if names:
+            log.warning(
+                "the stop is still waiting for %s. If that hangs, kill this process; the step then counts as "
+                "interrupted",
+                ", ".join(names),
+            )
+
+    timer = loop.call_later(EVERY_S, report)
+    try:
+        yield
+    finally:
+        timer.cancel()
