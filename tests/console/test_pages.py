@@ -22,7 +22,7 @@ from raftoral.cli.compatibility import ended_histories
 from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
 from raftoral.runtime.explanations import headline
-from raftoral.runtime.views import AttentionView
+from raftoral.runtime.views import AttentionView, WarningView
 from tests.console import shop
 from tests.console.shop import FAILED, HOSTILE, market
 from tests.harness.bench.processes import Cluster, Member
@@ -349,6 +349,8 @@ def test_the_verdict_says_who_may_still_die(day: Shop) -> None:
         "Without node 1 the cluster keeps working",
         "Without node 1 and node 2 everything stops",
     ]
+    lagging = replace(three, warnings=[WarningView("no_spare", "warning", "node 3 lags")])
+    assert pages.verdict(lagging, set()).title == "The cluster has no spare node"
 
 
 @pytest.mark.long

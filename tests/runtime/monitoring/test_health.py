@@ -14,6 +14,7 @@ from raftoral.runtime.monitoring.health import (
     survives,
     warnings_of,
 )
+from raftoral.runtime.monitoring.symptoms import Symptoms
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from raftoral.storage.disk_space import GIB
 
@@ -204,3 +205,21 @@ def test_no_removal_is_advised_while_a_group_has_no_majority() -> None:
     nodes = [node(1), node(2, alive=False), DEAD, node(4), node(5)]
     found = warnings_of(ClusterSnapshot(nodes, [group(0, 1, 2, 3, 4, 5), group(1, 1, 2, 3)], NOW))
     assert {each.code: each.hint for each in found}["no_spare"] == "Restart node 2 (b), node 3 (c)"
+
+
+@pytest.mark.parametrize(
+    ("clocks", "codes", "advises"),
+    [
+        ({1: 0, 3: 900}, ["time_ahead"], True),
+        ({1: 0, 3: -240_000}, ["time_ahead", "clocks_differ"], False),
+        ({1: 0, 2: 0, 3: -240_000}, ["time_ahead"], False),
+    ],
+)
+def test_setting_the_time_back_is_advised_only_if_the_clocks_agree(clocks, codes, advises):
+    """It would be refused otherwise. Of two clocks neither is known to be wrong, so both are named."""
+    symptoms = {1: Symptoms(ahead=[[1, 4]])}
+    found = warnings_of(ClusterSnapshot(THREE, GROUPS, NOW, symptoms=symptoms, clocks=clocks))
+    assert [each.code for each in found] == codes
+    assert ("set-time-back" in found[0].hint) == advises
+    named = "the clock of node 3 (c) is 240.0 s behind that of node"
+    assert all((named in f"{each.text} {each.hint}") != advises for each in found)

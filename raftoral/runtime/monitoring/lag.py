@@ -1,0 +1,43 @@
+"""Finds the members that respond to their leader but do not catch up, and so could not stand in for another."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.groups.group import GroupView
+    from raftoral.ids import GroupId, Index, NodeId, Term
+
+LAG_S: Final = 20
+"""A member lags if it has responded for this long, and still lacks an entry that was committed this long ago."""
+
+
+class LagWatch:
+    """Compares the members' logs with their leader's earlier commit indexes.
+
+    It counts checks rather than seconds, so a pause of this process makes no member lag.
+    """
+
+    def __init__(self, interval_s: float) -> None:
+        """`check` is called about every ``interval_s`` seconds."""
+        # One more check than spans `LAG_S`, since each may come a little early.
+        self._checks = round(LAG_S / interval_s) + 2
+        self._commits: dict[tuple[GroupId, Term, NodeId], deque[Index]] = {}
+        """The commit index at each of the latest checks, as far back as the member has responded in this term."""
+
+    def check(
+        self, led: Iterable[GroupView], responds: Callable[[NodeId], bool]
+    ) -> list[list[int]]:
+        """Return ``[group, node]`` for each member that lags in the groups that this node leads."""
+        before, self._commits, lagging = self._commits, {}, list[list[int]]()
+        for view in led:
+            for node in filter(responds, view.match):
+                key = view.group, view.term, node
+                commits = self._commits[key] = before.get(key) or deque(maxlen=self._checks)
+                commits.append(view.commit)
+                if len(commits) == self._checks and view.match[node] < commits[0]:
+                    lagging.append([view.group, node])
+        return sorted(lagging)

@@ -1,0 +1,47 @@
+"""The note about attempts that may hang: they have run for long, and no limit would end them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.runtime.views import WarningView
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from raftoral.ids import NodeId
+    from raftoral.runtime.execution.activities.attempt import Attempt
+    from raftoral.runtime.monitoring.symptoms import Symptoms
+
+LONG_S: Final = 3_600
+
+
+def long_attempt_row(attempts: Iterable[Attempt], now: float) -> list[Any]:
+    """Return the number of such attempts, and the run and the activity of the oldest; or nothing."""
+    found = [
+        (each.begun_at, each.context.run_id, each.effect.call.activity)
+        for each in attempts
+        if each.begun_at is not None
+        and now - max(each.begun_at, each.context.pulse.beaten_at) > LONG_S
+        and each.effect.options.within is None
+        and each.effect.options.heartbeat is None
+    ]
+    return [len(found), *min(found)[1:]] if found else []
+
+
+def long_attempt_notes(symptoms: Mapping[NodeId, Symptoms]) -> Iterator[WarningView]:
+    """Yield a note for each owner that reports such attempts."""
+    for node, each in sorted(symptoms.items()):
+        if each.long_attempts:
+            count, run, activity, *_ = each.long_attempts
+            others = f", like {count - 1:,} more of node {node}" if count > 1 else ""
+            yield WarningView(
+                "attempt_long",
+                "note",
+                f"an attempt of {activity} in run {run} has run for over an hour without a timeout or a "
+                f"heartbeat{others}",
+                "`raftoral show RUN` shows the step. If it hangs, restart the process that executes it. "
+                "Give the step a `timeout`, so that such an attempt ends by itself",
+                node=node,
+                run=run,
+            )
