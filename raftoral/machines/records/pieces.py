@@ -11,7 +11,7 @@ from raftoral.machines import keyspace
 
 if TYPE_CHECKING:
     from raftoral.ids import Millis
-    from raftoral.kv import Transaction
+    from raftoral.kv import Reader, Transaction
     from raftoral.machines.commands import Piece
 
 KEEP_MS: Final = 600_000
@@ -26,7 +26,7 @@ def _head_key(node: int) -> bytes:
     return keyspace.UPLOADS + keyspace.u64(node)
 
 
-def _head(txn: Transaction, node: int) -> tuple[int, int]:
+def _head(txn: Reader, node: int) -> tuple[int, int]:
     """Return the id of a node's upload, and the number of its stored pieces."""
     data = txn.get(_head_key(node)) or b""
     return keyspace.number_of(data[8:16]), keyspace.number_of(data[16:])
@@ -62,6 +62,14 @@ def _drop(txn: Transaction, node: int) -> int:
         txn.delete(_key(node, number))
     txn.delete(_head_key(node))
     return count
+
+
+def unfinished(reader: Reader) -> dict[int, tuple[int, int]]:
+    """Return, for each node whose upload holds any data, the upload's id and the number of its stored pieces."""
+    nodes = [
+        keyspace.number_of(key[len(keyspace.UPLOADS) :]) for key, _ in reader.scan(keyspace.UPLOADS)
+    ]
+    return {node: _head(reader, node) for node in nodes if reader.get(_key(node, 0))}
 
 
 def drop_expired(txn: Transaction, age: Millis) -> int:
