@@ -307,6 +307,21 @@ def test_a_missing_file_is_refused(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.usefixtures("each_engine")
+@pytest.mark.parametrize("stray", ["", "LOCK"])
+def test_a_missing_database_is_blamed_on_neither_engine(tmp_path: Path, stray: str) -> None:
+    """The error names the files of both, and no file is created."""
+    path = tmp_path / "data"
+    with closing(FolderStore(path)) as store:
+        advance(store, 1, sync=True)
+    for file in (path / "db").iterdir():
+        file.unlink()
+    (path / "db" / stray).touch()
+    with pytest.raises(CorruptionError, match=r"neither SQLite's db/store\.sqlite nor RocksDB's"):
+        state(path)
+    assert {each.name for each in (path / "db").iterdir()} <= {stray}
+
+
+@pytest.mark.usefixtures("each_engine")
 def test_a_missing_or_damaged_mark_is_refused(tmp_path: Path) -> None:
     """Without the mark nobody can tell what was synced, so the store says it is damaged."""
     path = tmp_path / "data"
