@@ -123,7 +123,11 @@ def storm(seconds: float, seed: int, folder: Path, *, storage_only: bool = False
     print(
         f"{record.calls} calls, {len(record.started)} runs started, {findings.steps} steps settled"
     )
+    print(f"{record.unconfirmed} views were marked as unconfirmed")
     print(f"seed {seed}: {troubles}; no write for at most {max(gaps, default=0.0) * 1000:.0f} ms")
+    print(
+        f"{len(brought.ends.ended)} runs ended within {brought.ends.longest_s:.1f} s of a fault's start"
+    )
     for line in [*findings.lost, *findings.wrong]:
         print(f"FAILED: {line}")
     print(findings.summary)

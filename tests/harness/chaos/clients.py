@@ -36,11 +36,13 @@ class Ids:
         self._lock = threading.Lock()
         self.inputs: dict[str, tuple[str, dict[str, Any]]] = {}
 
-    def new(self) -> str:
-        """Return an id that nobody has."""
+    def new(self, millis: int | None = None) -> str:
+        """Return an id that nobody has. With ``millis``, its run has eight steps that take so long."""
         with self._lock:
             run_id = f"run-{len(self.inputs)}"
-            if self._random.random() < 0.4:
+            if millis is not None:
+                self.inputs[run_id] = ("chaos.steps", {"turns": 8, "millis": millis})
+            elif self._random.random() < 0.4:
                 self.inputs[run_id] = ("chaos.signals", {"count": SIGNALS})
             else:
                 given = {"turns": self._random.randint(3, 8), "millis": self._random.randint(5, 80)}
@@ -151,6 +153,10 @@ class Caller(threading.Thread):
         if answer.status_code == 404:
             assert answer.json()["error"]["code"] == "unknown_run", answer.text
             self._record.end(self.number, ABSENT)
+        elif answer.json().get("unconfirmed"):
+            # A node that is cut off shows its own copy, and says that it may be outdated.
+            self._record.unconfirmed += 1
+            self._record.give_up(self.number, was_sent=False)
         else:
             assert answer.status_code == 200, answer.text
             self._record.end(self.number, seen(answer.json()))

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import httpx
 
 from tests.harness.bench.processes import Cluster, Member
+from tests.harness.chaos.switch import FRAME_BYTES_MAX
 from tests.ports import own_network
 
 if TYPE_CHECKING:
@@ -141,19 +142,19 @@ class Network:
         ports = range(1, NODES + 1)
         return [(one, other) for one in ports for other in ports if one != other]
 
-    def cut(self, inside: set[int], *, out: bool = True, into: bool = True) -> None:
-        """Let nothing pass between these nodes and the others, in one direction or both."""
+    def cut(self, inside: set[int], *, out: bool = True, into: bool = True, above: int = 0) -> None:
+        """Let no frame of more than ``above`` bytes pass between these nodes and the others, one way or both."""
         pairs = [
             (one, other)
             for one, other in self.between_nodes()
             if (out and one in inside and other not in inside)
             or (into and one not in inside and other in inside)
         ]
-        self.change(pairs, is_cut=True)
+        self.change(pairs, bytes_max=above)
 
     def mend(self) -> None:
         """Let everything pass again."""
-        self.change(self.between_nodes(), is_cut=False)
+        self.change(self.between_nodes(), bytes_max=FRAME_BYTES_MAX)
 
     def degrade(self, *, loss: float, delay_ms: float, jitter_ms: float) -> None:
         """Make every line between nodes this bad."""
@@ -170,6 +171,7 @@ class Spread(Cluster):
         environment: dict[str, str],
         *,
         storage_only: bool = False,
+        takeover_after: str = "0",
     ) -> None:
         self.client = httpx.Client(timeout=15, trust_env=False)
         self._own = False
@@ -182,7 +184,7 @@ class Spread(Cluster):
                 (f"{network.address(number - 1)}:7400",) if number > 1 else (),
                 APP,
                 ("--insecure", "--trust", "all", "--name", f"n{number}"),
-                {**environment, "RAFTORAL_TAKEOVER_AFTER": "0"},  # Shorter than any cut.
+                {**environment, "RAFTORAL_TAKEOVER_AFTER": takeover_after},
                 ("ip", "netns", "exec", network.name(number)),
             )
             for number in range(1, (3 if storage_only else NODES) + 1)

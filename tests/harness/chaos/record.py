@@ -35,6 +35,8 @@ class Record:
         self.writes: list[float] = []
         """When a start or a signal was acknowledged, on the monotonic clock."""
         self.calls = 0
+        self.unconfirmed = 0
+        """How many views were marked as unconfirmed, and so promised nothing."""
         self._lock = threading.Lock()
 
     def begin(self, client: int, run_id: str, *action: Hashable) -> None:

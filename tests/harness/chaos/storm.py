@@ -6,9 +6,13 @@ import signal
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING
+
+import httpx
 
 from tests.harness.chaos.checks import Findings, verify
 from tests.harness.chaos.clients import Caller, Ids, asking, finish
@@ -19,21 +23,65 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    import httpx
-
     from tests.harness.bench.processes import Member
 
 CLIENTS = 5
 HEALED_SECONDS_MAX = 60.0
+ENDS_WITHIN_S = 45.0
+"""How long after the start of a fault the runs that were live then may take to end."""
+SYN_BYTES = 74
+"""The size of TCP's SYN. With this limit a connection opens, and carries nothing."""
+SMALL_BYTES = 256
+"""With this limit, greetings and heartbeats pass, and log entries do not."""
+
+
+@dataclass
+class Ends:
+    """Checks that the runs that need no signal end soon after each fault has started."""
+
+    cluster: Spread
+    ids: Ids
+    record: Record
+    ended: set[str] = field(default_factory=set)
+    late: list[str] = field(default_factory=list)
+    longest_s: float = 0.0
+
+    def start_runs(self) -> set[str]:
+        """Start a run of two seconds through each node, and return all runs that may be live."""
+        caller = Caller(CLIENTS, [], self.ids, self.record, threading.Event())
+        for member in self.cluster.serving():
+            caller.do_start(self.cluster.client, member.url, self.ids.new(millis=250))
+        started = self.record.started.copy()
+        return {run for run, (name, _) in started.items() if name == "chaos.steps"} - self.ended
+
+    def wait(self, runs: set[str], fault: str, victim: Member) -> None:
+        """Wait for the ends of ``runs``, as a node other than the victim shows them."""
+        since = time.monotonic()
+        url = next(each.url for each in self.cluster.serving() if each is not victim)
+        for run in sorted(runs):
+            while not self._has_ended(url, run):
+                if time.monotonic() > since + ENDS_WITHIN_S:
+                    self.late.append(f"{run} has not ended {ENDS_WITHIN_S:g} s after: {fault}")
+                    return
+                time.sleep(0.1)
+            self.ended.add(run)
+        self.longest_s = max(self.longest_s, time.monotonic() - since)
+
+    def _has_ended(self, url: str, run: str) -> bool:
+        with suppress(httpx.TransportError):
+            response = self.cluster.client.get(f"{url}/v1/runs/{run}", timeout=2)
+            return response.status_code == 200 and response.json()["status"] == "completed"
+        return False
 
 
 @dataclass
 class Storm:
-    """Trouble of many kinds, one after the other, each of a few seconds."""
+    """Trouble of many kinds, one after the other, each of a few seconds, or until the runs have ended."""
 
     cluster: Spread
     network: Network
     random: Random
+    ends: Ends
     count: Counter[str] = field(default_factory=Counter)
 
     def until(self, end: float, kinds_min: int) -> None:
@@ -48,6 +96,11 @@ class Storm:
             ("stop", self._stop),
             ("bad lines", self._degrade),
         ]
+        lasting: dict[str, Callable[[Member], None]] = {
+            "payload lost one way": self._lose_payload,
+            "large packets lost": self._lose_large_packets,
+        }
+        kinds += lasting.items()
         self._calm()
         # Each kind comes before any comes again, and the leader is struck first.
         turns: list[tuple[str, Callable[[Member], None]]] = []
@@ -58,10 +111,16 @@ class Storm:
             name, strike = turns.pop()
             leader = self.cluster.leader(self.random.choice((0, 1)))
             victim = leader if self.random.random() < 0.7 else None
-            strike(victim or self.random.choice(self.cluster.members))
-            self.count[name] += 1
+            victim = victim or self.random.choice(self.cluster.members)
+            with ThreadPoolExecutor(1) as watcher:
+                ended = watcher.submit(self.ends.wait, self.ends.start_runs(), name, victim)
+                strike(victim)
+                self.count[name] += 1
+                if name not in lasting:
+                    self.network.mend()
+                    self._calm()
+                ended.result()
             self.network.mend()
-            self._calm()
             time.sleep(self.random.uniform(0.2, 1.5))
 
     def _calm(self) -> None:
@@ -82,6 +141,14 @@ class Storm:
     def _deafen(self, victim: Member) -> None:
         self.network.cut({victim.number}, out=False)
         self._wait()
+
+    def _lose_payload(self, victim: Member) -> None:
+        out = self.random.random() < 0.5
+        self.network.cut({victim.number}, out=out, into=not out, above=SYN_BYTES)
+
+    def _lose_large_packets(self, victim: Member) -> None:
+        out, into = self.random.choice([(True, False), (False, True), (True, True)])
+        self.network.cut({victim.number}, out=out, into=into, above=SMALL_BYTES)
 
     def _minority(self, victim: Member) -> None:
         other = self.random.choice([each for each in self.cluster.members if each is not victim])
@@ -124,18 +191,27 @@ class Holders:
 def weather(
     seconds: float, seed: int, folder: Path, kinds_min: int = 3, *, storage_only: bool = False
 ) -> tuple[Storm, Record, Findings]:
-    """Let nodes in their own namespaces have trouble for so long; return all that was found."""
+    """Let nodes in their own namespaces have trouble for so long; return all that was found.
+
+    With an odd seed, every cut moves runs. With an even one, only the faults that outlast the default delay do.
+    """
     journal = folder / "journal"
     journal.touch()
     record, ids, over = Record(), Ids(seed), threading.Event()
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
     with (
         Network(seed) as network,
-        Spread(folder, network, environment, storage_only=storage_only) as cluster,
+        Spread(
+            folder,
+            network,
+            environment,
+            storage_only=storage_only,
+            takeover_after="0" if seed % 2 else "10s",
+        ) as cluster,
     ):
         urls = [member.url for member in cluster.serving()]
         callers = [Caller(number, urls, ids, record, over) for number in range(CLIENTS)]
-        storm = Storm(cluster, network, Random(seed))
+        storm = Storm(cluster, network, Random(seed), Ends(cluster, ids, record))
         with asking(callers, over):
             storm.until(time.monotonic() + seconds, kinds_min)
         cluster.wait_full(HEALED_SECONDS_MAX)
@@ -143,4 +219,5 @@ def weather(
         cluster.open_storage_only()
         holders = Holders(cluster.holders(1), cluster.client)
         findings = verify(holders, record, runs, journal)
+    findings.wrong += storm.ends.late
     return storm, record, findings

@@ -1,7 +1,7 @@
 """`python -m tests.harness.chaos.switch`: an Ethernet switch in user space whose lines can be bad.
 
 Owns one TAP device a port, which whoever starts it moves into a network namespace, and what is wrong
-with each directed line between two ports: loss, delay, a cut. Reads one JSON object a line from
+with each directed line between two ports: loss, delay, a limit on the size of frames. Reads one JSON object a line from
 standard input and does as it says, at once. Frames go by the last byte of their MAC addresses, which
 is the number of the port; broadcasts go to every port. Faults follow from the seed and the traffic.
 
@@ -24,7 +24,7 @@ from typing import Any, Final
 
 _TUNSETIFF: Final = 0x400454CA
 _TAP_WITHOUT_HEADER: Final = 0x0002 | 0x1000
-_FRAME_BYTES_MAX: Final = 2_048
+FRAME_BYTES_MAX: Final = 2_048
 _BROADCAST_BIT: Final = 1
 READS_AT_ONCE: Final = 64
 
@@ -36,7 +36,7 @@ class Line:
     loss: float = 0.0
     delay_ms: float = 0.0
     jitter_ms: float = 0.0
-    is_cut: bool = False
+    bytes_max: int = FRAME_BYTES_MAX
 
 
 class Switch:
@@ -71,7 +71,7 @@ class Switch:
     def _take_frames(self, port: int) -> None:
         for _ in range(READS_AT_ONCE):
             try:
-                frame = os.read(self._taps[port], _FRAME_BYTES_MAX)
+                frame = os.read(self._taps[port], FRAME_BYTES_MAX)
             except BlockingIOError:
                 return
             except OSError:
@@ -83,7 +83,7 @@ class Switch:
 
     def _send(self, port: int, other: int, frame: bytes) -> None:
         line = self._lines[port, other]
-        if line.is_cut or (line.loss and self._random.random() < line.loss):
+        if len(frame) > line.bytes_max or (line.loss and self._random.random() < line.loss):
             return
         delay = line.delay_ms + self._random.uniform(-line.jitter_ms, line.jitter_ms)
         self._count += 1

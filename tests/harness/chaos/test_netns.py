@@ -71,6 +71,9 @@ def test_the_lines_are_as_bad_as_they_are_told_to_be() -> None:
         network.cut({1})
         assert arrived(network, 2, 1, 50) == 0
         network.mend()
+        network.cut({1}, above=43)  # The headers take 42 bytes, so only one digit fits.
+        assert arrived(network, 2, 1, 50) == 10
+        network.mend()
         network.degrade(loss=0.3, delay_ms=20, jitter_ms=10)
         assert 200 < arrived(network, 3, 1, 400) < 360
 
@@ -78,10 +81,21 @@ def test_the_lines_are_as_bad_as_they_are_told_to_be() -> None:
 @pytest.mark.release
 def test_one_partition_loses_nothing_acknowledged(tmp_path: Path) -> None:
     """Two of the five nodes are cut off under load."""
-    storm, record, findings = weather(0, 1, tmp_path, kinds_min=1)
+    storm, record, findings = weather(0, 13, tmp_path, kinds_min=1)
     assert findings.holds, findings
     assert storm.count == {"minority of two cut off": 1}
     assert record.writes
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("seed", "fault"), [(4, "payload lost one way"), (14, "large packets lost")]
+)
+def test_runs_end_while_a_link_half_works(tmp_path: Path, seed: int, fault: str) -> None:
+    """The fault lasts until they have."""
+    storm, _, findings = weather(0, seed, tmp_path, kinds_min=1)
+    assert findings.holds, findings
+    assert storm.count == {fault: 1}
 
 
 @pytest.mark.release
