@@ -25,6 +25,7 @@ NAMED_MAX: Final = 10
 def logging_awaited(awaited: Callable[[], list[Attempt]]) -> Iterator[None]:
     """Name the ``awaited`` attempts every `EVERY_S`, until the block ends."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def report() -> None:
         nonlocal timer
