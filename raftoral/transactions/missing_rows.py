@@ -102,15 +102,20 @@ def lacks_any(database: Database, steps: Sequence[Committed], row: Row) -> bool:
 
 def look_up(database: Database, steps: Sequence[Committed]) -> Loss:
     """Return the steps that are lost. Call this outside a transaction."""
+    has_table = True
     try:
         with database.autocommit():
             steps = _absent(database, "{results}", steps)
     except Exception as error:
-        if error_code(error) not in NO_SUCH_TABLE:  # Only the tenants' schemas may have the table.
+        if error_code(error) not in NO_SUCH_TABLE:
             raise
+        has_table = False  # The tenants' schemas may have one.
     if not steps:
         return Loss([])
     with database.own_transaction():
+        if has_table and database.vendor in (POSTGRESQL, MYSQL):
+            # A write keeps a pooler from responding with a replica that lags.
+            database.execute("UPDATE {results} SET step = step WHERE 0 = 1")
         lost = _lost(database, steps)
         return Loss(lost, database.label, _insert(database, lost[0]) if lost else "")
 
@@ -118,10 +123,7 @@ def look_up(database: Database, steps: Sequence[Committed]) -> Loss:
 def _lost(database: Database, steps: Sequence[Committed]) -> list[Committed]:
     """Return the steps that have no row in any schema, and that no purge can have deleted."""
     lost = [*steps]
-    for number, table in enumerate(_tables(database)):
-        if number == 0 and database.vendor in (POSTGRESQL, MYSQL):
-            # A write keeps a pooler from responding with a replica that lags.
-            database.execute(f"UPDATE {table} SET step = step WHERE 0 = 1")
+    for table in _tables(database):
         lost = _absent(database, table, lost)
         sql = f"SELECT generation, created_at FROM {table} WHERE {{key}} = :key"
         for purged_at, cut_off in database.execute(sql, key=MARKER).rows:
@@ -142,10 +144,7 @@ def _tables(database: Database) -> list[str]:
         return ["{results}"]
     name = database.plain_name("results").rpartition(".")[2]
     quote = "`" if database.vendor == MYSQL else '"'
-    sql = (
-        "SELECT table_schema, table_name FROM information_schema.tables WHERE table_name = :name "
-        "ORDER BY table_schema"
-    )
+    sql = "SELECT table_schema, table_name FROM information_schema.tables WHERE table_name = :name"
     return [
         ".".join(quote + each.replace(quote, 2 * quote) + quote for each in row)
         .replace("{", "{{")
