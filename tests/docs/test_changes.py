@@ -130,11 +130,22 @@ ROWS = {
 SINCE_ROW = "`since`, to delete an old path"
 
 
+def first_table(text):
+    """Return the rows of the first table in a text."""
+    return text.partition("| --- |\n")[2].partition("\n\n")[0]
+
+
+def table_of_changes():
+    """Return the rows of the guide's table, and those that continue it in the reference."""
+    rarer = (ROOT / "docs/reference/editing.md").read_text().partition("## Rarer edits")[2]
+    return f"{first_table(PAGE.read_text())}\n{first_table(rarer)}"
+
+
 def test_each_row_of_the_table_is_tested():
     """A row says "nothing" only if its edit needs no remedy."""
-    table = PAGE.read_text().partition("| --- |\n")[2].partition("\n\n")[0]
-    advice = dict(re.findall(r"(?m)^\| (.*?) \| (.*?) \|", table))
-    assert list(advice) == [*ROWS, SINCE_ROW, RWF_ROW]
+    rows = re.findall(r"(?m)^\| (.*?) \| (.*?) \|", table_of_changes())
+    assert sorted(change for change, _ in rows) == sorted([*ROWS, SINCE_ROW, RWF_ROW])
+    advice = dict(rows)
     for change, row in ROWS.items():
         # The application's decorator has a name already; `test_unregistered.py` renames a bare `@durable`.
         has_remedy = row.remedy or "version=1" in row.edit or "def trial" in row.edit

@@ -7,7 +7,15 @@ import pytest
 
 from tests.docs.check import ROOT
 from tests.docs.rollbacks import ATTEMPTED, CONTINUE, NEW_VALUE, NEW_VERSION, Edit, Law
-from tests.docs.test_changes import ROWS, RWF, RWF_ROW, SINCE_ROW, VERSION_2
+from tests.docs.test_changes import (
+    ROWS,
+    RWF,
+    RWF_ROW,
+    SINCE_ROW,
+    VERSION_2,
+    first_table,
+    table_of_changes,
+)
 from tests.runtime.executors import run
 
 FAX, PLAN = '    fax: str = ""\n', "    plan: Plan = Plan.FREE\n"
@@ -81,9 +89,8 @@ MODELS = {
 RWF_ROLLBACK = "keep their version until you `migrate` them back"
 
 
-def rollback_column(page):
-    """Return the last cell of each row in a page's first table, by the first cell without its example."""
-    table = (ROOT / page).read_text().partition("| --- |\n")[2].partition("\n\n")[0]
+def rollback_column(table):
+    """Return the last cell of each row of a table, by the first cell without its example."""
     rows = re.findall(r"(?m)^\| (.*?)(?:, such as .*?)? \|.* \| (.*?) \|$", table)
     return {
         change: re.sub(r"\[(.*?)\]\(.*?\)", r"\1", text).partition(";")[0] for change, text in rows
@@ -95,8 +102,8 @@ def test_the_tables_say_what_the_law_checks():
     changes, models = (
         {name: each.rollback for name, each in table.items()} for table in (CHANGES, MODELS)
     )
-    assert rollback_column("docs/ship/changes.md") == {**changes, RWF_ROW: RWF_ROLLBACK}
-    assert rollback_column("docs/reference/models.md") == models
+    assert rollback_column(table_of_changes()) == {**changes, RWF_ROW: RWF_ROLLBACK}
+    assert rollback_column(first_table((ROOT / "docs/reference/models.md").read_text())) == models
 
 
 @pytest.mark.in_ci("models-1")
