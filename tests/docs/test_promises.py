@@ -51,7 +51,8 @@ def test_the_figures_are_those_of_the_source():
     history = f"a history {HISTORY_EVENTS_MAX:,} events or {history_size}"
     takeover_s = config.takeover_after.total_seconds()
     for words in (
-        f"for {config.retention.days} days after the end, the id for {config.id_retention.days} days",
+        f"kept for {config.retention.days} days after the end",
+        f"its id is reserved for {config.id_retention.days} days",
         f"a pause of up to {takeover_s:g} s",
         f"wait {takeover_s:g} s",
         f"off after {config.stop_grace.total_seconds():g} s",
@@ -60,7 +61,7 @@ def test_the_figures_are_those_of_the_source():
         assert words in page
     assert (OWNERS_MAX, config.leave_grace) == (5, timedelta(hours=1))
     assert "five lost owners" in page
-    assert "a removal after an hour" in page
+    assert "removal after an hour" in page
     assert f"{value}, and {history}" in " ".join(sentences_of("README.md"))
     for name, words in (
         ("values", f"{value}, {VALUE_DEPTH_MAX} levels"),
