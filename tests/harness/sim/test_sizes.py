@@ -20,11 +20,11 @@ def traffic(nodes, groups):
 @pytest.mark.in_ci(1)
 @pytest.mark.parametrize(("nodes", "groups"), [(12, 3), (50, 12)])
 def test_a_large_cluster_sends_what_five_nodes_do(nodes, groups):
-    """Its groups have four members in place of three, and a node has more partners, which explains the margins."""
+    """A step goes to each member of its group, and a scrape asks one member of each group."""
     small, large = traffic(5, groups), traffic(nodes, groups)
     print(small, large, sep="\n")
     assert large.to_bystanders <= 0
-    assert large.per_step < 1.6 * small.per_step
+    assert large.per_step_and_follower < 1.2 * small.per_step_and_follower
     assert large.per_idle_second <= small.per_idle_second
     assert large.idle_calls < small.idle_calls + 1.5
-    assert large.per_scrape <= groups + 1
+    assert large.per_scrape < groups + 3

@@ -38,5 +38,5 @@ def test_a_receipt_is_compared_with_the_clock_that_it_was_read_from(receiver, fo
 def test_the_rows_of_an_id_that_has_moved_keep_their_order():
     """Each later group has a slower clock."""
     receipts = [("a", 8), ("a", 9), ("a/3", 5), ("a/10", 2), (None, None)]
-    rows = [outbox.Entry(0, "signal", "r", at, "", 0, receiver) for receiver, at in receipts]
+    rows = [outbox.Entry(0, "signal", "r", at, "", 0, receiver, "") for receiver, at in receipts]
     assert sorted(rows[3:] + rows[1:3] + rows[:1], key=relay._earlier_delivery) == rows

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from statistics import fmean
 from typing import NamedTuple
 
 from raftoral import CallWorkflow, Flow, Registry, workflow
@@ -24,7 +25,8 @@ def parent(steps: int) -> Flow[None]:
 class Traffic(NamedTuple):
     """Messages, besides the one heartbeat a second by which each pair of nodes detects a failure."""
 
-    per_step: float
+    per_step_and_follower: float
+    """Where there are over three nodes to a group, it has more than two followers."""
     per_idle_second: float
     """What one node sends."""
     idle_calls: float
@@ -51,9 +53,10 @@ class SizedCluster(LargeCluster):
         assert self.completed().total() == 2 * RUNS
         self.events.run(self.events.now + PERIOD_S / 2)
         scraped = self._count(self._scrape_all)
+        followers = fmean(map(len, management.target_members(self.topology).values())) - 1
         node_seconds = len(self.nodes) * PERIOD_S
         return Traffic(
-            (busy["all"] - idle["all"]) / (RUNS * STEPS),
+            (busy["all"] - idle["all"]) / (RUNS * STEPS * followers),
             idle["all"] / node_seconds,
             idle["calls"] / node_seconds,
             (scraped["calls"] - idle["calls"]) / len(self.nodes),
