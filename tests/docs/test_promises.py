@@ -61,7 +61,7 @@ def test_the_figures_are_those_of_the_source():
         assert words in page
     assert (OWNERS_MAX, config.leave_grace) == (5, timedelta(hours=1))
     assert "five lost owners" in page
-    assert "removal after an hour" in page
+    assert "cuts them off after an hour" in page
     assert f"{value}, and {history}" in " ".join(sentences_of("README.md"))
     for name, words in (
         ("values", f"{value}, {VALUE_DEPTH_MAX} levels"),
