@@ -118,9 +118,10 @@ def repl(
 
             interact(session, LineMode(session), problem)
         else:
+            from raftoral_repl.terminal.capture import capture_output
             from raftoral_repl.terminal.screen import FullScreen
 
-            with FullScreen(session) as screen:
+            with capture_output() as capture, FullScreen(session, capture) as screen:
                 interact(session, screen, problem)
     draft = session.sources.draft
     raise typer.Exit(1 if problem and not session.opened and (not draft or draft.problem) else 0)

@@ -114,7 +114,9 @@ def stops_at(trace: Trace, place: str) -> list[int]:
     indexes = [at for at, event in pairs if place in _event_locations(trace, event)]
     called: dict[Frame, int] = {}
     for at, stop in enumerate(trace.stops if not indexes else ()):
-        if stop.frame.name == f"{place}()":
+        if stop.frame.name == f"{place}()" or (
+            stop.frame.function == place and stop.kind == "statement"
+        ):
             called.setdefault(stop.frame, at)
     indexes = indexes or [*called.values()]
     if not indexes and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):

@@ -31,11 +31,15 @@ VALUE_WIDTH: Final = 80
 
 @dataclass(slots=True, eq=False)
 class Frame:
-    """A stack frame: the workflow, one of its branches, or a function call. ``last`` is its latest stop."""
+    """A stack frame: the workflow, one of its branches, or a function call. ``last`` is its latest stop.
+
+    A branch is named by its path. In Python, it also has the name of the ``function`` that it runs.
+    """
 
     name: str
     parent: Frame | None
     last: int = -1
+    function: str = ""
 
     def chain(self) -> Iterator[Frame]:
         """Yield this frame, then the enclosing frames from the inside out."""
@@ -114,7 +118,7 @@ class Code(ABC):
     # -------------------------------------------------------------- inputs, signals and results
     @abstractmethod
     def encode_message(self, noun: str, name: str, payload: Value) -> Value:
-        """Validate a signal or an update from another run as a node does, and return its stored payload."""
+        """Validate a signal or an update as a node does, and return its stored payload."""
 
     @abstractmethod
     def inputs(self) -> dict[str, str]:
@@ -157,6 +161,10 @@ class Code(ABC):
     @abstractmethod
     def mock_outcome(self, wait: Wait, mock: Any) -> Value | BaseException:
         """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
+
+    def exception(self, text: str, scope: Any) -> Exception | None:
+        """Return an instance of the exception class that ``text`` names, or None if it names none."""
+        return None
 
     def accepts(self, wait: Wait, event: Event) -> bool:
         """Return whether a recorded result or payload has the type that this code declares."""

@@ -21,6 +21,7 @@ from raftoral.lang.source import Source
 from raftoral_repl import words
 from raftoral_repl.breakpoints import Breakpoint
 from raftoral_repl.commands import execute
+from raftoral_repl.incidents import fetch_for_breakpoints
 from raftoral_repl.opening import Cluster, Sources
 
 if TYPE_CHECKING:
@@ -160,10 +161,13 @@ class _Adapter:
         session, results = self._session, list[Json]()
         for number in self._breakpoint_sets.pop(group, ()):
             session.breakpoints.pop(number, None)
+        for line in fetch_for_breakpoints(session) if new else ():
+            self._send_event("output", output=f"{line.text}\n")
         for point in new:
             try:
                 self._breakpoint_sets.setdefault(group, []).append(session.add(point))
-                reason = "" if point.hits(session.trace) else "this run never stops here"
+                can_hit = any(point.hits(each.trace) for _, each in session.run.root.tree())
+                reason = "" if can_hit else "this run never stops here"
             except RaftoralError as error:
                 reason = str(error)
             results.append({"verified": not reason, "message": reason})

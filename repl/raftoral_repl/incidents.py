@@ -42,6 +42,12 @@ def complete_run(session: Session) -> Iterator[Line]:
         )
 
 
+def fetch_for_breakpoints(session: Session) -> Iterator[Line]:
+    """Fetch the children in which a breakpoint may stop, if some are missing."""
+    if (run := session.opened) and session.whole_run and count_unfetched(run.root):
+        yield from fetch_children(session, run.root)
+
+
 def fetch_children(session: Session, top: History) -> Iterator[Line]:
     """Add the descendants of a cluster's run to ``top``, nearest first, and renew the live ones. Yield the progress."""
     run, count = session.run, 0
@@ -70,9 +76,17 @@ def fetch_children(session: Session, top: History) -> Iterator[Line]:
                 notes.append(f"only the result of the child {request.id} is used: {reason}")
         if request.path in parent.children:
             queue.extend(_requests(parent.children[request.path]))
+        elif request.id in run.unforkable:
+            queue.extend(_requests(run.unforkable[request.id]))
     yield from (Line(each, "note") for each in notes[:NOTES_MAX])
     if len(notes) > NOTES_MAX:
         yield Line(f"and so for {len(notes) - NOTES_MAX} more children", "note")
+
+
+def count_unfetched(top: History) -> int:
+    """Return how many children of a recorded run or its fork have no history in the tree."""
+    tree = () if top.is_local else top.tree()
+    return sum(len(each.trace.child_stops.keys() - each.children.keys()) for _, each in tree)
 
 
 def _requests(parent: History) -> list[tuple[History, h.ChildRequested]]:
@@ -87,15 +101,25 @@ def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
     if old is not None and old.trace.history == view.events:
         return ""
     child = session.build_child(parent, view, {})
+    reason = _why_unforkable(child)
+    session.run.unforkable.pop(request.id, None)
+    if not reason:
+        parent.children[request.path] = child
+    elif not child.has_ended:
+        session.run.unforkable[request.id] = child
+    return reason
+
+
+def _why_unforkable(child: History) -> str:
     events = child.trace.events
     stops = {each.reason for each in events if isinstance(each, h.CancelRequested)}
     if isinstance(end := events[-1], h.RunEnded) and end.status == "terminated":
         stops.add(as_error(end.value).message)
     if child.trace.problem:
-        return "its code diverges from its history"
+        refusal = "" if child.has_ended else ", so a node would not continue it on this code"
+        return f"its code diverges from its history{refusal}"
     if child.started.generation:
         return "it was retried, or has continued as new"
     if child.has_ended and stops - {CLOSED}:
         return "it was cancelled or terminated on its own"
-    parent.children[request.path] = child
     return ""

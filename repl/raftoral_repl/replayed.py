@@ -20,7 +20,7 @@ from raftoral_repl.history import NEXT
 from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 
     from raftoral.ids import RunId
     from raftoral_repl.code import Code
@@ -42,10 +42,17 @@ def first_difference(old: History, counts: Mapping[Route, int]) -> Difference | 
 
 
 class Replayed:
-    """The result of replaying ``old`` on ``code`` from the event ``started``, and its descendants on their code."""
+    """The result of replaying ``old`` on ``code`` from the event ``started``, and its descendants on their code.
 
-    def __init__(self, old: History, code: Code, started: h.RunStarted) -> None:
-        self._old = old
+    A node never replays the children at the routes ``ended``, so those keep their old code if the new one differs.
+    """
+
+    def __init__(
+        self, old: History, code: Code, started: h.RunStarted, ended: Container[Route] = ()
+    ) -> None:
+        self._old, self._ended = old, ended
+        self.outdated: list[Route] = []
+        """The ended children that keep their old code."""
         self._runs: dict[Route, tuple[Code, list[bytes]]] = {}
         self._counts: dict[Route, int] = {}
         self.is_same_code = True
@@ -60,7 +67,11 @@ class Replayed:
         events = [start_on(code, started), *run.trace.history[1:]]
         self._runs[route] = code, events
         self._counts[route] = _replaying_count(code, run.trace.run_id, events)
-        if started.meaning_hash != code.definition.meaning_hash or run.is_parked:
+        if route in self._ended and self._counts[route] < len(events):
+            self._runs[route] = run.trace.code, [*run.trace.history]
+            self._counts[route] = len(events)
+            self.outdated.append(route)
+        elif started.meaning_hash != code.definition.meaning_hash or run.is_parked:
             self.is_same_code = False
         requested = {e.path: e.version for e in run.trace.events if isinstance(e, h.ChildRequested)}
         for path, child in run.children.items():

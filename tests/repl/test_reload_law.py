@@ -129,7 +129,7 @@ def events_of(history):
 @pytest.mark.in_ci("0-rwf", "1-py", "8-rwf")
 @pytest.mark.parametrize(("seed", "language"), [(n, each) for n in range(30) for each in FILES])
 def test_a_reload_diverges_exactly_when_a_replay_does(seed, language):
-    """It keeps the events before a difference, and its fork replays. A comment creates no fork."""
+    """It keeps the events before a difference, and its fork replays. A comment or an ended child creates no fork."""
     file = Path(f"pottery{seed}.{language}")
     file.write_text(original := str(Program(seed, language)))
     views = record(file, 2.5 if seed % 3 == 2 else 40)
@@ -147,7 +147,10 @@ def test_a_reload_diverges_exactly_when_a_replay_does(seed, language):
         output = typed(session, "reload")
         assert "reloaded: " in output, output
         code = {name: session.draft.registry or rwf(file, name) for name in ("batch", "pot")}
-        found = [find_divergence(each, code[each.name]) for each in views]
+        deciding = [
+            each for each in views if each is views[0] or not h.is_kind(each.events[-1], h.RunEnded)
+        ]
+        found = [find_divergence(each, code[each.name]) for each in deciding]
         assert ("diverges at" in output) == any(found), (output, found)
         assert not any(each.trace.problem for _, each in session.run.root.tree())
         assert events_of(session.run.histories[0]) == recorded

@@ -119,6 +119,47 @@ def test_a_small_screen_shows_a_hold_and_the_help() -> None:
     press(until="> help\nload ")
 
 
+NOISY = """
+import logging, os, warnings
+from raftoral import Compute, activity, durable
+
+logging.basicConfig(format="logged %(message)s")
+
+@activity
+def shout() -> None:
+    print("printed", end="\\x1b[2J\\n")
+    logging.warning("text")
+    warnings.warn("warned")
+    os.system("echo spawned")
+
+@durable
+def noisy():
+    yield from Compute("shout", shout)
+"""
+
+
+def test_the_output_of_the_application_stays_in_its_pane() -> None:
+    """That is what it prints, logs or warns of, and what its subprocesses write."""
+    Path("noisy.py").write_text(NOISY)
+    start("noisy.py")
+    press(until="raftoral>")
+    press(
+        "new noisy()",
+        "Enter",
+        "real",
+        "Enter",
+        "yes",
+        "Enter",
+        until="RunEnded completed None\nnoisy:3>",
+    )
+    panes, _, output = tmux("capture-pane", "-p").partition("─ output ─")
+    assert "noisy@1" in panes
+    lines = ["\nprinted", "\nlogged text\n", "UserWarning: warned\n", "\nspawned\n", "\nthe end"]
+    positions = [*map(output.index, lines)]
+    assert positions == sorted(positions)
+    press("q", "Enter", until="exit 0")
+
+
 @pytest.mark.parametrize("mode", ["", "--lines"])
 def test_ctrl_c_ends_the_command_and_not_the_session(mode: str) -> None:
     """Also without colours; and Ctrl-R finds what was typed."""

@@ -12,6 +12,7 @@ from raftoral.errors import UsageError
 from raftoral_repl import words
 from raftoral_repl.breakpoints import Breakpoint
 from raftoral_repl.commands.table import command, parse_number
+from raftoral_repl.incidents import count_unfetched
 
 if TYPE_CHECKING:
     from raftoral_repl.commands.table import Output
@@ -26,6 +27,8 @@ def _describe(session: Session, breakpoint_id: int) -> str:
         if point.enabled
         else "disabled"
     )
+    if point.enabled and (missing := count_unfetched(session.run.root)):
+        state += f"; {'1 child was' if missing == 1 else f'{missing:,} children were'} not searched"
     return f"{point.kind} {breakpoint_id}, {point}: {state}"
 
 

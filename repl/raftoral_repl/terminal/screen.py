@@ -8,6 +8,8 @@ A *stop* is a point in a run where the debugger can pause. The *draft* is the so
 
 from __future__ import annotations
 
+import asyncio
+import sys
 import threading
 from functools import lru_cache, partial
 from itertools import groupby
@@ -38,6 +40,7 @@ from prompt_toolkit.layout import (
 )
 from prompt_toolkit.layout.utils import explode_text_fragments
 from prompt_toolkit.lexers import DynamicLexer, Lexer
+from prompt_toolkit.output import create_output
 from prompt_toolkit.widgets import SearchToolbar, TextArea
 
 from raftoral import system
@@ -66,6 +69,7 @@ if TYPE_CHECKING:
 
     from raftoral_repl.history import History, Route
     from raftoral_repl.session import Session
+    from raftoral_repl.terminal.capture import Capture
 
 # Terminals send F17 for Shift-F5, and so on.
 KEYS: Final = {
@@ -154,10 +158,14 @@ def _wrap(row: StyleAndTextTuples, width: int) -> StyleAndTextTuples:
 
 
 class FullScreen:
-    """A full-screen `Terminal`. It is displayed for the duration of its ``with`` block."""
+    """A full-screen `Terminal`. It is displayed for the duration of its ``with`` block.
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    With a ``capture``, what the application prints appears in the output pane.
+    """
+
+    def __init__(self, session: Session, capture: Capture | None = None) -> None:
+        self._session, self._capture = session, capture
+        self._output_lock = threading.Lock()
         # Input from the drawing thread: a command line, or an action to run in the main thread.
         self._submitted: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
         self._output: list[Line] = []
@@ -195,6 +203,7 @@ class FullScreen:
             full_screen=True,
             min_redraw_interval=0.01,
             terminal_size_polling_interval=0.2,
+            output=create_output(capture.terminal) if capture else None,
         )
 
     def _layout(self, search: SearchToolbar) -> FloatContainer:
@@ -233,9 +242,20 @@ class FullScreen:
     def __enter__(self) -> Self:
         running = threading.Event()
 
+        async def poll_output() -> None:
+            while (
+                True
+            ):  # An activity may print for a long time, while the main thread waits for it.
+                await asyncio.sleep(POLL_INTERVAL_S)
+                self._add_output()
+
+        def start() -> None:
+            self._app.create_background_task(poll_output())
+            running.set()
+
         def draw() -> None:
             try:
-                self._app.run(pre_run=running.set, handle_sigint=False)
+                self._app.run(pre_run=start, handle_sigint=False)
             except EOFError:
                 pass  # The terminal was closed.
             finally:
@@ -280,9 +300,22 @@ class FullScreen:
             self._refresh()
 
     def write(self, line: Line) -> None:
-        self._output.append(line)
-        size = len(self._output)
-        self._log.rows = Rows(size, lambda at: highlight(self._session, self._output[at]), size - 1)
+        for stream in (sys.stdout, sys.stderr):
+            stream.flush()
+        self._add_output(line)
+
+    def _add_output(self, *lines: Line) -> None:
+        """Add what the application has printed to the output pane, and then ``lines``. Both threads call this."""
+        with self._output_lock:
+            if printed := self._capture.output.read() if self._capture else "":
+                lines = (*words.sanitize_lines([printed.removesuffix("\n")]), *lines)
+            if not lines:
+                return
+            self._output += lines
+            size = len(self._output)
+            self._log.rows = Rows(
+                size, lambda at: highlight(self._session, self._output[at]), size - 1
+            )
         self._app.invalidate()
 
     def _follow(self) -> None:

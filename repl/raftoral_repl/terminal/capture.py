@@ -1,0 +1,49 @@
+"""Diverts what the process prints, logs or warns of, so that it does not overwrite the full screen."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, NamedTuple, TextIO
+
+from raftoral import system
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+class Capture(NamedTuple):
+    """``terminal`` still writes to the terminal, and ``output`` reads what was diverted."""
+
+    terminal: TextIO
+    output: TextIO
+
+
+@contextmanager
+def capture_output() -> Iterator[Capture]:
+    """Send both standard streams to a file, which unlike a pipe never blocks its writer.
+
+    Their descriptors are diverted too, since log handlers and subprocesses keep those. A Windows console is drawn
+    through them, so there only `sys.stdout` and `sys.stderr` are.
+    """
+    with ExitStack() as stack:
+        folder = stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True))
+        file, terminal = Path(folder, "output"), sys.stdout
+        encoding = terminal.encoding
+        sink = stack.enter_context(file.open("a", 1, encoding, "backslashreplace"))
+        output = stack.enter_context(file.open(encoding=encoding, errors="replace"))
+        if not system.IS_UNIX:
+            stack.enter_context(redirect_stdout(sink))
+            stack.enter_context(redirect_stderr(sink))
+        else:
+            terminal = stack.enter_context(os.fdopen(os.dup(1), "w", encoding=encoding))
+            for number, stream in enumerate((sys.stdout, sys.stderr), 1):
+                stream.flush()
+                stack.callback(os.close, saved := os.dup(number))
+                stack.callback(os.dup2, saved, number)
+                stack.callback(stream.flush)
+                os.dup2(sink.fileno(), number)
+        yield Capture(terminal, output)
