@@ -1,0 +1,126 @@
+"""Random programs for `node_drafts`: those of `failing_programs`, with queues and with calls that do not fit.
+
+They have no limits on attempts and no callbacks, whose times the jitter of retries would shift.
+"""
+
+from raftoral.lang.compile import Source, compile_source
+from tests.harness.runs import failing_programs
+from tests.harness.runs.failing_programs import POLICIES, _body
+
+GRID_MS = 30_000
+"""Commands are typed at multiples of this time, and every sleep ends shortly after one."""
+QUEUES = {"desk": "concurrency=1", "pace": "rate=1, per='2m'", "each": "per_key=1"}
+
+RWF_HEAD = f"""{failing_programs.RWF_HEAD}
+activity job.served(n: int) -> int raises Declined
+"""
+ACTIVITIES = f"""
+from raftoral import *
+
+class Declined(Exception): ...
+class Expired(Declined): ...
+class Broken(Exception): ...
+class Reset(ConnectionResetError): ...
+class HttpError(Exception):
+    def __init__(self, status_code):
+        self.status_code = status_code
+class HttpDeclined(HttpError, Declined): ...
+
+{"".join(f"{name} = Queue({name!r}, {limits}){chr(10)}" for name, limits in QUEUES.items())}
+@activity("job.plain", raises=Declined)
+async def plain(n: int) -> int:
+    return await attempt()
+@activity("job.safe", raises=Declined, idempotent=True)
+async def safe(n: int) -> int:
+    return await attempt()
+@activity("job.served", raises=Declined, queue=desk)
+async def served(n: int) -> int:
+    return await attempt()
+@activity("job.back", idempotent=True)
+async def back(n: int) -> None:
+    await attempt()
+@activity("job.narrow", idempotent=True)
+async def narrow(n: int, extra: int) -> int:
+    return await attempt()
+"""
+REGISTRY = f"\nregistry = Registry.of(__name__, {', '.join(QUEUES)})\n"
+
+
+class Program(failing_programs.Program):
+    """Two equal versions of a workflow `top`, and a child. ``python`` and ``rwf`` have only the workflows."""
+
+    def __init__(self, rng, edition, *, is_python):
+        self.queued = rng.choice([0, 0, 0.5])
+        self.misfit = (
+            rng.choice([0, 0, 0.2]) if is_python else 0
+        )  # A node deploys no such `.rwf` file.
+        super().__init__(rng, edition, restarts=False, calls=3)
+        self.rwf = self.rwf.replace(failing_programs.RWF_HEAD, RWF_HEAD).replace("narrow", "safe")
+        self.python = self.python.removeprefix(failing_programs.PYTHON_HEAD)
+
+    def span(self):
+        """Return a duration that ends between two commands."""
+        return f"{self.rng.randrange(4) * GRID_MS + self.rng.randrange(200, 2_000)}ms"
+
+    def workflow(self, name, version, *, restarts=False):
+        """Return a workflow that ends with a wait for the signal `go`, and a statement."""
+        self.has_child = name == "top"
+        rwf, python = self.block(2 if self.has_child else 1, in_saga=False)
+        if self.has_child:
+            rwf += '\nawait go as got\nlog "{got.n}"'
+            python += "\ngot = yield from ReceiveSignal('go', int)\nyield from Log(str(got))"
+        edition = "edition 2" if self.edition == 2 else ""
+        versions = (1, 2) if self.has_child else (1,)
+        return (
+            "".join(
+                f"workflow {name} version {v} {edition} () {{\nsignal go(n: int)\n{rwf}\n}}\n"
+                for v in versions
+            ),
+            "".join(
+                f"\n@workflow({name!r}, version={v}, edition={self.edition})\n"
+                f"def {name}{v}():\n{_body(python)}\n"
+                for v in versions
+            ),
+        )
+
+    def queue(self):
+        """Return the option that puts a step or a child into a queue, or none."""
+        if self.rng.random() >= self.queued:
+            return "", ""
+        name, key = self.rng.choice([*QUEUES]), self.rng.randrange(2)
+        return f' limit "{name}" by {key}', f".queue({name!r}, key={key})"
+
+    def compute(self, n, *, in_saga, may_lose):
+        """Return a step with random options."""
+        rng = self.rng
+        name = rng.choice(["plain", "safe", "served" if self.queued else "plain"])
+        name = "narrow" if rng.random() < self.misfit else name
+        rwf, python = map("".join, zip(rng.choice(POLICIES), self.queue(), strict=True))
+        if in_saga and rng.random() < 0.6:
+            undo = "narrow" if rng.random() < self.misfit else "back"
+            rwf += f" timeout 9d compensate job.{undo}({n}) timeout 9d"
+            python += f".compensate({undo}, {n})"
+        elif self.edition == 2 and (may_lose or rng.random() < 0.15):
+            rwf, python = f"{rwf} timeout 9d best_effort", f"{python}.best_effort()"
+        else:
+            rwf += " timeout 9d"
+        return (
+            f"compute x{n} = job.{name}({n}) {rwf}",
+            f"yield from Compute('x{n}', {name}, {n}){python}",
+        )
+
+    def statement(self, depth, in_saga, may_lose=False):
+        """Return a statement other than a callback."""
+        while (pair := super().statement(depth, in_saga, may_lose))[0].startswith("callback"):
+            pass
+        if pair[0] == "call kid()":
+            return tuple(map("".join, zip(pair, self.queue(), strict=True)))
+        return pair
+
+
+def valid_program(rng, edition, *, is_python):
+    """Return a program that the checker of `.rwf` accepts."""
+    while True:
+        program = Program(rng, edition, is_python=is_python)
+        if not compile_source(Source("w.rwf", program.rwf)).has_errors:
+            return program
