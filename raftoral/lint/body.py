@@ -10,6 +10,7 @@ import ast
 import re
 from typing import TYPE_CHECKING, Final
 
+from raftoral.lint.allowed import is_allowed_at
 from raftoral.lint.names import Builtin, operand_text
 from raftoral.lint.uses import Uses
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 _FLOAT_SPEC: Final = re.compile(r".*[eEfFgG%]$")
 _PERCENT_FLOAT: Final = re.compile(r"%[-+ #0]*[\d*]*(?:\.[\d*]+)?[eEfFgG]")
 _ORDERED: Final = frozenset(
-    {"list", "tuple", "enumerate", "iter", "zip", "map", "filter", "str", "repr", "dict", "print"}
+    {"list", "tuple", "enumerate", "iter", "zip", "map", "filter", "str", "repr", "dict"}
 )
 _UNORDERED: Final = frozenset({"sorted", "sum", "any", "all", "set", "frozenset", "len"})
 _EXACT: Final = frozenset({"Decimal", "int", "str", "bool"})
@@ -81,6 +82,12 @@ class Body(Uses, ast.NodeVisitor):
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
                     self.check_order(argument, argument)
+            case Builtin(
+                "print"
+            ), _:  # The order changes only the output. An allow comment counts as used.
+                for argument in node.args:
+                    if self._names.kind(argument) == "set":
+                        is_allowed_at(self._names.function, "RPY18", argument.lineno)
             case Builtin(name), _ if name in _UNORDERED:
                 for argument in node.args:
                     if isinstance(argument, ast.GeneratorExp):

@@ -209,7 +209,7 @@ def _causes(
 def _causes_in(names: Names, function: Function) -> Iterator[tuple[str, str]]:
     for each in _with_callees(names, function):
         for found in findings_of(names.project, each, False).diagnostics:
-            if found.code in _DIFFERENT_RESULTS:
+            if found.code in _DIFFERENT_RESULTS and found.severity == "error":
                 yield found.code, found.message
 
 

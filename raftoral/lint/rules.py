@@ -57,6 +57,12 @@ OUTPUT: Final = Rule(
     "writes its output again on every replay and every node",
     "use `logging`, which a replay mutes, or `yield from Log(text)`",
 )
+PRINT: Final = Rule(
+    "RPY12",
+    "writes its output again on every replay",
+    "`yield from Log(text)` writes a line once, and a replay mutes `logging`",
+)
+"""The only rule that is a warning: the call changes nothing in the run."""
 INPUT: Final = Rule(
     "RPY12",
     "waits for input from a terminal",
@@ -172,7 +178,7 @@ _ALLOWED: Final = frozenset(
 _BUILTINS: Final[dict[str, Rule]] = {
     "open": IO,
     "input": INPUT,
-    "print": OUTPUT,
+    "print": PRINT,
     "exit": EXIT,
     "quit": EXIT,
     "id": ADDRESS,
@@ -184,7 +190,7 @@ _BUILTINS: Final[dict[str, Rule]] = {
     "__import__": DYNAMIC,
 }
 
-GUARDED_BUILTINS: Final = ("open", "input", "print", "id", "hash")
+GUARDED_BUILTINS: Final = ("open", "input", "id", "hash")
 """The builtins that the guard also refuses at run time."""
 
 PATH: Final = "pathlib.Path"

@@ -46,7 +46,7 @@ def run(flow: Workflow[Any, Any], *given: str, answer: object = None) -> Any:
     [
         *("time.time", "time.monotonic", "random.random", "random.randint", "random.Random"),
         *("uuid.uuid4", "os.getenv", "os.environ", "os.path.exists", "os.getcwd", "time.ctime"),
-        *("datetime.datetime.now", "threading.Thread", "pathlib.Path", "open", "print", "id"),
+        *("datetime.datetime.now", "threading.Thread", "pathlib.Path", "open", "id"),
         *("hash", "time.sleep"),
     ],
 )
@@ -159,7 +159,7 @@ def test_a_breakpoint_stops_in_the_workflow_and_shows_everything(
 def test_the_run_time_wording_is_frozen() -> None:
     """Histories record these messages. Every rule that the guard can apply has one."""
     applied = {each for each in vars(rules).values() if isinstance(each, rules.Rule)}
-    assert refusals._REASONS.keys() == applied - {rules.UNKNOWN}
+    assert refusals._REASONS.keys() == applied - {rules.UNKNOWN, rules.PRINT}
     digest = sha256("\n".join(sorted({*refusals._REASONS.values()})).encode()).hexdigest()
     assert digest[:16] == "02c24690f0f8cd90"
 

@@ -19,7 +19,7 @@ class Scan:
 
 
 @activity
-def fetch() -> Path: ...
+def fetch(sizes) -> Path: ...
 
 
 @workflow("pure", version=1)

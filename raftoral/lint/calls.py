@@ -1,0 +1,88 @@
+"""Report a step or a compensation whose arguments its activity certainly does not take (RPY39)."""
+
+from __future__ import annotations
+
+import ast
+from inspect import Parameter, Signature
+from typing import TYPE_CHECKING
+
+from raftoral.lint.modules import Function, Variable, own_nodes
+from raftoral.lint.names import External, source_text
+
+if TYPE_CHECKING:
+    from raftoral.lint.kinds import Names
+    from raftoral.lint.uses import Visitor
+
+
+def check_calls(names: Names, visitor: Visitor) -> None:
+    """Check the calls in one function that name their activity and all their arguments."""
+    for node in own_nodes(names.function.node):
+        if not isinstance(node, ast.Call) or (effect := names.effect(node)) is None:
+            continue
+        if isinstance(node.func, ast.Attribute) and node.func.attr == "compensate":
+            parts = node.args
+        elif effect == "Compute" and isinstance(names.target(node.func), External):
+            parts = node.args[1:]
+        else:
+            continue
+        keywords = [each.arg for each in node.keywords if each.arg]
+        has_stars = any(isinstance(each, ast.Starred) for each in node.args)
+        if not parts or has_stars or len(keywords) < len(node.keywords):
+            continue
+        activity = names.target(parts[0])
+        if not (isinstance(activity, Function) and _is_plain_activity(activity, names)):
+            continue
+        try:
+            _signature(activity.node.args).bind(*parts[1:], **dict.fromkeys(keywords))
+        except ValueError:
+            continue  # Its parameters are invalid, which Python reports.
+        except TypeError as error:
+            name = source_text(names.function.module, parts[0])
+            advice = "pass the arguments of its function"
+            if parts is node.args:
+                advice += "; `RESULT` stands for the result of the step"
+            visitor.report(
+                "RPY39",
+                f"the activity `{name}` does not take the arguments of this call: {error}",
+                parts[0],
+                "on a node, this parks the run",
+                help=(advice,),
+            )
+
+
+def _is_plain_activity(function: Function, names: Names) -> bool:
+    """Return whether the only decorator of a function is `activity`, or that of a registry. A method has ``self``."""
+    if function.owner is not None or len(function.node.decorator_list) != 1:
+        return False
+    (decorator,) = function.node.decorator_list
+    name = decorator.func if isinstance(decorator, ast.Call) else decorator
+    if isinstance(name, ast.Attribute) and name.attr == "activity":
+        owner = names.top(function.module, name.value)
+        if isinstance(owner, Variable):
+            made = [getattr(each, "func", None) for each in owner.values]
+            return all(
+                each and _is_ours(names.top(owner.module, each), ".Registry") for each in made
+            )
+    return _is_ours(names.top(function.module, name), ".activity")
+
+
+def _is_ours(target: object, ending: str) -> bool:
+    dotted = target.dotted.removesuffix(".of") if isinstance(target, External) else ""
+    return dotted.startswith("raftoral.") and dotted.endswith(ending)
+
+
+def _signature(arguments: ast.arguments) -> Signature:
+    """Return the signature of a definition. Its defaults are only marked as present."""
+    parameters = [Parameter(each.arg, Parameter.POSITIONAL_ONLY) for each in arguments.posonlyargs]
+    parameters += [Parameter(each.arg, Parameter.POSITIONAL_OR_KEYWORD) for each in arguments.args]
+    for at in range(len(parameters) - len(arguments.defaults), len(parameters)):
+        parameters[at] = parameters[at].replace(default=None)
+    if arguments.vararg:
+        parameters.append(Parameter(arguments.vararg.arg, Parameter.VAR_POSITIONAL))
+    for each, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True):
+        parameters.append(
+            Parameter(each.arg, Parameter.KEYWORD_ONLY, default=default or Parameter.empty)
+        )
+    if arguments.kwarg:
+        parameters.append(Parameter(arguments.kwarg.arg, Parameter.VAR_KEYWORD))
+    return Signature(parameters)
