@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import re
 import shlex
 from contextlib import suppress
@@ -21,6 +22,8 @@ _TOKEN: Final = re.compile(r"""'[^'\\]*'|"(?:[^"\\]|\\.)*"|\b(?:True|False|None)
 
 def json_advice(text: str, option: str) -> str:
     """Return a sentence that says how to write ``text``."""
+    if is_file_name(text):
+        return f"To read that file, write {option} {shlex.quote(f'@{text}')}"
     meant = _meant(text.strip()) if len(text) <= LENGTH_MAX else None
     as_string = f"{option} {shlex.quote(_string(text))}"
     if meant is not None:
@@ -29,6 +32,12 @@ def json_advice(text: str, option: str) -> str:
     if text.strip()[:1] in ("", "{", "[", '"') or len(text) > 60:
         return f'Write {option} \'{{"name": "value"}}\', @FILE or -'
     return f"For a string, write {as_string}"
+
+
+def is_file_name(text: str) -> bool:
+    """Return whether a value without ``@`` is the name of a file, and not JSON."""
+    is_name = text.endswith(".json") or os.path.isfile(text)  # noqa: PTH113 - it never raises
+    return is_name and not text.startswith("@") and _literal(text) is None
 
 
 def _meant(text: str) -> str | None:
