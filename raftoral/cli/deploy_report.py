@@ -142,6 +142,7 @@ def shape_json(shape: Shape) -> dict[str, object]:
 def _report_lines(report: Report, in_use: Sequence[int] = ()) -> Iterator[str]:
     """Yield the lines of a report for the terminal. ``in_use`` has the versions that share the new runs."""
     from raftoral.cli.compatibility import TIMERS_NOTE, compatible_line
+    from raftoral.registry.loader import NOT_REGISTERED
 
     versions = " or ".join(map(str, in_use)) or report.takes_over_from
     current = f"new runs take version {versions} now" if versions else "new"
@@ -152,7 +153,9 @@ def _report_lines(report: Report, in_use: Sequence[int] = ()) -> Iterator[str]:
     if len(capable) < len(report.nodes):
         yield f"  nodes      {len(capable)} of {len(report.nodes)} can run it"
         for node, why in report.nodes.items():
-            if why:
+            if NOT_REGISTERED in why:  # A new version has no runs that could be migrated.
+                yield f"             node {node} does not have this code yet; restart it on the new code"
+            elif why:
                 yield f"             node {node}: {why}"
     for shape in report.shapes:
         if shape.divergence:
