@@ -39,6 +39,17 @@ def test_a_helper_shows_the_names_of_its_steps_and_none_of_its_expressions():
     assert all(each in picture for each in ("saga", "bank.charge", "Refused", "later"))
 
 
+def test_each_branch_of_a_group_has_a_lane():
+    """That includes plain steps beside a helper, and the items of a comprehension."""
+    branches = (
+        "Compute('a', 'sky.read'), cool(), *[Sleep(each) for each in delays], late=Saga(cool())"
+    )
+    diagram, picture = draw(f"yield from Parallel('p', {branches})", cool="yield from Log('cold')")
+    lanes = diagram.flow[0].flow[1].lanes
+    assert [each.label for each in lanes] == ["branch 1", "cool", "each item", "late"]
+    assert all(each in picture for each in ("sky.read", "saga"))
+
+
 def test_recursive_and_exponential_calls_end():
     """A function that the workflow defines is opened too."""
     diagram, _ = draw("def again():\n  yield from again()\n yield from again()")
