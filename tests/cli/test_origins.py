@@ -53,7 +53,11 @@ def test_a_remote_source_is_the_dependency(create, capsys, record, wanted):
     assert project["project"]["dependencies"][0] == f"raftoral{wanted}"
     assert ("hatch" in project["tool"]) == (record is not None)
     assert "vendor" not in str(texts)
-    assert capsys.readouterr().out.endswith('shop\n  pip install -e ".[dev]"\n  raftoral dev\n')
+    _, found, advice = capsys.readouterr().out.partition(
+        'shop\n  pip install -e ".[dev]"\n  raftoral dev\n'
+    )
+    assert found
+    assert ("--find-links" in advice and origin.VENDORED_WHEEL in advice) == (record is None)
 
 
 @pytest.mark.sampled
