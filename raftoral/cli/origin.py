@@ -15,6 +15,8 @@ ROOT: Final = Path(__file__).parents[2]
 FROM_INDEX: Final = f"raftoral>={__version__}"
 PURE_TAG: Final = "py3-none-any"
 VENDORED_WHEEL: Final = f"vendor/raftoral-{__version__}-{PURE_TAG}.whl"
+_PORTABLE_SCHEMES: Final = ("http", "https", "git+http", "git+https", "git+ssh")
+"""The remote sources that both pip and uv install from."""
 
 
 def installed_distribution() -> Distribution | None:
@@ -38,13 +40,16 @@ def _pinned(record: dict[str, Any]) -> str | None:
     url = urlsplit(record["url"])
     is_platform_wheel = url.path.endswith(".whl") and not url.path.endswith(f"{PURE_TAG}.whl")
     # A query may hold a token, and the URL may not work without it.
-    if url.scheme == "file" or not url.hostname or url.query or is_platform_wheel:
+    if not url.hostname or url.query or is_platform_wheel:
+        return None
+    vcs = record.get("vcs_info")
+    if (f"{vcs['vcs']}+{url.scheme}" if vcs else url.scheme) not in _PORTABLE_SCHEMES:
         return None
     host = url.netloc.rpartition("@")[2]
     if url.scheme == "ssh" and url.username:
         host = f"{url.username}@{host}"
     address, fragment = f"{url.scheme}://{host}{url.path}", {}
-    if vcs := record.get("vcs_info"):
+    if vcs:
         address = f"{vcs['vcs']}+{address}@{vcs['commit_id']}"
     elif digest := record["archive_info"].get("hashes", {}).get("sha256"):
         fragment["sha256"] = digest
