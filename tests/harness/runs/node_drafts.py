@@ -251,8 +251,11 @@ class Story:
         """Yield each cause of a difference that the node shows, if the REPL has named it."""
         notes = [each for each in self.said.splitlines() if "node would" in each]
         for _, view, _ in self.node.tree(self.id):
-            reason = view.reason.partition(". ")[0]
-            if "does not take" in reason and any(reason in each for each in notes):
+            is_stuck = (
+                any(step.name == "job.narrow" for step in view.standing)
+                or "job.narrow" in view.reason
+            )
+            if is_stuck and any("park the run: activity job.narrow" in each for each in notes):
                 yield "a call that does not fit"
             queues = {view.queue, *(step.queue for step in view.standing)} - {""}
             if any(name in each for name in queues for each in notes if "queue" in each):

@@ -3,6 +3,8 @@
 They have no limits on attempts and no callbacks, whose times the jitter of retries would shift.
 """
 
+import re
+
 from raftoral.lang.compile import Source, compile_source
 from tests.harness.runs import failing_programs
 from tests.harness.runs.failing_programs import POLICIES, _body
@@ -56,7 +58,11 @@ class Program(failing_programs.Program):
         )  # A node deploys no such `.rwf` file.
         super().__init__(rng, edition, restarts=False, calls=3)
         self.rwf = self.rwf.replace(failing_programs.RWF_HEAD, RWF_HEAD).replace("narrow", "safe")
-        self.python = self.python.removeprefix(failing_programs.PYTHON_HEAD)
+        self.python = re.sub(
+            r"(except WorkflowFailed .*)",
+            r"\1  # raftoral: allow RPY34 because the history may be full",
+            self.python.removeprefix(failing_programs.PYTHON_HEAD),
+        )
 
     def span(self):
         """Return a duration that ends between two commands."""
