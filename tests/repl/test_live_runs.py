@@ -302,3 +302,15 @@ def test_replay_uses_the_application_of_the_project(raftoral):
     """As the other commands do."""
     Path("pyproject.toml").write_text('[tool.raftoral]\napp = "shop.py"\n')
     assert "paid.rhx: order version 1" in raftoral("replay paid.rhx")
+
+
+def test_a_fork_of_a_retried_run_has_its_mailbox(node, session):
+    """A retry starts a generation without a new first event. It also leaves the first step in doubt."""
+    start(node, "lesson")
+    node.terminate("r")
+    node.retry("r")
+    node.signal("r", "pupils", 3)
+    assert "its `mailbox` has: signal pupils" in typed(session, "open r")
+    output = typed(session, 'answer result = "c-1"')
+    assert "step `court` of run r has had attempts that left no event" in output
+    assert "has continued" not in output
