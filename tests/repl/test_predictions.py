@@ -175,7 +175,7 @@ def test_a_draft_reaches_the_limits_of_a_history(lab, monkeypatch, name, limit):
     """It has the event once, also after a reload."""
     monkeypatch.setattr(h, name, limit)
     for line in ("new looping(20)", "reload"):
-        assert "the history has reached its limit" in typed(lab, line)
+        assert "the history is near or at its limit" in typed(lab, line)
         assert sum(isinstance(each, h.HistoryFull) for each in lab.run.root.trace.events) == 1
 
 
