@@ -31,7 +31,7 @@ from raftoral_repl.commands.change import go_to_end
 from raftoral_repl.hints import pending_steps
 from raftoral_repl.opening import Cluster, Sources
 from raftoral_repl.session import Session
-from tests.harness.runs.failing_drafts import _facts, _without_turns
+from tests.harness.runs.failing_drafts import _facts
 from tests.harness.runs.node_programs import ACTIVITIES, GRID_MS, REGISTRY, valid_program
 from tests.repl.workbench import typed
 from tests.runtime.virtual_node import virtual_node
@@ -45,6 +45,8 @@ PYTHON_ERRORS = (
     "HttpError(404)", "HttpDeclined(409)", "HttpDeclined(502)", "TimeoutError()", "ConnectionRefusedError",
     "WorkflowFailed('Declined')", "ExceptionGroup('all', [Reset()])",
 )  # fmt: skip
+OF_QUEUES = (h.AttemptClaimed, h.Paused, h.Resumed)
+"""A node adds these events for queued work, even if that does not wait."""
 COMMANDS_MAX = 14
 FAILURES_MAX = 3
 """The delays of so many retries end before the next command."""
@@ -110,7 +112,7 @@ def _node(registry):
 def _comparable(events):
     """Return the facts of some events, without their times and their order."""
     facts = []
-    for _, event in _without_turns((0, each) for each in events):
+    for event in events:
         if isinstance(event, h.AttemptFailed):
             facts.append(("failed", event.path, event.attempt, event.error[0], event.held))
         elif isinstance(event, h.TimerStarted | h.StepResolved):
@@ -119,9 +121,7 @@ def _comparable(events):
             event, h.BranchesClosed
         ):  # Steps that are stopped together end in either order.
             facts.append(("closed", event.path, event.winner))
-        elif not isinstance(
-            event, h.AttemptClaimed
-        ):  # A node claims the first attempt of a queued step.
+        elif not isinstance(event, OF_QUEUES):
             facts.append(_facts(0, event))
     return Counter(map(repr, facts))
 

@@ -94,7 +94,7 @@ class Program(failing_programs.Program):
         if self.rng.random() >= self.queued:
             return "", ""
         name, key = self.rng.choice([*QUEUES]), self.rng.randrange(2)
-        return f' limit "{name}" by {key}', f".queue({name!r}, key={key})"
+        return f' limit "{name}" by "{key}"', f".queue({name!r}, key='{key}')"
 
     def compute(self, n, *, in_saga, may_lose):
         """Return a step with random options."""
