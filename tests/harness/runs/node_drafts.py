@@ -250,6 +250,7 @@ class Story:
     def noted_causes(self):
         """Yield each cause of a difference that the node shows, if the REPL has named it."""
         notes = [each for each in self.said.splitlines() if "node would" in each]
+        full = {each.name for each in self.node.run(self.node.calls.queues()) if each.waiting}
         for _, view, _ in self.node.tree(self.id):
             is_stuck = (
                 any(step.name == "job.narrow" for step in view.standing)
@@ -257,7 +258,7 @@ class Story:
             )
             if is_stuck and any("park the run: activity job.narrow" in each for each in notes):
                 yield "a call that does not fit"
-            queues = {view.queue, *(step.queue for step in view.standing)} - {""}
+            queues = {*full, view.queue, *(step.queue for step in view.standing)} - {""}
             if any(name in each for name in queues for each in notes if "queue" in each):
                 yield "a full queue"
             if view.events >= h.HISTORY_EVENTS_MAX and any("its limit" in each for each in notes):
