@@ -2,7 +2,7 @@
 # Build it in the root of the repository: docker build -f deploy/Dockerfile -t orders:1 .
 FROM python:3.13-slim AS build
 
-# The compiler is for Raftoral's optional C module, and git for dependencies with a git URL. Both stay out of the image.
+# gcc builds Raftoral's optional C module, and git fetches dependencies that have a git URL. The final image has neither.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends gcc git libc6-dev
 COPY . /src
@@ -18,14 +18,14 @@ COPY . /src
 RUN useradd --uid 10001 raftoral \
     && install --directory --owner raftoral /data
 
-# A number, so that Kubernetes can verify runAsNonRoot.
+# The user is given as a number, so that Kubernetes can verify runAsNonRoot.
 USER 10001
 VOLUME /data
 # With RAFTORAL_NODE, `raftoral` commands in the container need no token.
 ENV RAFTORAL_DATA=/data/node \
     RAFTORAL_NODE=/data/node
-# An image cannot set its stop timeout. Run it with `--stop-timeout 60`, so that a stop can store finished results.
-# The init forwards signals to the node, and reaps the orphans of programs that activities start.
+# An image cannot set its stop timeout. Run it with `--stop-timeout 60`, so that the node has time to store its results.
+# tini forwards signals to the node, and reaps the orphans of programs that activities start.
 ENTRYPOINT ["tini", "--"]
 
 # The application. `raftoral worker` reads RAFTORAL_APP. CMD is a list, so that no shell gets the signals.
