@@ -1,4 +1,4 @@
-"""The application that the benchmarks run: a workflow of ten steps, and one that takes its time."""
+"""The application that the benchmarks run: workflows of one step and of ten, and one that takes its time."""
 
 import asyncio
 
@@ -37,6 +37,12 @@ def ten(seed: int) -> Flow[int]:
     return total
 
 
+@workflow("bench.one", version=1)
+def one(seed: int) -> Flow[int]:
+    """Run one step, so that a run's start and end are most of the work."""
+    return (yield from Compute("step", step, seed))
+
+
 @workflow("bench.long", version=1)
 def long(turns: int, gated: bool = False) -> Flow[int]:
     """Run many slow steps and record the progress. A gated run ends only after a signal."""
@@ -56,4 +62,4 @@ def doze(span: str) -> Flow[str | None]:
     return (yield from ReceiveSignal("wake", str).timeout(span))
 
 
-registry = Registry(workflows=[ten, long, doze], activities=[step, slow])
+registry = Registry(workflows=[one, ten, long, doze], activities=[step, slow])

@@ -11,7 +11,7 @@ from typing import Any
 
 from raftoral import Node
 from tests.harness.bench import sleepers
-from tests.harness.bench.app import registry, ten
+from tests.harness.bench.app import one, registry, ten
 from tests.harness.bench.processes import Cluster, Member, free_port
 
 KILLS = 30
@@ -25,7 +25,7 @@ def measure() -> list[dict[str, Any]]:
 
 # ------------------------------------------------------------------ steps
 async def _steps() -> list[dict[str, Any]]:
-    """Ten steps on three nodes: this process embeds one of them and asks it."""
+    """Runs of ten steps and of one on three nodes: this process embeds one of them and asks it."""
     with tempfile.TemporaryDirectory() as folder, Cluster(Path(folder), own=True) as cluster:
         first = cluster.members[0]
         async with Node(
@@ -42,28 +42,30 @@ async def _steps() -> list[dict[str, Any]]:
                 began = time.perf_counter()
                 await node.run(ten, seed)
                 took.append(time.perf_counter() - began)
-            per_second = await _throughput(node)
+            per_second = 10 * await _throughput(node, ten)
+            short_runs = await _throughput(node, one)
     median = statistics.median(took) * 1000
     return [
         {"name": "ten_step_median_ms", "value": round(median, 2), "unit": "ms"},
         {"name": "ten_step_steps_per_s", "value": round(per_second), "unit": "steps/s"},
+        {"name": "one_step_runs_per_s", "value": round(short_runs), "unit": "runs/s"},
     ]
 
 
-async def _throughput(node: Node, seconds: float = 5.0) -> float:
-    """Return the steps a second with a hundred runs in flight."""
-    steps = 0
+async def _throughput(node: Node, flow: Any, seconds: float = 5.0) -> float:
+    """Return the runs a second with a hundred in flight."""
+    runs = 0
     until = time.perf_counter() + seconds
 
     async def keep_running() -> None:
-        nonlocal steps
+        nonlocal runs
         while time.perf_counter() < until:
-            await node.run(ten, 0)
-            steps += 10
+            await node.run(flow, 0)
+            runs += 1
 
     began = time.perf_counter()
     await asyncio.gather(*(keep_running() for _ in range(IN_FLIGHT)))
-    return steps / (time.perf_counter() - began)
+    return runs / (time.perf_counter() - began)
 
 
 # ------------------------------------------------------------------ memory
