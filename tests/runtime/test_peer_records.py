@@ -198,7 +198,7 @@ WITHOUT_FIELDS = """
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores
     group.lost_period run.uncompensated cluster.format run.queue run.awaited_children
-    run.skipped run.left outbox.receipts node.ping run.check_update_start
+    run.is_held run.skipped run.left outbox.receipts node.ping run.check_update_start
     run.holder run.children run.stopped run.ancestors run.check_start group.barrier run.fork_on run.needs
     run.not_done check.part run.has_signal run.fork_at run.cut run.child_cut run.evidence work.invite work.request
 """
