@@ -8,7 +8,7 @@ form to get the same bytes in fewer passes.
 from __future__ import annotations
 
 import re
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -21,6 +21,10 @@ DECIMAL, MONEY, DURATION, TIMESTAMP, SEALED, TAGGED = range(1, 7)
 pack: Final = msgspec.msgpack.Encoder().encode
 pack_sorted: Final = msgspec.msgpack.Encoder(order="sorted").encode
 unpack: Final = msgspec.msgpack.Decoder().decode
+
+scans: Any = None
+"""The C module while it is in use, for its scans of packed bytes. `raftoral.convert.fast.native` sets it."""
+_SCANNED_BYTES_MIN: Final = 1024
 
 MARK: Final = Ext(TAGGED, b"\0")
 ORDER_TAG: Final = pack([MARK, "", None])[:-1]
@@ -61,3 +65,10 @@ def without_order_tags(data: bytes) -> bytes | None:
     except msgspec.DecodeError:
         return None
     return b"".join(pieces)
+
+
+def contains(data: bytes, word: bytes) -> bool:
+    """Return ``word in data`` for a word of four bytes. The C module is faster at that in long data."""
+    if len(data) >= _SCANNED_BYTES_MIN and scans and type(data) is bytes:
+        return bool(scans.contains(data, word))
+    return word in data

@@ -8,12 +8,14 @@ import sys
 from importlib import import_module
 from typing import Any, Final
 
+from raftoral import wire
+
 log = logging.getLogger("raftoral.convert")
 
 VARIABLE: Final = "RAFTORAL_PURE_PYTHON"
 NEWEST_PYTHON: Final = (3, 15)
 """The newest on which the module is tested."""
-PLAN_FORMAT: Final = 1
+PLAN_FORMAT: Final = 2
 """See ``c/native.h``."""
 IN_USE: Final = "in use"
 
@@ -35,12 +37,14 @@ def _load() -> tuple[Any, str]:
 
 module, status = _load()
 is_on = module is not None
+wire.scans = module
 
 
 def turn_off(subject: str) -> None:
     """Stop using the module in this process, because it has given a wrong result for ``subject``."""
     global is_on, status
     is_on, status = False, "turned off after a wrong result"
+    wire.scans = None
     log.error(
         "the C module and Python differ in %s. This process now converts all values in Python, and has used "
         "Python's result. Set %s=1, and report this with the output of `raftoral version`",

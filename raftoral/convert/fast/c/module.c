@@ -5,6 +5,8 @@ static PyMethodDef functions[] = {
     {"write", native_write, METH_VARARGS, "write(plan, value, form, delegate) -> (data, has_defaults)"},
     {"read", native_read, METH_VARARGS, "read(plan, data, mode, delegate) -> value"},
     {"copy", native_copy, METH_VARARGS, "copy(plan, value, delegate) -> copy"},
+    {"count", native_count, METH_O, "count(data) -> objects"},
+    {"contains", native_contains, METH_VARARGS, "contains(data, word) -> bool"},
     {NULL, NULL, 0, NULL},
 };
 

@@ -14,8 +14,8 @@
 #include <Python.h>
 #include <stdbool.h>
 
-/* Raise it, here and in `native.py`, whenever plans change. An outdated build is then not used. */
-enum { PLAN_FORMAT = 1 };
+/* Raise it, here and in `native.py`, whenever plans or functions change. An outdated build is then not used. */
+enum { PLAN_FORMAT = 2 };
 
 /* The kinds of MessagePack items. A plan names its scalars by a sum of those up to ITEM_TIME. */
 enum {
@@ -137,5 +137,7 @@ PyObject *time_of(int64_t millis);
 PyObject *native_write(PyObject *module, PyObject *arguments);
 PyObject *native_read(PyObject *module, PyObject *arguments);
 PyObject *native_copy(PyObject *module, PyObject *arguments);
+PyObject *native_count(PyObject *module, PyObject *data);
+PyObject *native_contains(PyObject *module, PyObject *arguments);
 
 #endif
