@@ -23,6 +23,8 @@ class HostConfig:
     """Number of applied entries that compaction keeps, for followers that lag a little."""
     log_bytes_max: int = 16 * 1024 * 1024
     """Compact a log that has grown by more than this since its last compaction, keeping at most half its entries."""
+    large_entry_bytes: int = 32 * 1024
+    """Trim a log past a larger entry once every member has it, so that the disk need not keep its value twice."""
 
     message_bytes_max: int = 256 * 1024
     """Limit on the entries of one append message."""

@@ -127,6 +127,9 @@ class Router:
                 # An idle group's heartbeat response can wait for the next tick, which saves a pass over the group.
                 is_idle = message.type is _HEARTBEAT and _is_redundant(raw, message)
                 raw.step(message)
+                if message.reject_hint and message.type is _HEARTBEAT:
+                    group.shared_index = message.reject_hint  # See `Group.shared_notices`.
+                    is_idle = False
                 if not is_idle and (message.type is not _HEARTBEAT_RESPONSE or raw.has_ready()):
                     stepped[gid] = group
 

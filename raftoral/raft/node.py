@@ -202,6 +202,11 @@ class RawNode:
         return core.role is Role.LEADER and len(core.progress) == 1 and core.id in core.progress
 
     @property
+    def lowest_match(self) -> Index:
+        """On the leader, the last index that every member is known to have stored, learners included."""
+        return min((each.match for each in self._core.progress.values()), default=NO_INDEX)
+
+    @property
     def is_settled(self) -> bool:
         """Whether this member is the leader, and every follower is active and has committed the whole log."""
         core = self._core

@@ -10,7 +10,7 @@ Source: the two phases are those of TigerBeetle's simulator; swarm testing as in
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from random import Random
 from struct import Struct
@@ -95,6 +95,8 @@ class Shape:
             silence_max_ms=random.choice((1_000, 3_000)),
             snapshot_stall_ms=1_000,
         )
+        if host.log_entries_margin == 1:  # It draws no number, so a seed keeps its other choices.
+            host = replace(host, large_entry_bytes=0 if host.tick_ms == 50 else 100)
         nodes, groups = random.choice((3, 5, 5, 5, 6)), random.choice((1, 2, 3))
         faults = some_faults(random)
         return cls(

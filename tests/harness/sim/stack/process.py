@@ -144,9 +144,12 @@ class StackProcess(Process):
             host.config,
             log_entries_max=shape.log_entries_max,
             log_entries_margin=shape.log_entries_margin,
+            large_entry_bytes=shape.large_entry_bytes,
         )
         cluster.checkers.watch_host(node.id, host)
-        for group in host.groups.values():
+        for gid, group in host.groups.items():
+            if gid != MANAGEMENT:
+                group.large_entry_bytes = shape.large_entry_bytes
             self._watch(group)
         add_group, replaced = host.add_group, host.on_snapshot
 
