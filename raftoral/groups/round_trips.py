@@ -57,13 +57,15 @@ class RoundTrips:
         self._needed_since = -math.inf
         """The time after which `is_delivered` needs a probe to every peer."""
 
-    def tick(self, partners: Container[NodeId]) -> None:
-        """Send the probes that are due."""
-        now, others = self._monotonic(), []
+    def tick(self, find_partners: Callable[[], Container[NodeId]]) -> None:
+        """Send the probes that are due. Finding the partners visits every group, so it waits until one is."""
+        now, others, partners = self._monotonic(), [], None
         for node in self._transport.connected():
             link = self._links.get(node) or self._links.setdefault(node, _Link())
             if now - link.probed_at < PROBE_EVERY_S:
                 continue
+            if partners is None:
+                partners = find_partners()
             if node in partners or link.probed_at <= self._needed_since:
                 self._start_probe(node, now)
             else:

@@ -29,11 +29,11 @@ def test_a_congested_link_is_far_and_undelivered_until_its_probe_returns():
     async def test():
         peers = Peers({2: 0.01, 3: 0.6})
         trips = RoundTrips(peers, asyncio.get_running_loop().time)
-        trips.tick({2, 3})
+        trips.tick(lambda: {2, 3})
         await asyncio.sleep(PROBE_EVERY_S)
         assert [trips.to(2), trips.to(3), trips.extend(1, 2)] == pytest.approx([0.01, 0.6, 2.2])
         peers.seconds[3] = 30
-        trips.tick({2, 3})
+        trips.tick(lambda: {2, 3})
         await asyncio.sleep(20)
         assert [trips.to(3), trips.extend(1, 2)] == pytest.approx([20, 2.2])
         assert not trips.is_delivered(seconds_ago=21)
@@ -57,7 +57,7 @@ def test_peers_outside_the_groups_share_one_probe():
 
         async def period():
             probed.clear()
-            trips.tick({2})
+            trips.tick(lambda: {2})
             await asyncio.sleep(PROBE_EVERY_S + 0.01)
             return [*probed]
 
