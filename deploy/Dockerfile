@@ -28,7 +28,8 @@ ENV RAFTORAL_DATA=/data/node \
 # tini forwards signals to the node, and reaps the orphans of programs that activities start.
 ENTRYPOINT ["tini", "--"]
 
-# The application. `raftoral worker` reads RAFTORAL_APP. CMD is a list, so that no shell gets the signals.
+# RAFTORAL_APP tells `raftoral worker` where your code is.
 ENV RAFTORAL_APP=app.py:registry
 WORKDIR /src/deploy
+# Keep CMD a list, so that signals reach the node and not a shell.
 CMD ["raftoral", "start"]
