@@ -53,10 +53,10 @@ def test_the_figures_are_those_of_the_source():
     for words in (
         f"kept for {config.retention.days} days after the end",
         f"its id is reserved for {config.id_retention.days} days",
-        f"a pause of up to {takeover_s:g} s",
+        f"does not respond for up to {takeover_s:g} s",
         f"wait {takeover_s:g} s",
         f"off after {config.stop_grace.total_seconds():g} s",
-        f"starts at {GROUPS},",
+        f"starts with {GROUPS} groups",
     ):
         assert words in page
     assert (OWNERS_MAX, config.leave_grace) == (5, timedelta(hours=1))
