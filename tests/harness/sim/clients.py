@@ -122,9 +122,16 @@ class Client:
         if attempt == self._attempt:
             if self._command:
                 self.cluster.count["repeated with the same id"] += 1
-            if not self._command or self.cluster.random.random() < 0.3:
+            if not self._command or self.cluster.random.random() < 0.3 or self._must_leave():
                 self._node = None
             self._try()
+
+    def _must_leave(self) -> bool:
+        """Return whether the faults are over and the node is no member, which may rightly refuse forever."""
+        conf = self.cluster.checkers.newest_membership(self._group)
+        if self.cluster.clients_go_on or self._node is None or conf is None:
+            return False
+        return self._node.id not in conf.members()
 
     # -------------------------------------------------------------- its end
     def _ended(self, attempt: int, result: object) -> None:
