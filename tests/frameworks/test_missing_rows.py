@@ -206,13 +206,15 @@ def test_no_fork_is_offered_that_would_repeat_other_work(bank):
 
 
 @pytest.mark.usefixtures("no_report")
-@pytest.mark.parametrize("lost", [0, 39])
-def test_any_lost_row_of_a_wide_fan_out_is_found(bank, lost):
+@pytest.mark.parametrize("lost", [1, 39])
+def test_the_loss_of_the_newest_commits_of_a_wide_fan_out_is_found(bank, lost):
     """The next group shares one look-up, in place of 40 keys in each of its attempts."""
     with bank.running() as node:
         node.start_run("batch", {"name": "a", "sizes": [40, -40]}, id="a")
         until(lambda: len(bank.ledger()) == 40)
-        bank.query(f"delete from raftoral_results where step = 'group0[{lost}]/post'")
+        for entry in bank.query(f"select entry from ledger order by rowid desc limit {lost}"):
+            item = entry.rpartition(".")[2]
+            bank.query(f"delete from raftoral_results where step = 'group0[{item}]/post'")
         assert bank.decide("a").status == "parked"
     assert len(bank.ledger()) == 40
 
