@@ -486,9 +486,8 @@ def test_a_failure_in_a_helper_has_its_own_place_and_line(day: Shop) -> None:
     replay = day.client.stops("declined")
     (stop,), line = replay.stops, market.post.__code__.co_firstlineno + 2
     assert [*stop.steps.values()] == [[2, 0, 0], *[[1, 0, 0]] * 3, [0, 1, 0]]
-    assert all(
-        replay.workflow.picture.count(f'"n step" data-at="{each}"') == 1 for each in stop.steps
-    )
+    shapes = [replay.workflow.picture.count(f'"n step" data-at="{each}"') for each in stop.steps]
+    assert shapes == [1, 1, 1, 2, 1]  # The lane of `fraud` has the place of its `Parallel`.
     assert stop.branches[-1].place == [*stop.steps][-1]
     support = day.signed_in("read,values,act")
     assert f"market.py, line {line}" in day.web.get("/runs/declined", headers=support).text
