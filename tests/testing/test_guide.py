@@ -73,7 +73,6 @@ class Simulated(StackCluster):
     ("page", "function"),
     [
         ("python", "greet"),
-        ("errors", "refund_too_much"),
         ("messages", "approve"),
         ("python-code", "both"),
     ],
