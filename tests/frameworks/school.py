@@ -8,7 +8,8 @@ import sqlalchemy as sa
 from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_attempt, workflow
 from raftoral.sqlalchemy import Transactions
 
-sql = Transactions(sa.create_engine(os.environ.get("SCHOOL_URL", "sqlite://")), outbox=True)
+engine = sa.create_engine(os.environ.get("SCHOOL_URL", "sqlite://"))
+sql = Transactions(engine, outbox=True, missing_rows="park")
 
 
 @activity("provider", idempotent=True)
