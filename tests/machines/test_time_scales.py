@@ -40,6 +40,7 @@ LOG_TIMES = {
     "owner.overdue_dates._has_passed": "converts it to the run's time",
     "owner.settlements.count_refusal": "converts it to the run's time",
     "runtime.execution.driver.driver._is_up_to_date": "converts it to the run's time",
+    "runtime.execution.restores.row_guard.on_settled": "converts it to the run's time",
     "runtime.visibility.lookup._attempts": "converts it to the run's time",
     "runtime.visibility.lookup._show_here": "converts it to the run's time",
     "runtime.visibility.mailboxes._serve_mailbox": "converts it to the run's time",
