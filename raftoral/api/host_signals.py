@@ -1,4 +1,4 @@
-"""Ends a node's start in an ASGI server's start-up hook when that server is told to stop.
+"""Ends a node's start in an ASGI server's start-up hook when that server gets a stop signal.
 
 Such a server only notes the signal, and acts on it after the hook has returned. A start that waits for a majority
 may never return.
@@ -46,7 +46,7 @@ async def cancelled_after_signal() -> AsyncIterator[None]:
         if not limit.expired():
             raise
         raise NodeStopped(
-            f"the server was told to stop, and this node had not started {AFTER_SIGNAL_S:g} s later"
+            f"the server got a stop signal, and this node had not started {AFTER_SIGNAL_S:g} s later"
         ) from None
     finally:
         is_over = True

@@ -1,4 +1,4 @@
-"""`node.lifespan` stops waiting for its cluster when the server is told to stop."""
+"""`node.lifespan` stops waiting for its cluster when the server gets a stop signal."""
 
 import asyncio
 import signal
@@ -37,7 +37,7 @@ def test_a_start_has_five_seconds_after_the_first_signal(received, number):
         signalled_at = loop.time() + 1_000
         for delay in (0, 3):
             loop.call_at(signalled_at + delay, signal.raise_signal, number)
-        with pytest.raises(NodeStopped, match="told to stop"):
+        with pytest.raises(NodeStopped, match="stop signal"):
             async with cancelled_after_signal():
                 await asyncio.sleep(2_000)
         assert loop.time() - signalled_at == pytest.approx(AFTER_SIGNAL_S, abs=0.1)
@@ -103,7 +103,7 @@ def test_a_lifespan_that_waits_for_its_cluster_ends_and_frees_its_folder(
         entering = asyncio.create_task(node.lifespan().__aenter__())
         await until_async(lambda: node._start is not None)
         signal.raise_signal(signal.SIGTERM)
-        with pytest.raises(NodeStopped, match="told to stop"):
+        with pytest.raises(NodeStopped, match="stop signal"):
             await entering
         async with Node(**options, groups=1).lifespan():
             assert signal.getsignal(signal.SIGTERM) is host_handler
