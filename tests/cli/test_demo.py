@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from raftoral.cli.demo import main
 from raftoral.cli.demo.checks import Evidence, verify
 from raftoral.cli.demo.watch import Takeover, Watch
 from raftoral.convert import to_json
@@ -159,26 +158,3 @@ def test_watch_keeps_the_furthest_view_and_the_first_result() -> None:
     watch.observe(completed("no"), 1.4)
     assert watch.contradictions == ["r"]
     assert watch.results() == {"r": to_json("ok")}
-
-
-@pytest.mark.parametrize(
-    ("late", "verdict", "attempts", "code"),
-    [(0, 0, 1, 0), (0, 1, 1, 1), (2, 0, 3, 0), (3, 0, 3, 1)],
-)
-def test_the_demo_starts_again_only_if_its_kill_was_too_late(
-    monkeypatch, capsys, late, verdict, attempts, code
-):
-    """Each attempt has an empty folder, and a failed check is never repeated."""
-    folders = []
-
-    def attempt(demo):
-        folders.append([*demo.folder.iterdir()])
-        (demo.folder / "journal").touch()
-        if len(folders) <= late:
-            demo._kill_an_owner([], Watch([], 1), None)
-        return verdict
-
-    monkeypatch.setattr(main._Demo, "run", attempt)
-    assert main.run_demo(1) == code
-    assert folders == [[]] * attempts
-    assert capsys.readouterr().out.count("starting again") == attempts - 1

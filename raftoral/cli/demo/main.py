@@ -1,4 +1,4 @@
-"""`raftoral demo`: start runs on three nodes, kill the node that owns most of them, and verify every run.
+"""`raftoral demo`: start runs on three nodes, kill a node that owns some of them, and verify every run.
 
 All printed figures are measured during the demo. If a check fails, the demo reports it and exits with 1. It stops
 its processes and removes its folder on exit.
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import shutil
 import threading
 import time
 from collections import Counter
@@ -34,7 +33,6 @@ from raftoral.cli.demo.watch import FAST_SECONDS, SLOW_SECONDS, Takeover, Watch
 from raftoral.cli.render import DemoScreen
 from raftoral.client.clients import Client
 from raftoral.errors import Unavailable, UnknownRun
-from raftoral.ids import NO_NODE
 from raftoral.replay.history import RunEnded, decode
 
 if TYPE_CHECKING:
@@ -52,29 +50,10 @@ As a result, many runs are at different steps when their owner dies, however fas
 
 TICK_SECONDS: Final = 0.02
 
-ATTEMPTS_MAX: Final = 3
-"""How often the demo starts if its kill interrupts no run, which can happen on a busy machine."""
-
-
-class _KilledTooLate(DemoFailed):
-    """The runs ended before a takeover could be observed."""
-
 
 def run_demo(runs: int, *, keep: bool = False) -> int:
     """Run the demo. Return 0 if all checks pass, else 1."""
-    return run_in_temp_folder(lambda folder: _run_until_takeover(runs, folder), keep=keep)
-
-
-def _run_until_takeover(runs: int, folder: Path) -> int:
-    """Run the demo, and repeat it on a new cluster if it had no takeover to measure."""
-    for _ in range(ATTEMPTS_MAX - 1):
-        try:
-            return _Demo(runs, folder).run()
-        except _KilledTooLate as error:
-            print(f"demo: {error}; starting again")
-            shutil.rmtree(folder)
-            folder.mkdir(mode=0o700)
-    return _Demo(runs, folder).run()
+    return run_in_temp_folder(lambda folder: _Demo(runs, folder).run(), keep=keep)
 
 
 @dataclass
@@ -82,7 +61,7 @@ class _Demo:
     """The state of one execution of the demo.
 
     ``count`` is the number of runs to start. ``rerouted`` counts the starts that had to be retried through another
-    node. ``starters`` are the futures of the threads that start runs.
+    node. ``starters`` are the futures of the threads that start runs or send the approval.
     """
 
     count: int
@@ -107,10 +86,6 @@ class _Demo:
             with Watch(nodes, self.count) as watch:
                 takeover, before = self._run_and_kill(nodes, watch, screen)
                 verdict = self._verify(nodes, watch, journal, screen)
-        if takeover.seconds is None and verdict.passed:
-            raise _KilledTooLate(
-                "no run of the killed owner was seen to continue under a new owner"
-            )
         attempts = _count_attempts(journal)
         screen.summary(
             [
@@ -136,11 +111,11 @@ class _Demo:
     def _run_and_kill(
         self, nodes: Sequence[NodeProcess], watch: Watch, screen: DemoScreen
     ) -> tuple[Takeover, int]:
-        """Start the runs, kill and restart the node that owns the most, and wait for all runs to finish.
+        """Start the runs, kill and restart an owner, and wait for all runs to finish.
 
         Return the takeover measurement, and the number of results that clients had seen before the kill.
         """
-        with ThreadPoolExecutor(len(nodes)) as pool, _set_on_exit(self.stopping):
+        with ThreadPoolExecutor(len(nodes) + 1) as pool, _set_on_exit(self.stopping):
             self.starters = [
                 pool.submit(self._start_runs, nodes, n, watch) for n in range(len(nodes))
             ]
@@ -151,19 +126,16 @@ class _Demo:
             self._wait_until(
                 nodes, watch, screen, lambda views: _estimate_progress(views, self.count) >= 0.5
             )
+            self._wait_until(nodes, watch, screen, lambda views: any(map(_awaits_approval, views)))
             victim, takeover, before = self._kill_an_owner(nodes, watch, screen)
-            self._wait_until(
-                nodes,
-                watch,
-                screen,
-                lambda views: takeover.seconds is not None or self._have_ended(views),
-            )
+            survivor = next(node for node in nodes if node is not victim)
+            self.starters.append(pool.submit(_approve, survivor))
+            self._wait_until(nodes, watch, screen, lambda _: takeover.seconds is not None)
             watch.interval = SLOW_SECONDS
-            if takeover.seconds is not None:
-                screen.log(
-                    f"{_millis(takeover)} ms later run {takeover.first_run} continues under a new owner; "
-                    f"restarting node {victim.name}"
-                )
+            screen.log(
+                f"{_millis(takeover)} ms later run {takeover.first_run} continues under a new owner; "
+                f"restarting node {victim.name}"
+            )
             victim.start()
             self._wait_until(nodes, watch, screen, lambda _: all(s.done() for s in self.starters))
         victim.wait_until_serving()
@@ -182,7 +154,7 @@ class _Demo:
             ]
             order = clients[first:] + clients[:first]
             for number in range(first, self.count, len(nodes)):
-                while watch.live(len(self.started)) >= self.count // LIVE_RUNS_DIVISOR:
+                while watch.live(len(self.started)) > max(1, self.count // LIVE_RUNS_DIVISOR):
                     if self.stopping.wait(FAST_SECONDS):
                         return
                 self._start_one(order, number)
@@ -206,27 +178,26 @@ class _Demo:
     def _kill_an_owner(
         self, nodes: Sequence[NodeProcess], watch: Watch, screen: DemoScreen
     ) -> tuple[NodeProcess, Takeover, int]:
-        """Kill the node that owns the most live runs.
+        """Kill the owner of the order that waits for its approval, since that run cannot end before the kill.
 
         Return that node, the takeover measurement, and the number of results seen before the kill.
         """
         views = watch.runs()
-        owned = Counter(view.owner for view in views if not view.ended)
-        del owned[NO_NODE]
-        if not owned:
-            raise _KilledTooLate("no run was live when its owner was to be killed")
-        number, most = owned.most_common(1)[0]
-        victim = next(node for node in nodes if node.number == number)
-        orphans = frozenset(v.id for v in views if v.owner == number and not v.ended)
+        waiting = next(view for view in views if view.id == orders.LARGE_ORDER)
+        victim = next(node for node in nodes if node.number == waiting.owner)
+        live = [view for view in views if not view.ended]
+        orphans = frozenset(view.id for view in live if view.owner == waiting.owner)
         pid = victim.pid
         before = len(watch.results())
         killed_at = time.monotonic()
         victim.kill()
-        takeover = watch.takeover = Takeover(number, orphans, killed_at)
+        takeover = Takeover(waiting.owner, orphans, killed_at)
+        takeover.observe(waiting, killed_at)
+        watch.takeover = takeover
         settled = sum(view.events for view in views)
         screen.log(
             f"after {settled} events, kill -9 of node {victim.name} (process {pid}), which owned "
-            f"{most} of {owned.total()} live runs"
+            f"{len(orphans)} of {len(live)} live runs"
         )
         return victim, takeover, before
 
@@ -297,6 +268,15 @@ def _set_on_exit(event: threading.Event) -> Iterator[None]:
 
 
 # ------------------------------------------------------------------ helpers
+def _awaits_approval(view: RunView) -> bool:
+    return view.id == orders.LARGE_ORDER and any(step.kind == "signal" for step in view.standing)
+
+
+def _approve(node: NodeProcess) -> None:
+    with Client(node.url, patience=TIMEOUT_SECONDS) as client:
+        client.signal(orders.LARGE_ORDER, "approved", {"by": "the demo", "ok": True})
+
+
 def _estimate_progress(views: list[RunView], count: int) -> float:
     """Estimate the fraction of all steps that are settled, from the mean length of the finished runs."""
     ended = [view.events for view in views if view.ended]
