@@ -25,8 +25,8 @@ from raftoral.codec import (
     unpack_trusted,
 )
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
-from raftoral.value_limits import LARGE_BYTES_MAX, without_large
 from raftoral.values import INT_MAX, INT_MIN, Money, Value
+from raftoral.values.limits import LARGE_BYTES_MAX, without_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import raftoral
+from raftoral.advice.deprecated import RENAMED
 from raftoral.cli import main
 from raftoral.cli.deprecated import rewrite_deprecated
 from raftoral.client import http
-from raftoral.deprecated import RENAMED
 from raftoral.lang import read
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source

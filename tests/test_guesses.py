@@ -21,9 +21,9 @@ from raftoral import (
     activity,
     durable,
 )
+from raftoral.advice.suggestions import FORMS, guided
 from raftoral.cli import main
 from raftoral.cli.options import parse_seconds
-from raftoral.guesses import FORMS, guided
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.slips.advice import advice_for
 

@@ -58,7 +58,7 @@ def test_a_skip_that_is_not_listed_fails(tmp_path):
 
 SLIPS = """
 import pytest
-from raftoral.slips import warn
+from raftoral.advice.slips import warn
 
 @pytest.mark.warns("wanted")
 def test_drawn(): warn("a wanted one")

@@ -12,7 +12,6 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral._assets import asset
 from raftoral.cli.cache import FolderCache
 from raftoral.errors import RaftoralError
 from raftoral.lang import ast
@@ -22,6 +21,7 @@ from raftoral.lang.grammar import keep_tables
 from raftoral.lang.graph.flow import flow_of, heading
 from raftoral.lang.graph.svg import Canvas, paint_diagram
 from raftoral.registry.files import import_loader
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostic

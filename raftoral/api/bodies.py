@@ -10,7 +10,7 @@ from raftoral.api.guard import BODY_BYTES_MAX, SMALL_BODY_BYTES_MAX, too_large_m
 from raftoral.codec import MEDIA_TYPE, check_items, unpack_message
 from raftoral.convert import from_json
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded, Unavailable
-from raftoral.value_limits import ARGUMENT_ITEMS_MAX, FLOATS_PER_ITEM, LARGE_ITEMS_MAX
+from raftoral.values.limits import ARGUMENT_ITEMS_MAX, FLOATS_PER_ITEM, LARGE_ITEMS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

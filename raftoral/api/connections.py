@@ -22,8 +22,8 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raftoral.api.access import MAY_WAIT, PEER, WORKER_MAY_WAIT, Peer
 from raftoral.api.failures import rejection_response
-from raftoral.at_fork import close_in_forks
 from raftoral.convert import to_json
+from raftoral.system.at_fork import close_in_forks
 from raftoral.transport.addresses import is_loopback
 from raftoral.transport.users import user_rejection
 

@@ -20,10 +20,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.at_fork import close_in_forks
 from raftoral.runtime.base import storing
 from raftoral.runtime.execution.threads import is_exiting
-from raftoral.system import lock_file
+from raftoral.system.at_fork import close_in_forks
+from raftoral.system.platforms import lock_file
 from raftoral.transport import unix
 
 if TYPE_CHECKING:

@@ -21,9 +21,9 @@ import uvicorn
 from raftoral.api.app import application
 from raftoral.api.connections import ConnectionLimiter, Handshake, Protocol
 from raftoral.api.privacy import HideQuery
-from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
-from raftoral.system import working_folder
+from raftoral.system.at_fork import close_in_forks
+from raftoral.system.platforms import working_folder
 from raftoral.transport import unix
 from raftoral.transport.addresses import is_loopback, split_address
 from raftoral.transport.descriptors import accept_batch, connections_max

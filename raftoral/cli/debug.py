@@ -143,7 +143,7 @@ def debug(
     Exit code 1: an `expect` failed; 2: the code diverges from the history; 3: the script or the history is invalid.
     """
     from raftoral.errors import RaftoralError
-    from raftoral.textfiles import NotText, read_stdin, read_text
+    from raftoral.system.textfiles import NotText, read_stdin, read_text
     from raftoral_repl.app import BAD_SCRIPT, run_script
 
     with _create_session(node, app) as session:

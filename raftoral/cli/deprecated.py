@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.cli.options import DEFAULT_URL, print_error
 from raftoral.errors import UsageError
-from raftoral.textfiles import NotText, read_stdin, read_text
+from raftoral.system.textfiles import NotText, read_stdin, read_text
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -52,7 +52,7 @@ def dev(
     from raftoral.cli.process import until_signal
     from raftoral.cli.reloading import STOP_GRACE_S, develop
     from raftoral.errors import UsageError
-    from raftoral.system import require_unix
+    from raftoral.system.platforms import require_unix
 
     logs.set_up_for_development()
     try:

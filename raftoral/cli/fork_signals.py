@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from raftoral.runtime.execution.activities.sigterm import PROGRAM_TERMINATED_S
-from raftoral.system import around_fork
+from raftoral.system.platforms import around_fork
 
 
 class ForkSignals:

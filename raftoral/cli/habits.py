@@ -66,6 +66,6 @@ def _with_option(words: Sequence[str], position: int, option: str) -> list[str]:
 
 
 def _advice(reason: str, *words: str) -> UsageError:
-    from raftoral.system import join_words
+    from raftoral.system.platforms import join_words
 
     return UsageError(f"{reason}; type: {join_words(['raftoral', *words])}")

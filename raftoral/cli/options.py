@@ -286,7 +286,7 @@ def read_text(name: str, option: str, limit: str = "") -> str:
 
     ``limit`` describes the size limit, for the error message.
     """
-    from raftoral import textfiles
+    from raftoral.system import textfiles
 
     try:
         return textfiles.read_stdin() if name == "-" else textfiles.read_text(Path(name))
@@ -303,7 +303,7 @@ def read_json(text: str, option: str) -> Any:
 
     from raftoral.convert import from_json
     from raftoral.errors import InvalidInput
-    from raftoral.value_limits import LARGE_BYTES_MAX
+    from raftoral.values.limits import LARGE_BYTES_MAX
 
     def check_keys(pairs: list[tuple[str, Any]]) -> None:
         seen = set()

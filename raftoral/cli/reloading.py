@@ -24,7 +24,7 @@ from raftoral.registry.apps import files_of_error, load_app, source_folders
 from raftoral.registry.files import workflow_files
 from raftoral.registry.targets import python_file, rwf_files
 from raftoral.runtime.base import hard_exit
-from raftoral.system import working_folder
+from raftoral.system.platforms import working_folder
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -23,7 +23,7 @@ from raftoral.cli.options import (
     report_success,
 )
 from raftoral.cli.start_options import CancelAfter, Labels, read_labels
-from raftoral.labels import encode_labels
+from raftoral.values.labels import encode_labels
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,7 +17,7 @@ from raftoral.cli.options import fail, refuse
 from raftoral.registry.files import BYTES_MAX, read_file
 from raftoral.registry.pyproject import find_application
 from raftoral.registry.targets import rwf_files
-from raftoral.textfiles import NotText, decode
+from raftoral.system.textfiles import NotText, decode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftoral.advice.deprecated import warn
 from raftoral.client import clients
 from raftoral.client.clients import history_of
 from raftoral.client.wire import DEFAULT_URL, run_blocking
-from raftoral.deprecated import warn
 from raftoral.errors import RaftoralError, WorkflowFailed
 
 if TYPE_CHECKING:

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import httpx
 
-from raftoral import __version__, slips
+from raftoral import __version__
+from raftoral.advice import slips
 from raftoral.client.certificates import ClientTls
 from raftoral.client.wire import DEFAULT_URL, Proxy, TransportWire, parse_address, without_password
 from raftoral.errors import UsageError
 from raftoral.runtime.unused_settings import unknown_variables
-from raftoral.system import IS_PYODIDE, require_sockets
+from raftoral.system.platforms import IS_PYODIDE, require_sockets
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -20,7 +20,7 @@ from raftoral.registry.screening import INPUT_WARNINGS, warn_caller
 from raftoral.runtime.operations import arguments, runs
 from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
 from raftoral.runtime.operations.responses import ONLY_ID
-from raftoral.system import IS_PYODIDE
+from raftoral.system.platforms import IS_PYODIDE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping

@@ -10,8 +10,8 @@ from itertools import combinations, islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import pack
-from raftoral.tagged import IMPLIED, marks_of, normalize
 from raftoral.values import INT_MAX
+from raftoral.values.tagged import IMPLIED, marks_of, normalize
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from raftoral.errors import InvalidInput
-from raftoral.tagged import (
+from raftoral.values.tagged import (
     IMPLIED,
     RECORD,
     UNDECLARED,

@@ -24,7 +24,7 @@ from raftoral.convert.layouts import is_default, layout_of
 from raftoral.convert.plain_decode import copy_value, find_mismatch, from_plain
 from raftoral.convert.plain_encode import check_declared, to_plain
 from raftoral.errors import InvalidInput
-from raftoral.tagged import IMPLIED, flatten, is_equivalent, tagged
+from raftoral.values.tagged import IMPLIED, flatten, is_equivalent, tagged
 
 if TYPE_CHECKING:
     from raftoral.values import Value

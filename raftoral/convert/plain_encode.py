@@ -24,8 +24,8 @@ from raftoral.convert.classes import (
 )
 from raftoral.convert.hints import has_fields, type_text
 from raftoral.errors import InvalidInput, UsageError
-from raftoral.tagged import Tagged
 from raftoral.values import is_vector
+from raftoral.values.tagged import Tagged
 
 T = TypeVar("T")
 S = TypeVar("S")

@@ -20,8 +20,8 @@ from django.utils import timezone
 
 from raftoral.django.task_runs import api, outcomes
 from raftoral.ids import Millis
-from raftoral.labels import DJANGO_TASK
 from raftoral.values import millis_since_epoch
+from raftoral.values.labels import DJANGO_TASK
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,10 +13,10 @@ from raftoral.django.task_runs import outcomes
 from raftoral.django.task_runs.calls import Call, is_enqueued
 from raftoral.django.task_runs.outcomes import READY, RUNNING, Outcome
 from raftoral.errors import ResultExpired, Unavailable, UnknownRun, WorkflowFailed
-from raftoral.labels import DJANGO_TASK
 from raftoral.replay import history
 from raftoral.transactions import task_rows
 from raftoral.values import instant_of
+from raftoral.values.labels import DJANGO_TASK
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

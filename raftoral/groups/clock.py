@@ -19,7 +19,7 @@ from statistics import median_low
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.ids import Millis, NodeId
-from raftoral.system import boottime_clock
+from raftoral.system.platforms import boottime_clock
 
 if TYPE_CHECKING:
     from collections.abc import Callable

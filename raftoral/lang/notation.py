@@ -17,7 +17,7 @@ from raftoral.errors import UsageError
 from raftoral.lang import types
 from raftoral.replay.display.describe import last_key
 from raftoral.replay.display.notation import Notation, join_fragments
-from raftoral.tagged import flatten
+from raftoral.values.tagged import flatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

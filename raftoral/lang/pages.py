@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftoral._assets import asset
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -9,7 +9,7 @@ import re
 from bisect import bisect_right
 from typing import Final, NamedTuple
 
-from raftoral.textfiles import decode, to_lf
+from raftoral.system.textfiles import decode, to_lf
 
 
 class Span(NamedTuple):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftoral.allow_comments import comments_in
+from raftoral.advice.allow_comments import comments_in
 
 if TYPE_CHECKING:
     from raftoral.lang.source import Source, Span

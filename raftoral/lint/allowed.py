@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from typing import TYPE_CHECKING
 
-from raftoral.allow_comments import header_lines
+from raftoral.advice.allow_comments import header_lines
 from raftoral.lint.modules import Imported, Project
 
 if TYPE_CHECKING:

@@ -42,7 +42,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.owner.layouts import is_global_class, is_immutable_class, native_base, slot_names
 from raftoral.replay.effects import Cell
-from raftoral.value_limits import after_conversion
+from raftoral.values.limits import after_conversion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -69,8 +69,9 @@ _OPAQUE_PACKAGES: Final = frozenset(
 )  # fmt: skip
 """Packages whose objects may lead to caches or to other threads' state. They are not read, and so count as changed."""
 
-_VALUE_MODULES: Final = ("raftoral.replay.effects", "raftoral.values")
-"""The exceptions: what these define belongs to one run."""
+_EFFECTS_PACKAGE: Final = "raftoral.replay.effects"
+_VALUES_MODULE: Final = "raftoral.values"
+"""The two exceptions: what they define belongs to one run."""
 
 _WATCHES_PER_PASS: Final = 5_000
 """After so many, the node may send its heartbeats."""
@@ -385,7 +386,8 @@ def _is_opaque(module: object) -> bool:
     return (
         isinstance(module, str)
         and module.partition(".")[0] in _OPAQUE_PACKAGES
-        and not module.startswith(_VALUE_MODULES)
+        and module != _VALUES_MODULE
+        and not module.startswith(_EFFECTS_PACKAGE)
     )
 
 

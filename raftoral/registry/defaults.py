@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import RaftoralError
-from raftoral.tagged import DEFAULTS, is_equivalent, outer_tag
+from raftoral.values.tagged import DEFAULTS, is_equivalent, outer_tag
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping

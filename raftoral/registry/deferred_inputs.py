@@ -19,7 +19,7 @@ from raftoral.registry.defaults import defaults_tag
 from raftoral.registry.definition import Interface
 from raftoral.registry.python import passed_names
 from raftoral.replay.rules import rules_of
-from raftoral.tagged import tagged
+from raftoral.values.tagged import tagged
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftoral.errors import UsageError
-from raftoral.textfiles import NotText, read_text
+from raftoral.system.textfiles import NotText, read_text
 
 _KEYS: Final = ("app", "workflows", "histories")
 _HEADER: Final = re.compile(r"^\W*tools?\W+raftoral\b", re.IGNORECASE | re.MULTILINE)

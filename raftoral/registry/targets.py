@@ -12,8 +12,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from raftoral.errors import UsageError
-from raftoral.installed import search_folders
 from raftoral.registry.pyproject import find_application
+from raftoral.system.installed import search_folders
 
 
 def is_python(target: str) -> bool:

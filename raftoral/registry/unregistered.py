@@ -7,7 +7,7 @@ from inspect import isgeneratorfunction, unwrap
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, ForwardRef, get_args, get_origin
 
-from raftoral import slips
+from raftoral.advice import slips
 from raftoral.convert.annotations import raw_annotations
 from raftoral.registry.definition import location_of
 from raftoral.registry.named import reached_from

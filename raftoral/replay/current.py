@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from raftoral.replay.activity.context import ActivityContext
     from raftoral.replay.effects import Workflow
-    from raftoral.replay.slips.leftovers import Leftovers
+    from raftoral.replay.slips.unyielded import Leftovers
 
 attempt_context: ContextVar[ActivityContext] = ContextVar("attempt_context")
 

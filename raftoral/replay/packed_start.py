@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final, cast
 
-from raftoral import wire
 from raftoral.codec import SMALL_BYTES_MAX
 from raftoral.replay.history import RunStarted
+from raftoral.values import wire
 
 _INPUT: Final = 1 + RunStarted._fields.index("input")
 """The position in the packed event, which starts with its tag."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
-from raftoral import slips
+from raftoral.advice import slips
 from raftoral.errors import UsageError
 from raftoral.runtime.settings import FILE, FLAG, PREFIX, SETTINGS, find
 

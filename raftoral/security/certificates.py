@@ -24,8 +24,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftoral.errors import UsageError
 from raftoral.security.names import checked_name, dns_name, is_reserved, node_of
-from raftoral.system import sync_file, sync_folder
-from raftoral.textfiles import NotText, read_text
+from raftoral.system.platforms import sync_file, sync_folder
+from raftoral.system.textfiles import NotText, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import CodecFailed, UsageError
-from raftoral.system import lock_folder, sync_file, sync_folder, working_folder
-from raftoral.textfiles import read_text
+from raftoral.system.platforms import lock_folder, sync_file, sync_folder, working_folder
+from raftoral.system.textfiles import read_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import NotTrusted, UsageError
 from raftoral.security.names import dns_name, node_of
-from raftoral.system import is_exposed
-from raftoral.textfiles import NotText, detect_encoding, read_text
+from raftoral.system.platforms import is_exposed
+from raftoral.system.textfiles import NotText, detect_encoding, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator

@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftoral import slips
+from raftoral.advice import slips
 from raftoral.lint.check import function_of_code
 from raftoral.lint.executed import missed_diagnostics, project_module
 from raftoral.lint.rules import rule_of

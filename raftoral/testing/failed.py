@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay.effects import Workflow
 from raftoral.runtime.history.rhx import write_rhx
-from raftoral.system import join_words, relative_path
+from raftoral.system.platforms import join_words, relative_path
 
 if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView

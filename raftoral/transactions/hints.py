@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing, suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from raftoral.at_fork import close_in_forks
+from raftoral.system.at_fork import close_in_forks
 from raftoral.transactions.database import SQLITE
 
 if TYPE_CHECKING:

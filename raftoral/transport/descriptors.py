@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftoral.system import open_files_max, raise_open_file_limit
+from raftoral.system.platforms import open_files_max, raise_open_file_limit
 
 OPEN_FILES_WANTED: Final = 65_536
 """The highest limit to request. Some child programs iterate over every possible descriptor."""

@@ -12,9 +12,9 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
-from raftoral.system import IS_UNIX, anchor, require_unix
+from raftoral.system.at_fork import close_in_forks
+from raftoral.system.platforms import IS_UNIX, anchor, require_unix
 
 UNIX: Final = "unix:"
 """The prefix of a socket's URL."""

@@ -12,7 +12,7 @@ from raftoral.convert.hints import hints_of, underlying_type
 from raftoral.errors import RaftoralError
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import ComputeWait
-from raftoral.tagged import MEMBER, Tagged, outer_tag, payload_of
+from raftoral.values.tagged import MEMBER, Tagged, outer_tag, payload_of
 from raftoral_repl.python import PythonCode
 from raftoral_repl.rwf import RwfCode
 

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay import history as h
 from raftoral.replay.errors.retry_delay import RETRY_AFTER
-from raftoral.tagged import (
+from raftoral.values import Money, instant_of
+from raftoral.values.tagged import (
     CONVERTED,
     NESTED,
     RECORD,
@@ -24,7 +25,6 @@ from raftoral.tagged import (
     payload_of,
     tagged,
 )
-from raftoral.values import Money, instant_of
 from raftoral_repl.substrings import Substrings
 from raftoral_repl.trace import path_of
 

@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from raftoral import system
 from raftoral.convert import result_as, to_plain
 from raftoral.errors import WorkflowFailed
 from raftoral.registry.apps import INSTALLED
-from raftoral.tagged import TEXT_PARSERS, TaggedText
+from raftoral.system import platforms
 from raftoral.testing import InTurn, MockRun, Request, Resolve, Signal, Takes
 from raftoral.values import Money
+from raftoral.values.tagged import TEXT_PARSERS, TaggedText
 from raftoral_repl.python import evaluate_source, parts_of
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ def missing_imports(text: str, own: Iterable[Any], file: Path, existing: str) ->
     wanted, loads, loaded = set[tuple[bool, str, str]](), list[str](), dict[Path, str]()
     for each in own:
         name, module, source = each.__name__, each.__module__, inspect.getfile(each)
-        path = Path(system.relative_path(source, file.parent))
+        path = Path(platforms.relative_path(source, file.parent))
         is_elsewhere = "." not in module and path.parts[1:] and not source.startswith(INSTALLED)
         if path == Path(file.name):
             continue

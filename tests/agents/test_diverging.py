@@ -27,7 +27,7 @@ from pydantic_ai.usage import RunUsage
 
 from raftoral import UsageError, current_attempt, remember
 from raftoral.agents import Durable
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.agents.playing import Scripted, fail_first, is_first, play, world_of
 
 BOUGHT = []

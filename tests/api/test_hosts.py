@@ -12,7 +12,7 @@ import pytest
 
 from raftoral.api import exits
 from raftoral.runtime.base import storing
-from raftoral.system import cpu_count
+from raftoral.system.platforms import cpu_count
 from tests import virtual
 from tests.waiting import until
 

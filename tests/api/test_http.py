@@ -16,7 +16,7 @@ from raftoral import errors
 from raftoral.api.app import ENDPOINTS
 from raftoral.api.guard import BODY_BYTES_MAX
 from raftoral.replay.history import CellSet, decode
-from raftoral.value_limits import LARGE_ITEMS_MAX
+from raftoral.values.limits import LARGE_ITEMS_MAX
 from tests.api.fakes import FakeNode
 from tests.api.requests import Ask, asker, problem
 

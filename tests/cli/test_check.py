@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.cli import main
 from raftoral.lang.pages import pages
 from raftoral.lint.codes import explanations
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from pathlib import Path

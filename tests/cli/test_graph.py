@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.cli import main
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from pathlib import Path

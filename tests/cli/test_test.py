@@ -8,8 +8,8 @@ from xml.etree import ElementTree as Xml
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.cli import main, render
+from raftoral.system.assets import asset
 from raftoral.testing.world import World
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from raftoral.owner.decisions import OWNERS_MAX
 from raftoral.replay.history import HISTORY_EVENTS_MAX, LARGE_HISTORY_BYTES_MAX
 from raftoral.runtime.base.backpressure import WAITING_MAX
 from raftoral.runtime.config import GROUPS, NodeConfig
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 
 TESTS = Path(__file__).parents[1]
 INDEX = tomllib.loads((TESTS / "docs/promises.toml").read_text(encoding="utf-8"))

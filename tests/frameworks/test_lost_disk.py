@@ -19,9 +19,9 @@ from raftoral import (
     Worker,
     activity,
     cli,
-    slips,
     workflow,
 )
+from raftoral.advice import slips
 from raftoral.cli import bulk
 from raftoral.machines.deduplication import reused_id_message
 from raftoral.sqlalchemy import Transactions

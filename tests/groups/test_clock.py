@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import system
 from raftoral.groups.clock import GroupClock, PeerClocks, SystemClock
 from raftoral.ids import Millis, NodeId
+from raftoral.system import platforms
 
 START = 1_700_000_000_000
 HOUR = 3_600_000
@@ -216,11 +216,11 @@ def test_a_suspend_does_not_make_a_wrong_clock_count() -> None:
 )
 def test_each_system_has_its_own_clock_for_suspends(monkeypatch, clocks, expected) -> None:
     """The clock is chosen by the names that `time` has."""
-    monkeypatch.setattr(system, "time", SimpleNamespace(**clocks))
-    assert system.boottime_clock() == expected
+    monkeypatch.setattr(platforms, "time", SimpleNamespace(**clocks))
+    assert platforms.boottime_clock() == expected
 
 
 def test_the_system_clock_reads_that_clock() -> None:
     """Its boot time lies between two direct readings."""
-    clock = system.boottime_clock()
+    clock = platforms.boottime_clock()
     assert time.clock_gettime(clock) <= SystemClock().boottime() <= time.clock_gettime(clock)

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.lang import grammar
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import format_source
 from raftoral.lang.source import Source
+from raftoral.system.assets import asset
 from tests.lang.programs import EFFECTS, FAILING
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import re
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from raftoral._assets import asset
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from random import Random

@@ -6,12 +6,12 @@ import re
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from raftoral._assets import asset
 from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import parse_and_check, read
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
+from raftoral.system.assets import asset
 from tests.lang.damage import words
 from tests.lang.pairs import Pair
 

@@ -17,11 +17,11 @@ from collections import Counter
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
+from raftoral.system.assets import asset
 from tests.lang import edits, test_ir, test_pairs, test_trees
 from tests.lang.damage import damaged
 from tests.lang.trees import Maker, write

@@ -11,8 +11,8 @@ import pytest
 from raftoral.codec import pack, unpack
 from raftoral.errors import InvalidInput, WorkflowFailed
 from raftoral.lang.compile import decode_input, decode_mail, decode_result, input_names
-from raftoral.value_limits import LARGE_BYTES_MAX
 from raftoral.values import Money
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.lang.driving import unit
 
 TEXT = """

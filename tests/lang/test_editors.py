@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 
-from raftoral._assets import asset
+from raftoral.system.assets import asset
 from tests.lang import textmate
 
 FOLDER = asset("grammar") / "editors" / "vscode"

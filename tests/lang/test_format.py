@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.lang import grammar
 from raftoral.lang.compile import compile_source
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import FIELDS, LISTS, MEMBERS, WIDTH, format_source
 from raftoral.lang.source import Source
+from raftoral.system.assets import asset
 from tests.lang.corpus import corpus, for_each, formatted, read_tokens
 
 _SKIPPED = re.compile(r'"""[\s\S]*?"""|"(?:\\.|[^"\\\n])*"|(#[^\n]*)')

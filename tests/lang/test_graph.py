@@ -9,7 +9,6 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.errors import UsageError
 from raftoral.lang import ast
 from raftoral.lang.diagnostics import Diagnostics
@@ -19,6 +18,7 @@ from raftoral.lang.graph.svg import svg
 from raftoral.lang.parse import parse
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
+from raftoral.system.assets import asset
 from tests.lang.corpus import corpus, for_each
 from tests.lang.diagrams import EVERYTHING
 

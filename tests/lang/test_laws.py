@@ -15,9 +15,9 @@ from raftoral.lang.compile import Compiled, Source, compile_source
 from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Workflow
 from raftoral.replay.history import RunEnded, RunStarted
-from raftoral.tagged import flatten
 from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
+from raftoral.values.tagged import flatten
 from tests.examples import FIXED_EXAMPLES
 
 if TYPE_CHECKING:

@@ -9,11 +9,11 @@ from time import process_time
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.cli import main
 from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
+from raftoral.system.assets import asset
 from tests.lang import edits, mistakes
 
 

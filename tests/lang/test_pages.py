@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 import raftoral
-from raftoral._assets import asset
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import format_source
 from raftoral.lang.missing_edition import missing_editions
@@ -21,6 +20,7 @@ from raftoral.lang.source import Source
 from raftoral.registry.apps import load_app
 from raftoral.registry.contracts import breaches
 from raftoral.registry.queue_names import undeclared_queues
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

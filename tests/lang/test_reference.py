@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.definitions import ERRORS, RUN_ERRORS
 from raftoral.lang.grammar import RESERVED, keywords
 from raftoral.lang.render import render_all
 from raftoral.registry.files import import_loader
+from raftoral.system.assets import asset
 from raftoral.testing import run_trial
 
 if TYPE_CHECKING:

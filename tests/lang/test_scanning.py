@@ -10,8 +10,8 @@ import pytest
 from lark import Lark
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
-from raftoral._assets import asset
 from raftoral.lang import grammar
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.lang.editor.completion import Document
 from raftoral.lang.editor.semantic_tokens import KINDS, MODIFIERS, classify_tokens
 from raftoral.registry.files import import_loader
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from pathlib import Path

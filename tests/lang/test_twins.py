@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.errors import WorkflowFailed
 from raftoral.ids import Millis, RunId
 from raftoral.lang.compile import Source, compile_source, decode_input, start
@@ -26,6 +25,7 @@ from raftoral.replay.history import (
 from raftoral.replay.history import decode as decode_event
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waits import ComputeWait, SignalWait, TimerWait
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from collections.abc import Callable

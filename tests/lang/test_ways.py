@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral._assets import asset
 from raftoral.errors import WorkflowFailed
 from raftoral.lang import ast
 from raftoral.lang.branches import branches_at, describe_branch, describe_branch_briefly, statements
@@ -19,6 +18,7 @@ from raftoral.lang.evaluate.run import begin
 from raftoral.lang.parse import parse
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
+from raftoral.system.assets import asset
 from raftoral.testing import Coverage, run_trial
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from raftoral.machines.records import runs
 from raftoral.machines.runs import callbacks
 from raftoral.replay.history import CallbackEnded, SignalReceived, encode
 from raftoral.replay.rules import CURRENT
-from raftoral.tagged import TaggedMap
+from raftoral.values.tagged import TaggedMap
 from tests.machines.group import Group, R
 
 PLAIN = {"text": "x" * 300_000, "count": 1}

@@ -50,7 +50,7 @@ import sys
 sys.path[:0] = sys.argv[1:3]
 import raftoral
 assert raftoral.__file__.startswith(sys.argv[1]), raftoral.__file__
-from raftoral._assets import asset
+from raftoral.system.assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader

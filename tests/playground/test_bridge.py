@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import AsyncClient, Client, Node, Registry, UsageError, system
+from raftoral import AsyncClient, Client, Node, Registry, UsageError
+from raftoral.system import platforms
 
 FOLDER = Path(__file__).parents[2] / "docs" / "playground"
 BRIDGE = runpy.run_path(str(FOLDER / "bridge.py"))
@@ -57,7 +58,7 @@ def test_the_lock_file_names_no_registry():
 
 def test_what_needs_sockets_is_refused_under_pyodide(monkeypatch):
     """The error names the client that works there."""
-    monkeypatch.setattr(system, "IS_PYODIDE", True)
+    monkeypatch.setattr(platforms, "IS_PYODIDE", True)
     for create in (
         Client,
         lambda: AsyncClient(tls="certs"),

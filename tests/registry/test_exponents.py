@@ -16,7 +16,7 @@ from raftoral.registry.definition import python_definition, rwf_definition
 from raftoral.registry.loader import Loader
 from raftoral.registry.python import python_arguments
 from raftoral.replay.rules import CURRENT, RELEASE_0_5
-from raftoral.tagged import JsonNumber
+from raftoral.values.tagged import JsonNumber
 
 
 @dataclass

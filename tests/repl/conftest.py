@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral import slips
+from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import Signal, Takes, run

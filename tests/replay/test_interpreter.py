@@ -57,7 +57,7 @@ from raftoral.replay.interpreter import Replay
 from raftoral.replay.rules import CURRENT, EARLIER
 from raftoral.replay.scheduler import NESTED_MAX
 from raftoral.replay.waits import timer_due
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.replay.shapes import RUN, Owner, add, start_of, started
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from raftoral.replay.history import HISTORY_EVENTS_MAX
 from raftoral.replay.rules import EARLIER
 from raftoral.testing import InTurn, Takes, World, run, rwf
 from raftoral.testing import world as worlds
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 
 LARGE = b"x" * LARGE_BYTES_MAX
 

@@ -25,7 +25,7 @@ from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
 from raftoral.testing import Request, World, crash_at_every_event, run
 from raftoral.testing.histories import begin_of, find_divergence
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 
 
 def accepts(held, then="1s"):

@@ -13,7 +13,7 @@ from raftoral.errors import RaftoralError
 from raftoral.replay import history
 from raftoral.replay.calls import packing
 from raftoral.replay.rules import CURRENT, EARLIER, for_language
-from raftoral.tagged import TaggedMap
+from raftoral.values.tagged import TaggedMap
 
 ATOMS = (
     st.none()

@@ -18,7 +18,7 @@ from raftoral import (
 from raftoral.owner import capacity
 from raftoral.replay.history import AttemptFailed, Remembered
 from raftoral.testing.world import World
-from raftoral.value_limits import LARGE_BYTES_MAX, VALUE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX, VALUE_BYTES_MAX
 
 
 def world_of(work, flow=None):

@@ -22,9 +22,9 @@ from raftoral import (
     Sleep,
     activity,
     settings,
-    slips,
     workflow,
 )
+from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.unused_settings import node_warnings

@@ -29,7 +29,7 @@ from raftoral import (
 from raftoral.machines import keyspace
 from raftoral.runtime import explanations
 from raftoral.runtime.cluster import registration
-from raftoral.value_limits import LARGE_BYTES_MAX, LARGE_ITEMS_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX, LARGE_ITEMS_MAX
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 

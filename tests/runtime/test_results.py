@@ -19,8 +19,8 @@ from raftoral import (
     Registry,
     WorkflowFailed,
     durable,
-    slips,
 )
+from raftoral.advice import slips
 
 
 @dataclass

@@ -28,7 +28,7 @@ from raftoral.codec import VALUE_DEPTH_MAX, decoded
 from raftoral.registry.loader import Loader
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.testing import World
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 
 
 def nested(depth: int) -> Any:

@@ -22,7 +22,6 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 )
 
 from raftoral import BlockingNode, Client, Forbidden, Registry, Unauthenticated
-from raftoral._assets import asset
 from raftoral.api import proto, server
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import main
@@ -31,6 +30,7 @@ from raftoral.runtime.cluster import access
 from raftoral.security import certificates
 from raftoral.security.tls import client_context
 from raftoral.security.tokens import SCOPES, digest_of
+from raftoral.system.assets import asset
 from tests.harness.bench.processes import free_port
 from tests.security.sites import Site, on, total, whole
 

@@ -7,7 +7,8 @@ from typing import Annotated, Optional
 
 import pytest
 
-from raftoral import Compute, ForEach, activity, slips, testing, workflow
+from raftoral import Compute, ForEach, activity, testing, workflow
+from raftoral.advice import slips
 from raftoral.registry.app import unchecked
 from raftoral.replay.effects import Cell, Effect
 from raftoral.replay.effects.branches import Outcomes

@@ -7,7 +7,8 @@ from textwrap import indent
 
 import pytest
 
-from raftoral import Registry, pytest_plugin, slips, testing
+from raftoral import Registry, pytest_plugin, testing
+from raftoral.advice import slips
 from raftoral.lint.check import check_paths
 from raftoral.replay.slips.direct_calls import CALLS_PER_SITE_MAX, CHECKS_PER_SITE_MAX, check_caller
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from raftoral import Compute, ForEach, activity, slips, testing, workflow
+from raftoral import Compute, ForEach, activity, testing, workflow
+from raftoral.advice import slips
 
 
 @activity

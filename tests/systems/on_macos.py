@@ -9,13 +9,14 @@ from tests.systems import imitate
 def main():
     """Fail on the first thing that does not work."""
     imitate.macos()
-    from raftoral import BlockingNode, Client, Registry, cli, system
+    from raftoral import BlockingNode, Client, Registry, cli
     from raftoral.storage.folder import Folder
+    from raftoral.system import platforms
     from raftoral.transport.descriptors import raise_limit
     from tests.api.paths import keep
 
     raise_limit()
-    assert system.open_files_max() == 1_024
+    assert platforms.open_files_max() == 1_024
 
     assert cli.main(["keys", "create", "keys.json"]) == 0
     assert {Path("keys.json").stat().st_ino, Path().stat().st_ino} <= {*imitate.full_syncs}

@@ -58,7 +58,8 @@ def clients(url):
 
 def offline():
     """Use the commands that need no node, the debugger, and `raftoral.testing`."""
-    from raftoral import system, testing
+    from raftoral import testing
+    from raftoral.system import platforms
     from tests.api.paths import keep
 
     Path("script.rdb").write_text("continue\nwhere\n")
@@ -72,14 +73,14 @@ def offline():
         ),
     ):
         command(line)
-    assert not Path(system.LOCK_FILE).exists()
+    assert not Path(platforms.LOCK_FILE).exists()
     sys.stdin = io.StringIO("where\nquit\n")
     assert command("repl --demo --lines")
     assert testing.crash_at_every_event(keep, 3).result == 3
-    assert system.split_words(r'"a b" C:\runs\a.rhx') == ["a b", r"C:\runs\a.rhx"]
-    assert system.join_words(["repl", r"a b\c.rhx"]) == r'repl "a b\c.rhx"'
+    assert platforms.split_words(r'"a b" C:\runs\a.rhx') == ["a b", r"C:\runs\a.rhx"]
+    assert platforms.join_words(["repl", r"a b\c.rhx"]) == r'repl "a b\c.rhx"'
     with pytest.raises(KeyboardInterrupt):
-        system.interrupt()
+        platforms.interrupt()
 
 
 def refusals():

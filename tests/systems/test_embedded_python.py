@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from raftoral import BlockingNode, Compute, Registry, activity, workflow
-from raftoral.system import python_command
+from raftoral.system.platforms import python_command
 
 
 @activity(process=True)

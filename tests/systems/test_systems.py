@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import BlockingNode, Registry, UsageError, system
+from raftoral import BlockingNode, Registry, UsageError
+from raftoral.system import platforms
 from tests.api.paths import keep
 from tests.systems.imitate import LINUX_ONLY, UNIX_MODULES, UNIX_ONLY
 
@@ -81,7 +82,7 @@ def test_names_that_a_system_lacks_stay_in_one_module():
     for file in (*ROOT.glob("raftoral/**/*.py"), *ROOT.glob("repl/**/*.py")):
         path = file.relative_to(ROOT).as_posix()
         banned = linux if path in NODE_ONLY else {*linux, *unix, *UNIX_MODULES}
-        if path != "raftoral/system.py":
+        if path != "raftoral/system/platforms.py":
             found |= {f"{path} {name}" for name in banned.intersection(names_in(file))}
     guarded = {
         "raftoral/transactions/hints.py socket.AF_UNIX",
@@ -94,21 +95,21 @@ def test_names_that_a_system_lacks_stay_in_one_module():
 @pytest.mark.parametrize("is_unix", [True, False])
 def test_reading_the_start_of_a_file_keeps_its_position(tmp_path, monkeypatch, is_unix):
     """Windows has no `os.pread`."""
-    monkeypatch.setattr(system, "IS_UNIX", is_unix)
+    monkeypatch.setattr(platforms, "IS_UNIX", is_unix)
     (path := tmp_path / "file").write_bytes(b"abc")
     with path.open("rb", buffering=0) as file:
         file.read(1)
-        assert (system.read_start(file.fileno(), 2), file.read()) == (b"ab", b"bc")
+        assert (platforms.read_start(file.fileno(), 2), file.read()) == (b"ab", b"bc")
 
 
 def test_without_file_locks_a_folder_is_still_held_by_one(tmp_path, monkeypatch):
     """The second caller is told which file is in the way, and gets the folder once it is free."""
-    monkeypatch.setattr(system, "IS_UNIX", False)
-    monkeypatch.setattr(system, "LOCK_WAIT_S", 0)
-    with system.lock_folder(tmp_path), pytest.raises(UsageError, match="lock exists"):
-        system.lock_folder(tmp_path).__enter__()
-    with system.lock_folder(tmp_path):
-        assert (tmp_path / system.LOCK_FILE).exists()
+    monkeypatch.setattr(platforms, "IS_UNIX", False)
+    monkeypatch.setattr(platforms, "LOCK_WAIT_S", 0)
+    with platforms.lock_folder(tmp_path), pytest.raises(UsageError, match="lock exists"):
+        platforms.lock_folder(tmp_path).__enter__()
+    with platforms.lock_folder(tmp_path):
+        assert (tmp_path / platforms.LOCK_FILE).exists()
 
 
 @pytest.mark.parametrize(
@@ -133,4 +134,4 @@ def test_a_key_may_be_provided_through_a_group(tmp_path, monkeypatch, mode, owne
     monkeypatch.setattr(os, "geteuid", lambda: status.st_uid + (not owner))
     monkeypatch.setattr(os, "getegid", lambda: status.st_gid + 1)
     monkeypatch.setattr(os, "getgroups", lambda: [status.st_gid] * member)
-    assert system.is_exposed(key) is exposed
+    assert platforms.is_exposed(key) is exposed

@@ -2,7 +2,8 @@
 
 import pytest
 
-from raftoral import Activity, Compute, Saga, UsageError, WorkflowFailed, activity, durable, slips
+from raftoral import Activity, Compute, Saga, UsageError, WorkflowFailed, activity, durable
+from raftoral.advice import slips
 from raftoral.testing import InTurn, Takes, run
 
 

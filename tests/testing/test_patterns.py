@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftoral import Registry, Workflow
-from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import CellSet
-from raftoral.tagged import flatten
+from raftoral.system.assets import asset
 from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
+from raftoral.values.tagged import flatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,8 +13,8 @@ from raftoral.machines import commands
 from raftoral.machines.records import runs
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import ActivityEnded, CellSet, UpdateAnswered
-from raftoral.tagged import flatten
 from raftoral.testing import Takes, World
+from raftoral.values.tagged import flatten
 from tests.examples import FIXED_EXAMPLES
 from tests.testing.test_patterns import FOLDER, compiled, in_python
 

@@ -18,9 +18,9 @@ import msgspec
 from pydantic import BaseModel, Field, TypeAdapter
 from typing_extensions import TypedDict
 
-from raftoral.tagged import JsonNumber, tagged
 from raftoral.values import Money
-from raftoral.wire import ORDER_TAG
+from raftoral.values.tagged import JsonNumber, tagged
+from raftoral.values.wire import ORDER_TAG
 
 Colour, Level = Enum("Colour", {"red": "r", "green": "g"}), IntEnum("Level", "low high")
 Access, Sku = IntFlag("Access", "read write"), NewType("Sku", str)

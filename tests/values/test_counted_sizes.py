@@ -30,9 +30,9 @@ from raftoral.convert import EXACT_VALUES, Unreadable, fast, result_as
 from raftoral.replay.calls.packing import call_bytes, result_bytes
 from raftoral.replay.rules import CURRENT, RELEASE_0_7, RELEASE_0_8
 from raftoral.runtime.cluster import registration
-from raftoral.tagged import tagged
-from raftoral.value_limits import LARGE_ITEMS_MAX, VALUE_BYTES_MAX
-from raftoral.wire import MARK
+from raftoral.values.limits import LARGE_ITEMS_MAX, VALUE_BYTES_MAX
+from raftoral.values.tagged import tagged
+from raftoral.values.wire import MARK
 from tests.runtime.control.test_asks import virtual
 from tests.runtime.virtual_node import virtual_node
 

@@ -12,7 +12,6 @@ import pytest
 
 from raftoral.codec import ITEMS_MAX, pack, pack_record, unpack, unpack_record
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
-from raftoral.value_limits import LARGE_BYTES_MAX
 from raftoral.values import (
     EPOCH,
     INT_MAX,
@@ -25,6 +24,7 @@ from raftoral.values import (
     parse_span,
     span_of,
 )
+from raftoral.values.limits import LARGE_BYTES_MAX
 
 EVERY: list[Any] = [
     None,

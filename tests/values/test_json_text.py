@@ -7,7 +7,7 @@ import pytest
 from raftoral.codec import pack_value, unpack
 from raftoral.convert import EXACT_VALUES, from_json, to_json
 from raftoral.errors import InvalidInput
-from raftoral.tagged import JsonNumber
+from raftoral.values.tagged import JsonNumber
 
 TEXTS = ["x\udcff", "x\\udcff", "\ud83d é\n🐛", "\ue000dcff\udcff", "\\\udcff"]
 

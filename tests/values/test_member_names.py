@@ -8,7 +8,7 @@ import pytest
 from raftoral.codec import normalize_packed, pack_value, unpack
 from raftoral.convert import EXACT_VALUES, Unreadable, fast, result_as
 from raftoral.errors import InvalidInput
-from raftoral.tagged import tagged
+from raftoral.values.tagged import tagged
 
 
 def stored(value):

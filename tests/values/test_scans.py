@@ -5,8 +5,9 @@ from random import Random
 import msgpack
 import pytest
 
-from raftoral import codec, wire
+from raftoral import codec
 from raftoral.convert.fast import native
+from raftoral.values import wire
 
 pytestmark = pytest.mark.skipif(not native.is_on, reason=f"the C module is {native.status}")
 

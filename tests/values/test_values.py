@@ -20,7 +20,7 @@ from raftoral import InvalidInput, register_type
 from raftoral.codec import normalize_packed, pack, pack_value, strip_tags, unpack
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, from_json, to_json, to_plain
 from raftoral.errors import CorruptionError
-from raftoral.tagged import HIDDEN, UNDECLARED, tagged
+from raftoral.values.tagged import HIDDEN, UNDECLARED, tagged
 from tests.values.models import (
     Account,
     Cat,

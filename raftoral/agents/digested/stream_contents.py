@@ -10,7 +10,7 @@ from tempfile import SpooledTemporaryFile
 from typing import Any, Final
 
 from raftoral.agents.digests import digest
-from raftoral.system import read_start
+from raftoral.system.platforms import read_start
 
 FILE_BYTES_MAX: Final = 8 * 2**20
 """How much of a file is read, since that blocks the event loop."""

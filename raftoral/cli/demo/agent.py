@@ -15,7 +15,6 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final, Self
 
-from raftoral._assets import asset
 from raftoral.cli.demo.cluster import (
     TIMEOUT_SECONDS,
     DemoFailed,
@@ -26,6 +25,7 @@ from raftoral.cli.demo.cluster import (
 from raftoral.client.clients import Client
 from raftoral.replay.display.describe import describe
 from raftoral.replay.history import Remembered, decode
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from pathlib import Path

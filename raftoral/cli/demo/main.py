@@ -18,7 +18,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raftoral._assets import asset
 from raftoral.cli.demo import orders
 from raftoral.cli.demo.checks import Evidence, Verdict, verify
 from raftoral.cli.demo.cluster import (
@@ -34,6 +33,7 @@ from raftoral.cli.render import DemoScreen
 from raftoral.client.clients import Client
 from raftoral.errors import Unavailable, UnknownRun
 from raftoral.replay.history import RunEnded, decode
+from raftoral.system.assets import asset
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

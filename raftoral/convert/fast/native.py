@@ -8,7 +8,7 @@ import sys
 from importlib import import_module
 from typing import Any, Final
 
-from raftoral import wire
+from raftoral.values import wire
 
 log = logging.getLogger("raftoral.convert")
 

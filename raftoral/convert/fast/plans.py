@@ -12,10 +12,9 @@ from decimal import Decimal
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral import wire
 from raftoral.convert.classes import cached
 from raftoral.convert.fast.shapes import SCALARS, is_uuid
-from raftoral.values import Money
+from raftoral.values import Money, wire
 
 if TYPE_CHECKING:
     from collections.abc import Callable

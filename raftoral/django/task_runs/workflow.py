@@ -14,7 +14,7 @@ from raftoral.django.task_runs.execution import (
     call_in_thread,
     report,
 )
-from raftoral.labels import DJANGO_TASK
+from raftoral.values.labels import DJANGO_TASK
 
 T = TypeVar("T")
 

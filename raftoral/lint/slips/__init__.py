@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.advice.slips import CODE
 from raftoral.lint.slips import conditions, dropped, environment, inlined, writes
 from raftoral.lint.slips.code import Code
 from raftoral.lint.slips.paths import check_paths
-from raftoral.slips import CODE
 
 if TYPE_CHECKING:
     import ast

@@ -5,11 +5,11 @@ from __future__ import annotations
 import ast
 from typing import TYPE_CHECKING, Final
 
+from raftoral.advice.slips import CODE
 from raftoral.lint import rules
 from raftoral.lint.kinds import innermost_call
 from raftoral.lint.names import External, source_text
 from raftoral.lint.slips.code import DeepNames
-from raftoral.slips import CODE
 
 if TYPE_CHECKING:
     from raftoral.lint.findings import Findings

@@ -20,7 +20,7 @@ from raftoral.machines.events import Signalled
 from raftoral.machines.records import idle_runs, runs
 from raftoral.replay import history
 from raftoral.replay.history import AttemptOutcome
-from raftoral.value_limits import VALUE_BYTES_MAX
+from raftoral.values.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction

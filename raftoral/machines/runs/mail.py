@@ -46,7 +46,7 @@ from raftoral.machines.records import idle_runs, runs
 from raftoral.replay import history
 from raftoral.replay.effects import check_key
 from raftoral.replay.history import EVENT_BYTES_MAX, AttemptOutcome, SignalReceived, TimerFired
-from raftoral.value_limits import VALUE_BYTES_MAX
+from raftoral.values.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -4,16 +4,16 @@ Everything that shows a value to a person goes through a `Notation`. `raftoral.r
 for a definition.
 
 A stored value is plain data with an optional *tag* that names its original Python type. Tags such as ``$tuple``
-stand for built-in types, and ``@Name`` for an object stored as its fields (`raftoral.tagged`).
+stand for built-in types, and ``@Name`` for an object stored as its fields (`raftoral.values.tagged`).
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
-from raftoral import tagged
 from raftoral.replay.display.rewording import reword
 from raftoral.replay.display.text import TEXT_MAX, short, text_of
+from raftoral.values import tagged
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

@@ -7,7 +7,7 @@ from pathlib import PurePath
 from traceback import walk_tb
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftoral.installed import SITE_FOLDERS, is_same_distribution
+from raftoral.system.installed import SITE_FOLDERS, is_same_distribution
 
 if TYPE_CHECKING:
     from types import FrameType

@@ -6,7 +6,7 @@ import inspect
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral import slips
+from raftoral.advice import slips
 from raftoral.replay.muting import current_log_fields
 from raftoral.replay.slips.reporting import definition_of, location_of, module_of, running_workflow
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.runtime.backup.series import BackupSeries, check, files_in, time_of
 from raftoral.storage.disk_space import GIB, MIB
-from raftoral.system import sync_file, sync_folder
+from raftoral.system.platforms import sync_file, sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Callable

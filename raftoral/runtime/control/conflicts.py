@@ -21,8 +21,8 @@ from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
 from raftoral.replay.display.text import visible
 from raftoral.replay.history import RunStarted, UpdateAccepted, UpdateAnswered, decode
-from raftoral.tagged import is_equivalent, normalize
 from raftoral.values import Money
+from raftoral.values.tagged import is_equivalent, normalize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

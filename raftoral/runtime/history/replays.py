@@ -21,7 +21,7 @@ from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.processes import LENGTH, encode_frame
 from raftoral.runtime.execution.replays.guard import CONVERSION_S, SCHEMA, Guard, TooSlow
 from raftoral.runtime.views import ReplayView, WorkflowView
-from raftoral.system import import_paths, python_command
+from raftoral.system.platforms import import_paths, python_command
 
 if TYPE_CHECKING:
     from raftoral.registry.definition import Definition

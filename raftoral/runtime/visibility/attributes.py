@@ -18,8 +18,8 @@ from raftoral.codec import normalize_packed, pack, unpack
 from raftoral.convert import to_json
 from raftoral.errors import InvalidInput, RaftoralError
 from raftoral.machines.records import search
-from raftoral.tagged import flatten
 from raftoral.values import EXACT, Money, instant_of, millis_since_epoch, parse_span
+from raftoral.values.tagged import flatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -14,8 +14,8 @@ from raftoral.errors import CorruptionError, StorageFailed
 from raftoral.storage.disk_space import MIB, disk_space_of
 from raftoral.storage.engine import SQLITE_FILE
 from raftoral.storage.records import corruption_error
-from raftoral.switch_interval import short_switches
-from raftoral.system import around_fork
+from raftoral.system.platforms import around_fork
+from raftoral.system.switch_interval import short_switches
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple, TextIO
 
-from raftoral import system
+from raftoral.system import platforms
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -35,7 +35,7 @@ def capture_output() -> Iterator[Capture]:
         encoding = terminal.encoding
         sink = stack.enter_context(file.open("a", 1, encoding, "backslashreplace"))
         output = stack.enter_context(file.open(encoding=encoding, errors="replace"))
-        if not system.IS_UNIX:
+        if not platforms.IS_UNIX:
             stack.enter_context(redirect_stdout(sink))
             stack.enter_context(redirect_stderr(sink))
         else:

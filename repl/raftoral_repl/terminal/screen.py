@@ -43,9 +43,9 @@ from prompt_toolkit.lexers import DynamicLexer, Lexer
 from prompt_toolkit.output import create_output
 from prompt_toolkit.widgets import SearchToolbar, TextArea
 
-from raftoral import system
 from raftoral.errors import RaftoralError
 from raftoral.replay.display.text import visible
+from raftoral.system import platforms
 from raftoral_repl import words
 from raftoral_repl.breakpoints import parse_line
 from raftoral_repl.rwf import read_source
@@ -412,7 +412,7 @@ class FullScreen:
     def _interrupt(self) -> None:
         self._start_input("")
         if self._busy:
-            system.interrupt()
+            platforms.interrupt()
 
     def _go_to_cursor(self) -> None:
         """Go to the line or event under the cursor."""

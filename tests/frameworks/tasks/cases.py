@@ -30,7 +30,8 @@ from django.db import OperationalError, connection, transaction
 from django.test import TestCase, override_settings
 from django.utils.connection import ConnectionDoesNotExist
 
-from raftoral import BlockingNode, UnknownDefinition, activity, cli, durable, slips
+from raftoral import BlockingNode, UnknownDefinition, activity, cli, durable
+from raftoral.advice import slips
 from raftoral.api import roles
 from raftoral.convert import EXACT_VALUES
 from raftoral.django import (

@@ -10,7 +10,6 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftoral._assets import asset
 from raftoral.cli.cache import FolderCache
 from raftoral.lang import tables, verify
 from raftoral.lang.compile import compile_source, decode_input, start
@@ -23,6 +22,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.definition import rwf_definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.effects import Cell, Checkpoint, Compute, SetCell
+from raftoral.system.assets import asset
 from tests.harness.bench.replay import replaying
 
 if TYPE_CHECKING:

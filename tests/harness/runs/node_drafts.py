@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from random import Random
 from unittest.mock import patch
 
-from raftoral import slips
+from raftoral.advice import slips
 from raftoral.errors import RaftoralError, WorkflowFailed
 from raftoral.registry.apps import load_app
 from raftoral.replay import history as h

@@ -31,7 +31,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from raftoral import WorkflowFailed, activity, current_attempt, emit, remember
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.harness.runs.flows import cargo
 from tests.harness.runs.reading import booking_key
 

@@ -5,8 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftoral import BlockingNode, cli, system
+from raftoral import BlockingNode, cli
 from raftoral.runtime.cluster import compaction
+from raftoral.system import platforms
 from tests.storage.disks import ENGINES
 
 
@@ -37,7 +38,7 @@ def test_a_compaction_reports_a_backup_that_is_being_read(node, monkeypatch):
 def test_the_folder_of_a_backup_is_synced(node, tmp_path, monkeypatch, capsys, code, is_kept):
     """A file system that cannot do that gets a warning, and a failure fails the backup."""
     sync = Mock(side_effect=code and OSError(code, "refused"))
-    monkeypatch.setattr(system, "sync_folder", sync)
+    monkeypatch.setattr(platforms, "sync_folder", sync)
     status = cli.main(
         ["backup", str(tmp_path / "b"), "--node", node.config.data], ends_process=False
     )

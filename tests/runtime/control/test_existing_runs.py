@@ -13,9 +13,9 @@ from raftoral import (
     UsageError,
     activity,
     current_attempt,
-    slips,
     workflow,
 )
+from raftoral.advice import slips
 from raftoral.codec import pack, unpack
 from raftoral.runtime.explanations import resolve_commands
 from tests.runtime.remote.rig import in_virtual_time

@@ -4,15 +4,8 @@ import asyncio
 
 import pytest
 
-from raftoral import (
-    BlockingNode,
-    Client,
-    DefinitionRefused,
-    InvalidInput,
-    Registry,
-    activity,
-    slips,
-)
+from raftoral import BlockingNode, Client, DefinitionRefused, InvalidInput, Registry, activity
+from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.registry.positions import bind_by_name
 from raftoral.runtime.cluster import registration

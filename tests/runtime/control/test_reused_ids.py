@@ -27,7 +27,7 @@ from raftoral.machines import keyspace
 from raftoral.machines.records import generation_counters
 from raftoral.machines.runs import mail
 from raftoral.runtime.redaction import redact_error
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 

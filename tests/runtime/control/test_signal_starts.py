@@ -30,7 +30,7 @@ from raftoral.errors import DiskFull
 from raftoral.machines.cluster import management
 from raftoral.replay import history as h
 from raftoral.replay.display.rewording import reword
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 

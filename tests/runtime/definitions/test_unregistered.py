@@ -5,7 +5,8 @@ from typing import Annotated, Literal
 
 import pytest
 
-from raftoral import Registry, durable, slips
+from raftoral import Registry, durable
+from raftoral.advice import slips
 from raftoral.registry.apps import load_app, load_file
 from raftoral.registry.unregistered import TABLE_ITEMS_MAX, Unregistered, warn_of_namesake
 from tests.runtime.definitions.editing import DURABLE, WITH_TOUR, Hotel, write_app

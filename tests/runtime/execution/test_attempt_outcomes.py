@@ -19,7 +19,7 @@ from raftoral.replay.history import (
     decode_untrusted,
     encode,
 )
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.harness.runs.virtual_stage import VirtualStage
 
 KINDS = ("plain", "once", "saga")

@@ -25,7 +25,7 @@ from raftoral.runtime.execution.replays.watchdog import (
     StepTooLong,
     Watchdog,
 )
-from raftoral.value_limits import VALUE_BYTES_MAX
+from raftoral.values.limits import VALUE_BYTES_MAX
 from tests.runtime.execution import aborts
 from tests.runtime.executors import ByHand
 

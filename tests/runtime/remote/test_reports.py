@@ -29,7 +29,7 @@ from raftoral.runtime.execution.remote.protocol import (
     Wait,
 )
 from raftoral.runtime.operations.cluster import AddToken
-from raftoral.value_limits import LARGE_BYTES_MAX
+from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.runtime.remote.rig import cluster, in_virtual_time
 
 

@@ -14,8 +14,8 @@ from raftoral.errors import InvalidInput
 from raftoral.machines.runs.listing import Filter
 from raftoral.runtime.visibility.filters import Where
 from raftoral.runtime.visibility.planning import sources
-from raftoral.tagged import MOMENT, tagged
 from raftoral.values import millis_since_epoch
+from raftoral.values.tagged import MOMENT, tagged
 
 NOON = datetime(2026, 5, 1, 12, tzinfo=UTC)
 OPERATORS = {

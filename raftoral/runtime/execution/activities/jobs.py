@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from raftoral import wire
 from raftoral.codec import pack, unpack, unpack_trusted
 from raftoral.convert import EXACT_VALUES, fast, holds_objects, result_as
 from raftoral.convert.arguments import binds, converted_parameters, map_arguments, read_argument
@@ -15,6 +14,7 @@ from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.activity.remembered import Memory
 from raftoral.replay.rules import for_language, rules_of
 from raftoral.replay.transactional import StepInfo  # noqa: TC001 - the decoder reads the annotation
+from raftoral.values import wire
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

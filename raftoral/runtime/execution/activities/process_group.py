@@ -17,8 +17,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftoral.at_fork import close_in_forks
-from raftoral.system import after_fork
+from raftoral.system.at_fork import close_in_forks
+from raftoral.system.platforms import after_fork
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

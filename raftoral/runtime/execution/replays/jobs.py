@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftoral.replay.scheduler import pacing
 from raftoral.runtime.execution.replays.watchdog import StepTooLong, Watchdog
-from raftoral.switch_interval import short_switches
+from raftoral.system.switch_interval import short_switches
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,7 +16,7 @@ _PACKAGE: Final = f"{Path(__file__).parents[3]}{os.sep}"
 _STANDARD_LIBRARY: Final = f"{Path(os.__file__).parent}{os.sep}"
 _CONVERTERS: Final = tuple(
     _PACKAGE + each.replace("/", os.sep)
-    for each in ("convert/", "codec.py", "tagged.py", "owner/snapshot.py")
+    for each in ("convert/", "codec.py", "values/tagged.py", "owner/snapshot.py")
 )
 """The library's code whose time depends on the size of a value."""
 _LOCK_METHODS: Final = frozenset(

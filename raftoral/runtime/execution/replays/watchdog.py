@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftoral.replay.muting import mute_replays, record_hooks
 from raftoral.runtime.execution.replays import stacks, traps
-from raftoral.value_limits import conversion_hooks
+from raftoral.values.limits import conversion_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

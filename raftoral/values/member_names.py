@@ -10,9 +10,9 @@ from __future__ import annotations
 import re
 from typing import Any, Final, cast
 
-from raftoral import wire
-from raftoral.tagged import MEMBER, Tagged, TaggedInt
-from raftoral.value_limits import SPARE_BYTES, VALUE_BYTES_MAX, allows_large
+from raftoral.values import wire
+from raftoral.values.limits import SPARE_BYTES, VALUE_BYTES_MAX, allows_large
+from raftoral.values.tagged import MEMBER, Tagged, TaggedInt
 
 _NAMED: Final = re.compile(
     b"\x94" + wire.pack(wire.MARK) + rb"(?:[\xa0-\xbf]|\xd9.)[#%]", re.DOTALL

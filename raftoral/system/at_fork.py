@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-from raftoral.system import after_fork
+from raftoral.system.platforms import after_fork
 
 _registered: dict[int, tuple[int, int]] = {}
 """The device and inode of each registered descriptor, to detect one that was closed or reused since."""

@@ -148,6 +148,6 @@ def _logged(_message: str, _place: Location | str) -> list[Slip]:
 
 @lru_cache(maxsize=256)
 def _allowed_lines(file: str, code: str) -> set[int]:
-    from raftoral.allow_comments import allowed_lines
+    from raftoral.advice.allow_comments import allowed_lines
 
     return allowed_lines("".join(linecache.getlines(file)), code)

@@ -11,7 +11,7 @@ from inspect import CO_GENERATOR
 from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral import slips
+from raftoral.advice import slips
 from raftoral.replay.current import current_workflow
 from raftoral.replay.slips.reporting import location_of, module_of, running_workflow
 
