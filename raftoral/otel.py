@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 
     from opentelemetry.sdk.trace import SpanProcessor
 
+    from raftoral.interface.views import HistoryView
     from raftoral.registry.interceptors import Attempting, Sending
-    from raftoral.runtime.views import HistoryView
 
 _SCOPE: Final = InstrumentationScope("raftoral")
 _NANOS_PER_MILLI: Final = 1_000_000

@@ -1,13 +1,9 @@
 """The types that the methods of nodes and clients take and return, beside those in `raftoral` itself."""
 
-from raftoral.registry.definition import Definition
-from raftoral.replay.effects.base import Span
-from raftoral.runtime.blocking import BlockingRun
-from raftoral.runtime.canary_views import ComparisonView, FailureCount, VersionRuns
-from raftoral.runtime.config import NodeConfig
-from raftoral.runtime.pagination import Page
-from raftoral.runtime.services.histories import Steps
-from raftoral.runtime.views import (
+from raftoral.interface.blocking import BlockingRun
+from raftoral.interface.canary_views import ComparisonView, FailureCount, VersionRuns
+from raftoral.interface.pagination import Page
+from raftoral.interface.views import (
     ActionView,
     AdvanceView,
     AttemptView,
@@ -44,6 +40,7 @@ from raftoral.runtime.views import (
     SpecView,
     StandingView,
     Status,
+    Steps,
     StopView,
     StreamItem,
     TokenView,
@@ -51,12 +48,15 @@ from raftoral.runtime.views import (
     WarningView,
     WorkflowView,
 )
-from raftoral.runtime.worker_views import (
+from raftoral.interface.worker_views import (
     RemoteActivityView,
     TakerView,
     WorkerCheckView,
     WorkersView,
 )
+from raftoral.registry.definition import Definition
+from raftoral.replay.effects.base import Span
+from raftoral.runtime.config import NodeConfig
 from raftoral.security.keys import Codec, KeyRing
 from raftoral.security.tls import TlsFiles
 from raftoral.values import Value

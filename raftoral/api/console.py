@@ -24,8 +24,8 @@ from raftoral.api.guard import host_of
 from raftoral.api.privacy import route
 from raftoral.api.streams import Message, stopping, stream_response
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
+from raftoral.interface.operations import arguments
 from raftoral.runtime.history.rhx import write_rhx
-from raftoral.runtime.operations import arguments
 from raftoral.security.tokens import digest_of
 from raftoral.transport.addresses import is_loopback
 

@@ -12,14 +12,14 @@ from dataclasses import dataclass, field, make_dataclass
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
-from raftoral.runtime.operations import OPERATIONS, responses
-from raftoral.runtime.operations.base import REQUIRED, Stream
+from raftoral.interface.operations import OPERATIONS, responses
+from raftoral.interface.operations.base import REQUIRED, Stream
 
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.types import ASGIApp, Receive, Scope, Send
 
-    from raftoral.runtime.operations.base import Call, Field
+    from raftoral.interface.operations.base import Call, Field
 
 _SLASH_PLACEHOLDER: Final = "\x01"
 """Placeholder for a slash inside a name. Names cannot contain this character."""

@@ -20,8 +20,8 @@ from raftoral.api.guard import BODY_BYTES_MAX
 from raftoral.api.streams import FIRST_EVENT_SECONDS, KEEP_ALIVE_SECONDS
 from raftoral.convert import to_json
 from raftoral.errors import RaftoralError, Unavailable, UsageError
+from raftoral.interface.operations.base import Request
 from raftoral.registry.screening import WARNINGS_MAX
-from raftoral.runtime.operations.base import Request
 from raftoral.transport.addresses import is_loopback, split_address
 from raftoral.transport.descriptors import connections_max
 

@@ -7,7 +7,7 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert import json_schema
-from raftoral.runtime.operations import responses
+from raftoral.interface.operations import responses
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -18,7 +18,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from raftoral.api.bodies import check_json_items
 from raftoral.api.endpoints import ENDPOINTS
 from raftoral.convert import from_json, json_schema, to_json
-from raftoral.runtime.views import StreamItem
+from raftoral.interface.views import StreamItem
 
 if TYPE_CHECKING:
     from raftoral.api.endpoints import Endpoint

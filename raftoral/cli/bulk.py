@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import HoldView, RunView
+    from raftoral.interface.views import HoldView, RunView
 
 R = TypeVar("R", bound="RunView | Match | str")
 Action: TypeAlias = "Callable[[Client, RunView], object]"
@@ -104,7 +104,7 @@ def resolve(
     """
     from raftoral.cli import render
     from raftoral.errors import UsageError
-    from raftoral.runtime.views import HOLDS_LISTED_MAX
+    from raftoral.interface.views import HOLDS_LISTED_MAX
 
     if again == fail:
         refuse("give exactly one of --again and --fail")

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral import Client
-    from raftoral.runtime.canary_views import ComparisonView, VersionRuns
+    from raftoral.interface.canary_views import ComparisonView, VersionRuns
 
 # The exit code for each verdict of a comparison; any other verdict exits with 0.
 EXIT_CODES: Final = {"beyond": 1, "outage": 1, "too_early": 5}
@@ -90,7 +90,7 @@ def compare(
     failure limit, or no limit is set; 1: above the limit; 5: too few runs to judge.
     """
     from raftoral.cli import render
-    from raftoral.runtime.canary_views import pinned_callers, verdict_line
+    from raftoral.interface.canary_views import pinned_callers, verdict_line
 
     name, version = parse_name_and_version(name) if "@" in name else (name, None)
     with client(node) as http:
@@ -110,7 +110,7 @@ def compare(
 def delayed_on_retired(http: Client, name: str = "") -> list[str]:
     """Return a warning for each retired version of a workflow, or of any, on which delayed runs will start."""
     from raftoral.errors import RaftoralError
-    from raftoral.runtime.explanations import cause_line, plural
+    from raftoral.interface.explanations import cause_line, plural
 
     try:
         causes = http.attention().causes
@@ -141,7 +141,7 @@ def _failure_lines(view: ComparisonView) -> Iterator[str]:
     """Yield up to ten kinds of failure that occur only in the canary, each with a command to debug an example."""
     from shlex import quote
 
-    from raftoral.runtime.explanations import plural
+    from raftoral.interface.explanations import plural
 
     for failure_group in view.only_in_canary[:10]:
         cause = (failure_group.error or "parked") + f" at `{failure_group.step}`" * bool(

@@ -35,7 +35,7 @@ def advance_clock(
     with client(node) as http:
         view = http.advance_clock(by, to=to, dry_run=dry_run)
     from raftoral.cli import render
-    from raftoral.runtime.explanations import duration_text
+    from raftoral.interface.explanations import duration_text
 
     if as_json:
         render.json(view)

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator, Sequence
 
     from raftoral.client.clients import Client
+    from raftoral.interface.views import CheckView, HistoryView, RunView, Status
     from raftoral.replay.history import Event
-    from raftoral.runtime.views import CheckView, HistoryView, RunView, Status
     from raftoral.testing.histories import Code
 
 LIVE_STATUSES: Final[tuple[Status, ...]] = ("running", "paused", "parked")
@@ -62,7 +62,7 @@ class Shape(NamedTuple):
 
     def view(self, kind: str = "live") -> CheckView:
         """Return the result as a view. ``kind`` is "live" or "ended"."""
-        from raftoral.runtime.views import CheckView
+        from raftoral.interface.views import CheckView
 
         head = kind, self.version, self.example, self.runs, self.steps
         return CheckView(*head, not self.divergence, "".join(self.divergence[:1]))

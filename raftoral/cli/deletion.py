@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.views import RunView
 
 
 def delete(

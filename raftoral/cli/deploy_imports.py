@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftoral.client.clients import Client
+    from raftoral.interface.views import DefinitionView
     from raftoral.registry.definition import Definition
-    from raftoral.runtime.views import DefinitionView
 
 
 def changed_imports(old: Definition, new: Definition) -> list[str]:

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
     from raftoral.cli.compatibility import Shape
     from raftoral.client.clients import Client
+    from raftoral.interface.views import DefinitionView
     from raftoral.lang.differences import Difference
     from raftoral.registry.definition import Definition
     from raftoral.registry.models import ModelChange
     from raftoral.runtime.definitions.checking.reports import Report as ReleaseCheck
-    from raftoral.runtime.views import DefinitionView
 
 
 Deployed: TypeAlias = "Mapping[tuple[str, int], DefinitionView]"
@@ -117,7 +117,7 @@ def check(
     sample: bool,
 ) -> Plan:
     """Check candidates that have no `conflict`. ``release_checks`` are those of the workflows with ``since``."""
-    from raftoral.runtime.canary_views import skipped_versions
+    from raftoral.interface.canary_views import skipped_versions
 
     editable, views = editable_in(candidates), deployed.values()
     new = [c for c in candidates if (c.definition.name, c.definition.version) not in deployed]
@@ -301,7 +301,7 @@ def _check_version(
         )
     incompatible = sum(one.runs for one in live_shapes if one.divergence)
     if incompatible and all_runs:
-        from raftoral.runtime.explanations import with_verb
+        from raftoral.interface.explanations import with_verb
 
         report.wrong.append(
             f"{with_verb(incompatible, 'live run', 'is', 'are')} incompatible, which --require all forbids"

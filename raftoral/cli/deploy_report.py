@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from raftoral.cli.compatibility import Shape
     from raftoral.cli.deploy_plan import ChangedModel, Deployed, Plan, Report
     from raftoral.client.clients import Client
+    from raftoral.interface.views import DefinitionView
     from raftoral.replay.effects import Workflow
-    from raftoral.runtime.views import DefinitionView
 
 
 def plan_lines(plan: Plan) -> Iterator[str]:
@@ -72,7 +72,7 @@ def canary_hints(
 
     If no version is new, say that the shares stay as they are.
     """
-    from raftoral.runtime.canary_views import pinned_callers, planned_shares
+    from raftoral.interface.canary_views import pinned_callers, planned_shares
 
     views = http.definitions()
     new = [view for view in deployed if view.new]

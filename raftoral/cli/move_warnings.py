@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from raftoral.client.clients import Client
+    from raftoral.interface.views import HistoryView, RunView
     from raftoral.replay.effects import Workflow
-    from raftoral.runtime.views import HistoryView, RunView
 
 STEP_LIMIT_S: Final = 5.0
 

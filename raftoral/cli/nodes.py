@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import NodeView
+    from raftoral.interface.views import NodeView
 
 POLL_INTERVAL_S: Final = 0.2
 PLAN_POLL_INTERVAL_S: Final = 1.0

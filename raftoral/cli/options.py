@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from raftoral.client.clients import Client
+    from raftoral.interface.views import RunView
     from raftoral.registry.definition import Definition
     from raftoral.replay.display.notation import Notation
-    from raftoral.runtime.views import RunView
 
 DEFAULT_URL = "http://127.0.0.1:7480"
 
@@ -359,7 +359,7 @@ def parse_time(text: str, option: str, http: Client) -> datetime:
     """Parse an ISO 8601 timestamp (UTC unless it has a zone), or a duration before now such as ``2h``."""
     from datetime import UTC, datetime
 
-    from raftoral.runtime.operations.arguments import warn_of_fraction
+    from raftoral.interface.operations.arguments import warn_of_fraction
     from raftoral.values import instant_of, parse_span
 
     try:

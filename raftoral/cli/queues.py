@@ -98,8 +98,8 @@ def set_(
 
     A concurrency of 0 blocks all calls. The new limits apply until the code declares different ones.
     """
+    from raftoral.interface.views import QueueView
     from raftoral.replay.effects import Queue
-    from raftoral.runtime.views import QueueView
 
     changes = {
         field: _parse_limit(option, text)

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftoral.client.clients import Client
+    from raftoral.interface.views import HistoryView
     from raftoral.replay.effects import Workflow
     from raftoral.runtime.definitions.checking.reports import Report
-    from raftoral.runtime.views import HistoryView
 
 SUFFIX: Final = ".live"
 

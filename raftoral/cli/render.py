@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
     from raftoral.cli.demo.cluster import NodeProcess
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.views import RunView
 
 T = TypeVar("T")
 

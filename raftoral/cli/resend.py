@@ -39,10 +39,10 @@ def resend(
     import asyncio
 
     from raftoral.cli import render
+    from raftoral.interface.explanations import plural
     from raftoral.registry.apps import load_app
     from raftoral.registry.pyproject import find_application
     from raftoral.replay.transactional import outboxes_of
-    from raftoral.runtime.explanations import plural
     from raftoral.values import millis_since_epoch
 
     if app is None and (application := find_application()):

@@ -28,7 +28,7 @@ from raftoral.values.labels import encode_labels
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.runtime.views import RunView, ScheduleView
+    from raftoral.interface.views import RunView, ScheduleView
 
 OVERLAPS = ("skip", "buffer_one", "allow", "cancel_other", "terminate_other")
 
@@ -170,14 +170,14 @@ def put(
 def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Show one schedule."""
     from raftoral.cli import render
-    from raftoral.runtime.views import HIDDEN_VALUE
+    from raftoral.interface.views import HIDDEN_VALUE
 
     with client(node) as http:
         view = http.schedule(schedule)
     if as_json:
         render.json(view)
         return
-    from raftoral.runtime.explanations import plural
+    from raftoral.interface.explanations import plural
     from raftoral.values import format_span, span_of
 
     spec = view.spec

@@ -135,7 +135,7 @@ def update(
     without receiving it. --start and the options after it are those of `signal`.
     """
     from raftoral.cli import render
-    from raftoral.runtime.operations.runs import ResponseHidden
+    from raftoral.interface.operations.runs import ResponseHidden
 
     message = _read_message(payload, start, input_, version, queue, key, priority, label)
     message["wait"] = wait  # The client validates it.

@@ -26,7 +26,7 @@ def tail(
     from raftoral.client.transport import HttpTransport
     from raftoral.client.wire import iter_blocking
     from raftoral.convert import to_json
-    from raftoral.runtime.operations.streams import ReadStream
+    from raftoral.interface.operations.streams import ReadStream
 
     with client(node) as http:
         try:

@@ -22,14 +22,14 @@ from raftoral.cli.options import (
     parse_seconds,
 )
 from raftoral.errors import Unavailable
-from raftoral.runtime.canary_views import rollback_line
-from raftoral.runtime.explanations import cause_line, duration_text, headline, waiting_line, why
+from raftoral.interface.canary_views import rollback_line
+from raftoral.interface.explanations import cause_line, duration_text, headline, waiting_line, why
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.client.clients import Client
-    from raftoral.runtime.views import AttentionView
+    from raftoral.interface.views import AttentionView
 
 # (title, column names, rows)
 Table: TypeAlias = tuple[str, tuple[str, ...], list[tuple[str, ...]]]

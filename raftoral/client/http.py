@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     import httpx
 
-    from raftoral.runtime.views import (
+    from raftoral.interface.views import (
         ClusterView,
         DefinitionView,
         HistoryView,

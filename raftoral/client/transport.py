@@ -16,18 +16,18 @@ from urllib.parse import quote
 from raftoral.client.traffic import REPEATED
 from raftoral.convert import from_plain
 from raftoral.errors import Unavailable
+from raftoral.interface.operations import arguments, runs
+from raftoral.interface.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
+from raftoral.interface.operations.responses import ONLY_ID
 from raftoral.registry.screening import INPUT_WARNINGS, warn_caller
-from raftoral.runtime.operations import arguments, runs
-from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, LARGE, READ, WAITS_FULL, WORK, lane_of
-from raftoral.runtime.operations.responses import ONLY_ID
 from raftoral.system.platforms import IS_PYODIDE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
 
     from raftoral.client.connection import Connection
-    from raftoral.runtime.operations.base import Call, Operation, Stream
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.operations.base import Call, Operation, Stream
+    from raftoral.interface.views import RunView
 
 R = TypeVar("R")
 

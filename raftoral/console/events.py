@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import unpack
 from raftoral.convert import to_json
 from raftoral.errors import CorruptionError
+from raftoral.interface.secrecy import Public, Secret  # noqa: TC001 - redaction reads the annotations
+from raftoral.interface.views import ErrorView
 from raftoral.replay import history
 from raftoral.replay.display.describe import step_name
 from raftoral.replay.errors.failures import as_error
-from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - redaction reads the annotations
-from raftoral.runtime.views import ErrorView
 
 if TYPE_CHECKING:
-    from raftoral.runtime.views import Steps
+    from raftoral.interface.views import Steps
 
 _SHOWN: Final = (
     "input",

@@ -15,15 +15,15 @@ import jinja2
 
 from raftoral.console import actions, pages
 from raftoral.convert import to_json
+from raftoral.interface import canary_views, explanations
+from raftoral.interface.views import HOLDS_LISTED_MAX
 from raftoral.lang.lexer import pieces
-from raftoral.runtime import canary_views, explanations
-from raftoral.runtime.views import HOLDS_LISTED_MAX
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from raftoral.runtime.views import SourceView, WorkflowView
+    from raftoral.interface.views import SourceView, WorkflowView
 
 _HERE: Final = Path(__file__).parent
 _CSS_CLASSES: Final = {"keyword": "k", "string": "s", "number": "n", "comment": "c"}

@@ -94,7 +94,7 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         from raftoral.django import setup_warnings
         from raftoral.django.database import Database
         from raftoral.django.task_runs.calls import id_of
-        from raftoral.runtime.operations.start_times import StartTimes
+        from raftoral.interface.operations.start_times import StartTimes
         from raftoral.transactions import outbox, task_rows
 
         call = self._call_of(task, args, kwargs)

@@ -21,7 +21,7 @@ from raftoral.values.labels import DJANGO_TASK
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.views import RunView
 
 
 def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:

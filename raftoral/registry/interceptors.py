@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from raftoral.runtime.views import HistoryView
+    from raftoral.interface.views import HistoryView
 
 incoming: ContextVar[Mapping[str, str]] = ContextVar("incoming")
 """The trace headers of the request being handled."""

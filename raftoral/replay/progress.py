@@ -20,7 +20,7 @@ GROUPS_MAX: Final = 20
 
 
 class Progress(NamedTuple):
-    """The items of the `ForEach` at ``path``, by state; see `raftoral.runtime.views.ProgressView`."""
+    """The items of the `ForEach` at ``path``, by state; see `raftoral.interface.views.ProgressView`."""
 
     path: str
     total: int

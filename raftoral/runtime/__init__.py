@@ -3,7 +3,7 @@
 The package is arranged by feature. The modules of each item import only those of later items, and an import contract
 rejects a module that has no place in this order.
 
-- `blocking`, `node`, `facade`, `runs`: the public methods, and the node's thread.
+- `node`: the node's thread. Its public methods are those of `raftoral.interface`.
 - `handlers`: which service executes each operation; the local transport.
 - `engine`, `group_port`, `wiring`: assembly: start, ticks and stop.
 - `monitoring/`: status, readiness, health, metrics, comparison of replicas.
@@ -11,7 +11,6 @@ rejects a module that has no place in this order.
   recovery.
 - `control/`: start, signal, query, cancel; `retry/` retries and forks, `delivery/` carries messages between groups,
   and `sweeps/` finds runs that would wait forever.
-- `services/`: only an earlier import path of a public type.
 - `history/`: reading, export, replay.
 - `definitions/`: deploys, versions, drafts; `checking/` decides whether edited code may be released.
 - `visibility/`, `redaction`, `environment`: show, list, count, filters; hiding values; clock, randomness, network and
@@ -21,12 +20,8 @@ rejects a module that has no place in this order.
   `remote/` gives steps to takers; `restores/` guards restored ones.
 - `queues/`: limits and permits.
 - `base/`: locating ids, routing to groups, subscriptions, encryption, the records of background tasks.
-- `unused_settings`, `config`, `explanations`, `remembering`: a node's configuration and its warnings, explanations of
-  a run's state, `remember`.
-- `operations/`: the declarations of all calls.
-- `pagination`: cursors.
-- `views`, `canary_views`, `worker_views`, `settings`: results as plain values; the table of settings.
-- `marks`, `park_codes`, `peer_records`: which fields are secret; why a run is parked; reading and writing responses
-  across releases.
-- `backup_urls`: tells the URL of backups from a path.
+- `unused_settings`, `config`, `remembering`: a node's configuration and its warnings; `remember`.
+- `settings`, `backup_urls`: the table of settings; telling the URL of backups from a path.
+- `blocking`, `canary_views`, `pagination`, `runs`, `services/`, `views`, `worker_views`: only earlier paths of public
+  classes, which nothing here imports.
 """

@@ -1,6 +1,6 @@
 """Redacts results for callers without the scope ``values``: names, paths, states and times stay, run data goes.
 
-A field is hidden unless it is marked public (`raftoral.runtime.marks`). A message that mixes names with data, such
+A field is hidden unless it is marked public (`raftoral.interface.secrecy`). A message that mixes names with data, such
 as a run's ``reason``, is secret too. `rebuild_messages` rebuilds it from the redacted view, so it cannot contain data.
 
 A *view* is a dataclass that the API returns, and a *scope* is a permission of an API token.
@@ -13,13 +13,9 @@ from functools import cache, singledispatch
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_origin, get_type_hints
 
 from raftoral.errors import RaftoralError
-from raftoral.machines.queues import queued_runs
-from raftoral.machines.records.runs import NOBODY_YET
-from raftoral.machines.runs import held_runs
-from raftoral.runtime.execution.driver.step_counts import PENDING_STEPS_MAX
-from raftoral.runtime.explanations import ask_text
-from raftoral.runtime.marks import Mark, PublicKeys, without_values
-from raftoral.runtime.views import (
+from raftoral.interface.explanations import ask_text
+from raftoral.interface.secrecy import Mark, PublicKeys, without_values
+from raftoral.interface.views import (
     AttemptView,
     DefinitionView,
     ReplayView,
@@ -27,6 +23,10 @@ from raftoral.runtime.views import (
     StandingView,
     WarningView,
 )
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records.runs import NOBODY_YET
+from raftoral.machines.runs import held_runs
+from raftoral.runtime.execution.driver.step_counts import PENDING_STEPS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable

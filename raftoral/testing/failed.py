@@ -12,7 +12,7 @@ from raftoral.runtime.history.rhx import write_rhx
 from raftoral.system.platforms import join_words, relative_path
 
 if TYPE_CHECKING:
-    from raftoral.runtime.views import HistoryView
+    from raftoral.interface.views import HistoryView
 
 FOLDER: Final = Path(".raftoral", "failed")
 

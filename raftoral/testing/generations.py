@@ -10,9 +10,9 @@ from raftoral.replay.history import RunStarted
 from raftoral.runtime.history.rhx import build_history_view
 
 if TYPE_CHECKING:
+    from raftoral.interface.views import HistoryView
     from raftoral.registry.definition import Definition
     from raftoral.replay.history import Event
-    from raftoral.runtime.views import HistoryView
     from raftoral.testing.world import World
 
 

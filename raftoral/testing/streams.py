@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.ids import RunId
+    from raftoral.interface.views import StreamItem
     from raftoral.kv import Reader
     from raftoral.machines.records.runs import Run
     from raftoral.replay.activity.context import ActivityContext
-    from raftoral.runtime.views import StreamItem
 
 
 class AttemptItems:

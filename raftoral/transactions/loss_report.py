@@ -16,10 +16,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftoral.errors import RaftoralError, RunConflict
+from raftoral.interface.explanations import plural
 from raftoral.machines.children import lineage
 from raftoral.runtime.control.database_notes import MISSING_ROWS, Note
 from raftoral.runtime.execution.restores.row_guard import step_names
-from raftoral.runtime.explanations import plural
 from raftoral.transactions import missing_rows
 from raftoral.transactions.background_calls import BackgroundCaller
 from raftoral.transactions.database import log

@@ -1,7 +1,7 @@
 """The stored form of a run's labels: one line ``name=value`` for each, sorted by name.
 
 It is one string, so that records and commands carry labels without decoding them. Callers' labels are validated in
-`raftoral.runtime.operations.arguments`.
+`raftoral.interface.operations.arguments`.
 """
 
 from __future__ import annotations

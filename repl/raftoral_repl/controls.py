@@ -15,7 +15,7 @@ from raftoral.replay import history as h
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.views import RunView
     from raftoral_repl.fork_run import ForkRun
     from raftoral_repl.history import History
 

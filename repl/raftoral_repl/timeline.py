@@ -16,6 +16,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert import to_json
+from raftoral.interface.explanations import duration_text
+from raftoral.interface.views import BranchView, LaneView, PartView, ReplayView, StopView
 from raftoral.replay import history as h
 from raftoral.replay.activity.agent_parts import without_digests
 from raftoral.replay.display.describe import (
@@ -30,8 +32,6 @@ from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.errors.failures import as_error
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.driver.step_counts import kind_of
-from raftoral.runtime.explanations import duration_text
-from raftoral.runtime.views import BranchView, LaneView, PartView, ReplayView, StopView
 from raftoral_repl.helpers import file_label
 from raftoral_repl.python import as_data
 from raftoral_repl.trace import Trace, path_of
@@ -40,9 +40,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.ids import RunId
+    from raftoral.interface.views import WorkflowView
     from raftoral.lang.graph.python import Places
     from raftoral.replay.display.notation import Notation
-    from raftoral.runtime.views import WorkflowView
     from raftoral_repl.code import Code
 
 VALUE_WIDTH: Final = 200

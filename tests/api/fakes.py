@@ -18,11 +18,9 @@ from raftoral.errors import (
     WorkflowFailed,
 )
 from raftoral.ids import Millis
-from raftoral.replay.effects import Queue
-from raftoral.replay.history import CellSet, RunEnded, RunStarted, encode
-from raftoral.runtime.facade import Calls
-from raftoral.runtime.operations import cluster, definitions, runs, schedules
-from raftoral.runtime.views import (
+from raftoral.interface.facade import Calls
+from raftoral.interface.operations import cluster, definitions, runs, schedules
+from raftoral.interface.views import (
     AttemptView,
     ClockView,
     ClusterView,
@@ -38,7 +36,9 @@ from raftoral.runtime.views import (
     Steps,
     WarningView,
 )
-from raftoral.runtime.worker_views import WorkersView
+from raftoral.interface.worker_views import WorkersView
+from raftoral.replay.effects import Queue
+from raftoral.replay.history import CellSet, RunEnded, RunStarted, encode
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

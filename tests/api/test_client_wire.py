@@ -15,7 +15,7 @@ from raftoral.client import clients, connection
 from raftoral.client.wire import iter_blocking
 from raftoral.convert import to_json
 from raftoral.errors import Forbidden, LimitExceeded, Unavailable, UsageError
-from raftoral.runtime.views import RunView
+from raftoral.interface.views import RunView
 from raftoral.storage.backup import BackupWriter, Head
 from tests.api.paths import idle, mirror
 from tests.harness.bench.processes import free_port

@@ -16,8 +16,8 @@ import pytest
 
 from raftoral import Client, Flow, Interceptor, Money, Queue, errors, workflow
 from raftoral.codec import unpack
+from raftoral.interface.operations import OPERATIONS
 from raftoral.runtime.handlers import Handlers
-from raftoral.runtime.operations import OPERATIONS
 from tests.api.paths import PATHS, Parcel, keep, label, lease, member, mirror, paths, send
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)

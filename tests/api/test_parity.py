@@ -18,12 +18,12 @@ from pathlib import Path
 import pytest
 
 from raftoral import Money, Queue, RaftoralError, WorkflowFailed
-from raftoral.runtime.blocking import BlockingRun
-from raftoral.runtime.facade import Calls
+from raftoral.interface.blocking import BlockingRun
+from raftoral.interface.facade import Calls
+from raftoral.interface.operations import OPERATIONS
+from raftoral.interface.operations.runs import Mailbox, WaitForAny
+from raftoral.interface.operations.work import Work
 from raftoral.runtime.handlers import Handlers
-from raftoral.runtime.operations import OPERATIONS
-from raftoral.runtime.operations.runs import Mailbox, WaitForAny
-from raftoral.runtime.operations.work import Work
 from tests.api.paths import SOURCE, Parcel, mirror, paths
 
 NOON = datetime(2040, 1, 1, 12, tzinfo=UTC)

@@ -13,9 +13,9 @@ import sqlalchemy as sa
 from raftoral import BlockingNode, Client, Node, ReceiveSignal, Registry, Worker, activity, workflow
 from raftoral.api import proto
 from raftoral.cli import bulk, main
+from raftoral.interface.explanations import why
 from raftoral.runtime.backup import rebootstrap
 from raftoral.runtime.cluster.dev_clock import DevClock
-from raftoral.runtime.explanations import why
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import outbox

@@ -18,15 +18,15 @@ import typer
 from raftoral import errors
 from raftoral.api.server import open_listener
 from raftoral.cli import main, root
+from raftoral.interface.views import GroupView, NodeView, WarningView
 from raftoral.runtime.history.rhx import read_rhx
-from raftoral.runtime.views import GroupView, NodeView, WarningView
 from tests.cli.commands import Served, raftoral, served
 from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftoral.runtime.views import ClusterView
+    from raftoral.interface.views import ClusterView
 
 __all__ = ["served"]
 

@@ -14,12 +14,12 @@ import pytest
 from raftoral.cli.compatibility import Sample, replay_by_shape
 from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
+from raftoral.interface.views import HistoryView
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import encode
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.replays.watchdog import StepTooLong, Watchdog
-from raftoral.runtime.views import HistoryView
 from raftoral.testing import World
 from raftoral.testing.histories import begin_of
 from tests.lang.pair_runs import compiled, history, mocks

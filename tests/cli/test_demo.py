@@ -12,8 +12,8 @@ from raftoral.cli.demo.checks import Evidence, verify
 from raftoral.cli.demo.watch import Takeover, Watch
 from raftoral.convert import to_json
 from raftoral.ids import Millis
+from raftoral.interface.views import ErrorView, HistoryView, RunView
 from raftoral.replay.history import ActivityEnded, Event, RunEnded, RunStarted, encode
-from raftoral.runtime.views import ErrorView, HistoryView, RunView
 
 STARTED = RunStarted("order", 1, "ab", {}, Millis(1), "", 0)
 DONE = ActivityEnded("charge", b"", True, "p-1", 1)

@@ -14,14 +14,14 @@ from raftoral.cli.json_advice import json_advice
 from raftoral.cli.options import read_json
 from raftoral.cli.runs import _suggested_commands
 from raftoral.convert import EXACT_VALUES
+from raftoral.interface.explanations import why
+from raftoral.interface.views import RunView
 from raftoral.lang.compile import compile_source
 from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.source import Source
 from raftoral.registry.calls import refusal
 from raftoral.replay.calls.packing import result_bytes
-from raftoral.runtime.explanations import why
 from raftoral.runtime.schedules.calendars import Calendar
-from raftoral.runtime.views import RunView
 from raftoral.testing import run_trial
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node

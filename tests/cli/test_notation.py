@@ -21,6 +21,9 @@ from raftoral import (
     UsageError,
     workflow,
 )
+from raftoral.interface.explanations import waits_for, why
+from raftoral.interface.operations.arguments import FILTER
+from raftoral.interface.views import RunView, StandingView
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
@@ -29,9 +32,6 @@ from raftoral.replay.display.describe import describe
 from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.display.rewording import reword
 from raftoral.replay.history import CellSet
-from raftoral.runtime.explanations import waits_for, why
-from raftoral.runtime.operations.arguments import FILTER
-from raftoral.runtime.views import RunView, StandingView
 from raftoral.testing import World, run
 from raftoral.testing.blocks import run_trial
 

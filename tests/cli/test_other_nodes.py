@@ -8,7 +8,7 @@ import pytest
 from raftoral.cli import nodes
 from raftoral.cli.other_nodes import other_urls
 from raftoral.errors import NodeRemoved, Unavailable
-from raftoral.runtime.views import NodeView
+from raftoral.interface.views import NodeView
 
 THIS = NodeView(1, "a", "a.shop:7400", "0.0.0.0:7480", True, True, "voter", [1])
 OTHER = NodeView(2, "b", "b.shop:7400", "0.0.0.0:7480", True, False, "voter", [1])

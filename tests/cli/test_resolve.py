@@ -23,7 +23,7 @@ from raftoral import (
 from raftoral.api import proto
 from raftoral.cli import main
 from raftoral.console import actions
-from raftoral.runtime.explanations import cause_line
+from raftoral.interface.explanations import cause_line
 from raftoral.runtime.visibility import counts
 from raftoral.sqlalchemy import Transactions
 from tests.runtime.control.hold_flows import CALLS, FAULTS, REGISTRY, many, pay, reset

@@ -12,8 +12,8 @@ import pytest
 from raftoral import errors
 from raftoral.cli import main, render
 from raftoral.client.clients import Client
+from raftoral.interface.views import RunView
 from raftoral.replay.effects import Queue
-from raftoral.runtime.views import RunView
 from tests.api.fakes import FakeNode
 from tests.cli.commands import Served, raftoral, served
 

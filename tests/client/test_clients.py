@@ -24,7 +24,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.api.server import serve
-from raftoral.runtime.blocking import BlockingRun
+from raftoral.interface.blocking import BlockingRun
 from tests.api.fakes import FakeNode
 
 VALUE = {

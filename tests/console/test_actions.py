@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from raftoral.console import actions
-from raftoral.runtime.explanations import why
-from raftoral.runtime.views import CauseView, ErrorView, RunView, StandingView
+from raftoral.interface.explanations import why
+from raftoral.interface.views import CauseView, ErrorView, RunView, StandingView
 
 RUN = RunView("r", "order", 1, "running", 1, 1, 1, 3, 1_000)
 FAILED = replace(RUN, status="failed", ended_at=2_000, error=ErrorView("Down", "no bank"))

@@ -21,8 +21,8 @@ from raftoral.cli import main
 from raftoral.cli.compatibility import ended_histories
 from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
-from raftoral.runtime.explanations import headline
-from raftoral.runtime.views import AttentionView, WarningView
+from raftoral.interface.explanations import headline
+from raftoral.interface.views import AttentionView, WarningView
 from tests.console import shop
 from tests.console.shop import FAILED, HOSTILE, market
 from tests.harness.bench.processes import Cluster, Member

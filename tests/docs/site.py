@@ -19,9 +19,9 @@ from typer.main import get_command
 import raftoral
 from raftoral.api.app import ENDPOINTS
 from raftoral.cli import root
-from raftoral.runtime import canary_views, views, worker_views
-from raftoral.runtime.facade import Calls
-from raftoral.runtime.operations import responses
+from raftoral.interface import canary_views, views, worker_views
+from raftoral.interface.facade import Calls
+from raftoral.interface.operations import responses
 from raftoral.runtime.settings import SETTINGS
 from tests.docs.check import ROOT
 from tests.golden import public

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
 from raftoral.ids import Millis, RunId
+from raftoral.interface.views import HistoryView
 from raftoral.machines import commands
 from raftoral.replay import history
 from raftoral.replay.history import CallbackOpened, Event, RunStarted, encode
-from raftoral.runtime.views import HistoryView
 from raftoral.testing import InTurn, World, rwf
 from raftoral.values import Money
 from tests.golden import flows

@@ -9,6 +9,9 @@ import pytest
 
 from raftoral import codec
 from raftoral.formats import upgrade_required_message
+from raftoral.interface import park_codes
+from raftoral.interface.operations import lanes
+from raftoral.interface.views import RunView, run_of
 from raftoral.machines import deduplication, outbox
 from raftoral.machines.asks import asks
 from raftoral.machines.legacy import state
@@ -19,12 +22,9 @@ from raftoral.machines.runs import held_runs, mail, restored_runs
 from raftoral.owner import decisions, interruptions, obstacles, stalls
 from raftoral.registry import calls, loader
 from raftoral.replay.errors import failures
-from raftoral.runtime import park_codes
 from raftoral.runtime.base import long_requests
 from raftoral.runtime.execution.replays import replay_errors
-from raftoral.runtime.operations import lanes
 from raftoral.runtime.redaction import redact
-from raftoral.runtime.views import RunView, run_of
 from raftoral.security import tls
 from raftoral.transport import base, handshake
 
@@ -122,7 +122,7 @@ PHRASES = [
     ("raftoral resume", "transactions/steps.py", "transactions/lost_runs.py", "registry/calls.py"),
     (" needs the activity ", "registry/loader.py", "registry/calls.py"),
     ("has already run", "replay/display/text.py", "machines/records/park_kinds.py"),
-    (", and {more} more", "owner/core.py"),  # Read by `runtime.explanations`.
+    (", and {more} more", "owner/core.py"),  # Read by `interface.explanations`.
     ("it has not ended within its time limit of ", "machines/runs/alarms.py"),  # Read by the REPL.
     ("no {what} within ", "owner/decisions.py"),  # Read by the REPL.
     (

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from raftoral.formats import NEWEST, RELEASES, first_format
+from raftoral.interface.views import GroupView
 from raftoral.machines import commands
 from raftoral.machines.cluster import management
 from raftoral.runtime.monitoring.zone_warnings import zone_warnings
-from raftoral.runtime.views import GroupView
 from tests.machines.planned import Planned
 
 

@@ -1,11 +1,11 @@
 import pytest
 
+from raftoral.interface.park_codes import park_code
 from raftoral.machines import commands
 from raftoral.machines.records import park_kinds
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner.obstacles import TABLE, WITHHELD, Handling, Obstacle, Obstacles
 from raftoral.runtime.definitions.checking.reading import _copy_of
-from raftoral.runtime.park_codes import park_code
 from tests.golden.test_reasons import PARKS
 from tests.machines.group import Group
 

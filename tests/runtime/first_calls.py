@@ -6,8 +6,8 @@ import threading
 from pathlib import Path
 
 from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, workflow
+from raftoral.interface.operations.definitions import Definition
 from raftoral.runtime.execution.threads import NODE_THREAD
-from raftoral.runtime.operations.definitions import Definition
 
 SOURCE = """
 workflow gate version 1 (who: string) -> string {

@@ -24,9 +24,9 @@ from raftoral import (
     remember,
     workflow,
 )
+from raftoral.interface import explanations
 from raftoral.owner import capacity
 from raftoral.replay import history, pending_events
-from raftoral.runtime import explanations
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 

@@ -25,9 +25,9 @@ from raftoral.api import bodies
 from raftoral.api.app import application
 from raftoral.api.guard import SMALL_BODY_BYTES_MAX
 from raftoral.errors import Unavailable
+from raftoral.interface.operations.lanes import LARGE, LARGE_ADMITTED_MAX
 from raftoral.runtime.base.backpressure import LARGE_WAITING_MAX
 from raftoral.runtime.node import Local
-from raftoral.runtime.operations.lanes import LARGE, LARGE_ADMITTED_MAX
 from raftoral.security.keys import create_ring
 from tests.api.fakes import FakeNode
 from tests.runtime.remote.rig import in_virtual_time

@@ -26,8 +26,8 @@ from raftoral import (
     remember,
     workflow,
 )
+from raftoral.interface import explanations
 from raftoral.machines import keyspace
-from raftoral.runtime import explanations
 from raftoral.runtime.cluster import registration
 from raftoral.values.limits import LARGE_BYTES_MAX, LARGE_ITEMS_MAX
 from tests.runtime.remote.rig import in_virtual_time

@@ -32,14 +32,14 @@ from raftoral import (
 )
 from raftoral.codec import unpack
 from raftoral.formats import NEWEST, OLDEST, PEER_FIELDS, accepted_fields, supports
+from raftoral.interface import views
+from raftoral.interface.operations import runs
+from raftoral.interface.peer_records import read_request, read_response, to_map, to_request, to_row
 from raftoral.machines.cluster import management
 from raftoral.machines.records import counters
 from raftoral.machines.runs.listing import Filter
-from raftoral.runtime import views
 from raftoral.runtime.control import requests
 from raftoral.runtime.execution.driver import step_counts
-from raftoral.runtime.operations import runs
-from raftoral.runtime.peer_records import read_request, read_response, to_map, to_request, to_row
 from raftoral.runtime.visibility import lookup
 from raftoral.transport.tcp import TcpTransport
 from tests.harness.bench.processes import free_port

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftoral import Registry, Sleep, activity, durable, testing
-from raftoral.runtime.explanations import why
+from raftoral.interface.explanations import why
 from tests.harness.runs.outputs import suggested_commands
 from tests.harness.runs.virtual_stage import VirtualStage
 

@@ -33,7 +33,7 @@ from tests.security import secrets_app as app
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.views import RunView
 
 pytestmark = pytest.mark.processes
 

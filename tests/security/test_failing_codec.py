@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftoral import CallWorkflow, Compute, Flow, Registry, activity, workflow
+from raftoral.interface.operations.runs import Show
 from raftoral.runtime.handlers import Handlers
-from raftoral.runtime.operations.runs import Show
 from raftoral.security.keys import KeyRing, create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
 

@@ -25,11 +25,11 @@ from raftoral import (
 )
 from raftoral.api.app import ENDPOINTS
 from raftoral.codec import pack, unpack
+from raftoral.interface import views
+from raftoral.interface.peer_records import to_map
+from raftoral.interface.secrecy import Mark, Public
 from raftoral.machines.records.runs import NOBODY_YET
 from raftoral.raft.membership import ConfChangeError
-from raftoral.runtime import views
-from raftoral.runtime.marks import Mark, Public
-from raftoral.runtime.peer_records import to_map
 from raftoral.runtime.redaction import marks_of, redact, redact_error
 
 SECRET = "card-4111"
@@ -76,7 +76,7 @@ def example(hint: Any, text: str, inside: tuple[type, ...] = ()) -> Any:
 @pytest.mark.sampled
 @EACH_RESULT
 def test_every_field_of_a_result_is_marked(kind: type) -> None:
-    """Annotate a new field with `Public` or `Secret` of `raftoral.runtime.marks`."""
+    """Annotate a new field with `Public` or `Secret` of `raftoral.interface.secrecy`."""
     assert [name for name, mark in marks_of(kind).items() if mark is None] == []
 
 

@@ -19,7 +19,7 @@ from raftoral.replay.history import ActivityEnded, RunStarted, decode
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from raftoral.runtime.views import HistoryView, RunView
+    from raftoral.interface.views import HistoryView, RunView
 
     Histories = Mapping[str, Mapping[str, HistoryView]]
 

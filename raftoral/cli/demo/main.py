@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from pathlib import Path
 
-    from raftoral.runtime.views import HistoryView, RunView
+    from raftoral.interface.views import HistoryView, RunView
 
 LIVE_RUNS_DIVISOR: Final = 4
 """One in this many runs is live at a time; a new run starts when another finishes.

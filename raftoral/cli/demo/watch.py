@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from raftoral.cli.demo.cluster import NodeProcess
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.views import RunView
 
 SLOW_SECONDS: Final = 0.05
 FAST_SECONDS: Final = 0.01

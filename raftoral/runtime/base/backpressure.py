@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from raftoral.errors import Unavailable
-from raftoral.runtime.operations.lanes import CONTROL, LARGE, LARGE_ADMITTED_MAX, READ, WORK
+from raftoral.interface.operations.lanes import CONTROL, LARGE, LARGE_ADMITTED_MAX, READ, WORK
 
 ADMITTED_MAX: Final = 256
 """The maximum number of concurrent requests in one lane."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftoral.interface.peer_records import read_response
 from raftoral.machines.runs import restored_runs
-from raftoral.runtime.peer_records import read_response
 
 if TYPE_CHECKING:
     from raftoral.ids import GroupId

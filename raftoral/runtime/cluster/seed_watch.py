@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral.ids import MANAGEMENT
+from raftoral.interface.views import WarningView
 from raftoral.runtime.cluster.joining import is_restored_and_alone
 from raftoral.runtime.cluster.seeds import SeedInfo
-from raftoral.runtime.views import WarningView
 
 if TYPE_CHECKING:
     from raftoral.groups.host import Host

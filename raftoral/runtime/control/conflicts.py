@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.errors import RunConflict
+    from raftoral.interface.operations.runs import Start, Update
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
-    from raftoral.runtime.operations.runs import Start, Update
     from raftoral.values import Value
 
 FIELDS_MAX: Final = 5

@@ -17,10 +17,10 @@ from raftoral import lang
 from raftoral.codec import record_reader, unpack_record
 from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable, UsageError
 from raftoral.ids import GroupId, RunId
+from raftoral.interface.views import ReplayView, WorkflowView
 from raftoral.runtime.execution.activities import django_support
 from raftoral.runtime.execution.activities.processes import LENGTH, encode_frame
 from raftoral.runtime.execution.replays.guard import CONVERSION_S, SCHEMA, Guard, TooSlow
-from raftoral.runtime.views import ReplayView, WorkflowView
 from raftoral.system.platforms import import_paths, python_command
 
 if TYPE_CHECKING:

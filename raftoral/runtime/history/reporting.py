@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.ids import GroupId, NodeId
+    from raftoral.interface.views import HistoryView
     from raftoral.registry.interceptors import Interceptor
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.history.histories import Histories
-    from raftoral.runtime.views import HistoryView
 
 log = logging.getLogger("raftoral.interceptors")
 

@@ -21,9 +21,9 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 from raftoral.codec import pack_record, unpack_record
 from raftoral.convert import from_plain
 from raftoral.errors import CorruptionError, InvalidInput
+from raftoral.interface.views import HistoryView
 from raftoral.replay.history import ChildRequested, check, decode, is_child
 from raftoral.runtime.base.sealing import with_events
-from raftoral.runtime.views import HistoryView
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from raftoral.interface.explanations import duration_text
+from raftoral.interface.peer_records import read_response
+from raftoral.interface.views import WarningView
 from raftoral.runtime.base import background
 from raftoral.runtime.base.background import TaskReport
-from raftoral.runtime.explanations import duration_text
-from raftoral.runtime.peer_records import read_response
-from raftoral.runtime.views import WarningView
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

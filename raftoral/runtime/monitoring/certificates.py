@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.interface.views import WarningView
 from raftoral.runtime.monitoring.health import check_api_certificate
-from raftoral.runtime.views import WarningView
 from raftoral.values import millis_of, millis_since_epoch
 
 if TYPE_CHECKING:

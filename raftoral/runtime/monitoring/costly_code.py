@@ -8,11 +8,11 @@ from __future__ import annotations
 import shlex
 from typing import TYPE_CHECKING, Any, Final
 
+from raftoral.interface.explanations import literal, plural
+from raftoral.interface.peer_records import read_response
+from raftoral.interface.views import WarningView
 from raftoral.runtime.execution.driver.cache_budget import MB, MemoryUse
 from raftoral.runtime.execution.replays.guard import RUN, SlowCode
-from raftoral.runtime.explanations import literal, plural
-from raftoral.runtime.peer_records import read_response
-from raftoral.runtime.views import WarningView
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

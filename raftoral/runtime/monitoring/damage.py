@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError
-from raftoral.runtime.views import WarningView
+from raftoral.interface.views import WarningView
 from raftoral.storage.records import ALL_KEYS, DAMAGE_ADVICE, seen_damage
 
 if TYPE_CHECKING:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftoral.interface.views import WarningView
 from raftoral.machines.cluster.management import GROUPS_MAX
 from raftoral.machines.starts.starting import LIVE_RUNS_MAX
 from raftoral.runtime.cluster import growth
-from raftoral.runtime.views import WarningView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from raftoral.interface.views import GroupView, NodeView
     from raftoral.kv import Reader
-    from raftoral.runtime.views import GroupView, NodeView
 
 NODES_PER_GROUP_MAX: Final = 6
 NODES_PER_GROUP_ADVISED: Final = 4

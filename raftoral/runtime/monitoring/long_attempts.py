@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.runtime.views import WarningView
+from raftoral.interface.views import WarningView
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

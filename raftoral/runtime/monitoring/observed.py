@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from raftoral.groups.host import Host
     from raftoral.ids import GroupId, Millis, NodeId
+    from raftoral.interface.views import WarningView
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.backpressure import Lane
     from raftoral.runtime.base.routing import Routing
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
     from raftoral.runtime.monitoring.symptoms import SymptomExchange
     from raftoral.runtime.queues.queues import Queues
-    from raftoral.runtime.views import WarningView
     from raftoral.runtime.visibility.counts import Counts
     from raftoral.security.api_certificate import ApiCertificate
     from raftoral.security.tls import Tls

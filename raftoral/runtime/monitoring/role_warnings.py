@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftoral.runtime.explanations import with_verb
-from raftoral.runtime.views import WarningView
+from raftoral.interface.explanations import with_verb
+from raftoral.interface.views import WarningView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftoral.ids import NodeId
+    from raftoral.interface.views import GroupView, NodeView
     from raftoral.registry.offers import NodeOffers
-    from raftoral.runtime.views import GroupView, NodeView
 
 APPLICATION_VOTERS_MIN: Final = 2
 """Only an application node does a leader's work, so a group needs two to survive the loss of one."""

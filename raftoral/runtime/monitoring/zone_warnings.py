@@ -6,15 +6,15 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftoral.ids import NodeId
+from raftoral.interface.explanations import with_verb
+from raftoral.interface.views import WarningView
 from raftoral.machines.cluster import management, zones
-from raftoral.runtime.explanations import with_verb
-from raftoral.runtime.views import WarningView
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from raftoral.interface.views import GroupView
     from raftoral.kv import Reader
-    from raftoral.runtime.views import GroupView
 
 ZONES_MIN: Final = 3
 """With fewer zones no placement survives each of them, so that is only a note."""

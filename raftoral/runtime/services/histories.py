@@ -1,5 +1,5 @@
 """The earlier import path of `Steps`, which `follow` yields."""
 
-from raftoral.runtime.views import Steps
+from raftoral.interface.views import Steps
 
 __all__ = ["Steps"]

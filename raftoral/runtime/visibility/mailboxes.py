@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack, unpack_record
 from raftoral.errors import UsageError
+from raftoral.interface.views import MailboxView, MessageView
 from raftoral.machines.records import runs
 from raftoral.machines.runs import mail
 from raftoral.replay.history import without_secrets
-from raftoral.runtime.views import MailboxView, MessageView
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -26,7 +26,7 @@ PAYLOAD_BYTES_MAX: Final = mail.LARGE_UNREAD_BYTES_MAX
 
 
 class MailboxReader:
-    """Serves `raftoral.runtime.operations.runs.Mailbox` on one node."""
+    """Serves `raftoral.interface.operations.runs.Mailbox` on one node."""
 
     def __init__(
         self,

@@ -7,13 +7,13 @@ from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from raftoral.ids import RunId
+from raftoral.interface.views import DueView
 from raftoral.machines import group_time
 from raftoral.machines.children.children import parent_of
 from raftoral.machines.records import runs
 from raftoral.machines.runs import alarms
 from raftoral.machines.schedules import schedules
 from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, TimerWait
-from raftoral.runtime.views import DueView
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

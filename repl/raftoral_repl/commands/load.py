@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftoral.convert import from_json
 from raftoral.errors import InvalidInput, UsageError
+from raftoral.interface.explanations import waits_for
+from raftoral.interface.views import Status
 from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.display.rewording import reword
-from raftoral.runtime.explanations import waits_for
-from raftoral.runtime.views import Status
 from raftoral_repl import words
 from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.history import strip_restarts

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection
     from pathlib import Path
 
-    from raftoral.runtime.views import RunView
+    from raftoral.interface.views import RunView
 
 PHASE_SECONDS_MAX = 600
 """A phase that takes longer hangs."""

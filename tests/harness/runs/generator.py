@@ -10,7 +10,7 @@ from collections import defaultdict
 from random import Random
 from typing import get_args
 
-from raftoral.runtime.views import Overlap, Policy
+from raftoral.interface.views import Overlap, Policy
 from tests.harness.runs.bugs import add_bugs, twin_story
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards

@@ -19,6 +19,10 @@ from raftoral import (
     UnknownRun,
     otel,
 )
+from raftoral.interface.facade import RunCalls
+from raftoral.interface.operations import cluster, runs
+from raftoral.interface.operations.deletion import Delete
+from raftoral.interface.operations.schedules import PauseSchedule, ShowSchedule
 from raftoral.machines import deduplication, keyspace, outbox, settling
 from raftoral.machines.children import children, earlier_children, waiting_children
 from raftoral.machines.queues import queued_runs, queues
@@ -52,13 +56,9 @@ from raftoral.runtime.definitions.canaries import Canaries
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.activities.streams import StreamWriter
 from raftoral.runtime.execution.activities.throttle import Throttle
-from raftoral.runtime.facade import RunCalls
 from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.history import histories
 from raftoral.runtime.history import streams as stream_reading
-from raftoral.runtime.operations import cluster, runs
-from raftoral.runtime.operations.deletion import Delete
-from raftoral.runtime.operations.schedules import PauseSchedule, ShowSchedule
 from raftoral.runtime.schedules.alarms import AlarmRunner
 from tests.harness.runs import coordination_bugs, hazard_bugs, hold_bugs, regressions
 from tests.harness.runs.checks.resources import LEFT_BOOKED

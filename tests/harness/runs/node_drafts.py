@@ -20,12 +20,12 @@ from unittest.mock import patch
 
 from raftoral.advice import slips
 from raftoral.errors import RaftoralError, WorkflowFailed
+from raftoral.interface.operations.runs import Mailbox
 from raftoral.registry.apps import load_app
 from raftoral.replay import history as h
 from raftoral.replay import pending_events
 from raftoral.replay.activity.context import current
 from raftoral.replay.waits import ComputeWait
-from raftoral.runtime.operations.runs import Mailbox
 from raftoral_repl.attempts import may_be_running
 from raftoral_repl.commands.change import go_to_end
 from raftoral_repl.hints import pending_steps

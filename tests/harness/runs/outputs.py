@@ -10,10 +10,10 @@ from opentelemetry.sdk.trace import SpanProcessor
 from raftoral.cli.compatibility import Sample, replay_by_shape
 from raftoral.cli.runs import _suggested_commands
 from raftoral.errors import NonDeterminismError
+from raftoral.interface.views import HistoryView
 from raftoral.otel import Tracing
 from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
-from raftoral.runtime.views import HistoryView
 from raftoral.testing.histories import begin_of
 
 

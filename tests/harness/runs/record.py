@@ -12,8 +12,8 @@ from tests.harness.runs.story import ON_DEMAND
 from tests.harness.runs.tally import Tally
 
 if TYPE_CHECKING:
+    from raftoral.interface.views import RunView, ScheduleView, StreamItem
     from raftoral.replay.history import Event
-    from raftoral.runtime.views import RunView, ScheduleView, StreamItem
     from tests.harness.runs.services import Services
     from tests.harness.runs.story import Action, Story
 

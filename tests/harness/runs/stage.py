@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
     from raftoral import Registry
-    from raftoral.runtime.facade import Calls
+    from raftoral.interface.facade import Calls
 
 
 class Stage(Protocol):

@@ -13,8 +13,8 @@ from typing import Literal, get_args, get_origin
 from unittest.mock import patch
 
 import raftoral
+from raftoral.interface import facade, views
 from raftoral.replay import history
-from raftoral.runtime import facade, views
 
 
 def effects():

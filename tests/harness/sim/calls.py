@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.runtime.facade import RunCalls
+from raftoral.interface.facade import RunCalls
 from raftoral.runtime.handlers import Handlers
 
 if TYPE_CHECKING:

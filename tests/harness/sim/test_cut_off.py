@@ -8,9 +8,9 @@ import pytest
 from raftoral import ReceiveSignal, Registry, workflow
 from raftoral.errors import Unavailable
 from raftoral.ids import GroupId, NodeId
+from raftoral.interface.operations import runs, streams
 from raftoral.runtime.base.subscriptions import CUT_OFF_S
 from raftoral.runtime.handlers import Handlers
-from raftoral.runtime.operations import runs, streams
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.faults import CALM
 from tests.harness.sim.soak import quiet

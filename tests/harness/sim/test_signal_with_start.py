@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from raftoral import ReceiveSignal, Registry, Sleep, workflow
+from raftoral.interface.operations.runs import Show
 from raftoral.replay import history as h
 from raftoral.runtime.handlers import Handlers
-from raftoral.runtime.operations.runs import Show
 from tests.harness.runs.cluster_stage import ClusterStage
 
 pytestmark = pytest.mark.long

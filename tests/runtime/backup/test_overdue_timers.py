@@ -24,10 +24,10 @@ from raftoral import (
     workflow,
 )
 from raftoral.cli import bulk, main
+from raftoral.interface.explanations import why
 from raftoral.machines.runs.restored_runs import REASON, TIMER_REASON
 from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime.backup import rebootstrap
-from raftoral.runtime.explanations import why
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long]

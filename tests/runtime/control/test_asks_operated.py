@@ -7,9 +7,9 @@ import pytest
 
 from raftoral import Node, RunConflict
 from raftoral.cli import main
+from raftoral.interface.explanations import why
 from raftoral.runtime.backup.recovery import Recovery
 from raftoral.runtime.cluster import registration
-from raftoral.runtime.explanations import why
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.runtime.control.ask_flows import BROKEN, LEDGER, REGISTRY, asker, cluster, desk

@@ -17,7 +17,7 @@ from raftoral import (
 )
 from raftoral.advice import slips
 from raftoral.codec import pack, unpack
-from raftoral.runtime.explanations import resolve_commands
+from raftoral.interface.explanations import resolve_commands
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from raftoral import InvalidInput, Queue, RunConflict, RunHeld, UsageError
+from raftoral.interface.explanations import resolve_commands
 from raftoral.replay.history import StepResolved, decode
-from raftoral.runtime.explanations import resolve_commands
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.player import _key_ring
 from tests.runtime.control.hold_flows import (

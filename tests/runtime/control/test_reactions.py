@@ -21,9 +21,9 @@ from raftoral import (
     activity,
     workflow,
 )
+from raftoral.interface.operations import runs as ops
 from raftoral.runtime.control.reactions import Reactions
 from raftoral.runtime.handlers import Handlers
-from raftoral.runtime.operations import runs as ops
 from tests import virtual
 from tests.harness.bench.processes import free_port
 from tests.harness.runs.cluster_stage import ClusterStage

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
     from pathlib import Path
 
-    from raftoral.runtime.views import Policy
+    from raftoral.interface.views import Policy
 
 pytestmark = pytest.mark.processes
 

@@ -29,10 +29,10 @@ from raftoral import (
     workflow,
 )
 from raftoral.console.actions import recovery_action
+from raftoral.interface.explanations import why
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
-from raftoral.runtime.explanations import why
 from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
 from tests.waiting import until

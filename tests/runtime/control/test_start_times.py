@@ -24,9 +24,9 @@ from raftoral import (
     workflow,
 )
 from raftoral.formats import first_format
+from raftoral.interface.explanations import cause_line, time_limit_text, why
 from raftoral.machines.starts import starting
 from raftoral.runtime.cluster import registration
-from raftoral.runtime.explanations import cause_line, time_limit_text, why
 from raftoral.runtime.schedules.alarms import AlarmRunner
 from raftoral.testing import World
 from raftoral.values import instant_of

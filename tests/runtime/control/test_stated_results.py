@@ -7,8 +7,8 @@ from decimal import Decimal
 import pytest
 
 from raftoral import Compute, InvalidInput, Registry, Saga, WorkflowFailed, activity, workflow
+from raftoral.interface.operations.runs import Resolve
 from raftoral.registry.screening import Screening
-from raftoral.runtime.operations.runs import Resolve
 from tests.runtime.definitions.editing import Hotel
 from tests.runtime.executors import run
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftoral import Registry
-from raftoral.runtime.canary_views import verdict_line
+from raftoral.interface.canary_views import verdict_line
 from raftoral.runtime.definitions import canaries
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node

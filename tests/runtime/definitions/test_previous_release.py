@@ -7,12 +7,12 @@ import pytest
 from raftoral import DefinitionRefused
 from raftoral.cli.deploy_report import canary_hints
 from raftoral.codec import pack
+from raftoral.interface.canary_views import skipped_versions
+from raftoral.interface.explanations import cause_line
+from raftoral.interface.views import DefinitionView
 from raftoral.registry.python import packed_input, python_input
 from raftoral.replay.display.notation import PythonNotation
 from raftoral.replay.rules import CURRENT
-from raftoral.runtime.canary_views import skipped_versions
-from raftoral.runtime.explanations import cause_line
-from raftoral.runtime.views import DefinitionView
 from tests.runtime.definitions.releases import Project
 
 WAIT = "yield from ReceiveSignal('go')\n"

@@ -31,11 +31,11 @@ from raftoral import (
     workflow,
 )
 from raftoral.ids import NodeId
+from raftoral.interface.facade import RunCalls
 from raftoral.machines.command_codec import Decoder
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.environment import Environment
-from raftoral.runtime.facade import RunCalls
 from raftoral.runtime.handlers import LocalTransport
 from raftoral.storage.memory import MemoryBatch, MemoryDisk, MemoryNodeStore, MemoryView
 from raftoral.transport.base import Local

@@ -7,10 +7,10 @@ import pytest
 
 from raftoral import DefinitionRefused, formats
 from raftoral.ids import Epoch, Position, RunId
+from raftoral.interface.explanations import why
 from raftoral.machines.commands import Cancel
 from raftoral.replay import history as h
 from raftoral.replay.bytecode import escapes
-from raftoral.runtime.explanations import why
 from raftoral.runtime.group_port import GroupPort
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.runtime.definitions.releases import Project

@@ -35,8 +35,8 @@ from tests.runtime.takers import executing
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftoral.interface.views import AttemptView
     from raftoral.machines.base import Result
-    from raftoral.runtime.views import AttemptView
 
 
 async def restarted(made: Cluster, member: Member) -> None:

@@ -7,6 +7,7 @@ import pytest
 from raftoral import CallWorkflow, Compute, Queue, Registry, workflow
 from raftoral.cli.runs import _suggested_commands
 from raftoral.errors import ProposalDropped
+from raftoral.interface.explanations import why
 from raftoral.machines.children import children
 from raftoral.machines.commands import HandOver, Many, Migrate, Settle, decode
 from raftoral.machines.records import runs
@@ -15,7 +16,6 @@ from raftoral.owner import stalls
 from raftoral.owner.core import RunOwner
 from raftoral.runtime.control.sweeps.stalled_parents import OVERDUE_MS
 from raftoral.runtime.execution.driver.alarms import Alarms
-from raftoral.runtime.explanations import why
 from raftoral.runtime.group_port import GroupPort
 from tests.harness.runs import regressions
 from tests.harness.sim.mutants import planted

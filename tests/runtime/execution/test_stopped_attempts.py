@@ -12,6 +12,8 @@ import pytest
 from raftoral import Compute, ForEach, Saga, WorkflowFailed, activity, current_attempt, workflow
 from raftoral.cli.runs import _attempt_line
 from raftoral.codec import pack
+from raftoral.interface.explanations import whereabouts
+from raftoral.interface.views import AttemptView
 from raftoral.machines.commands import Cancel, Pause, Resume, RetryRun, StartRun
 from raftoral.machines.records import runs
 from raftoral.replay.display.notation import PYTHON
@@ -20,8 +22,6 @@ from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import ActivityEnded, AttemptFailed
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from raftoral.runtime.execution.driver import live_runs
-from raftoral.runtime.explanations import whereabouts
-from raftoral.runtime.views import AttemptView
 from tests.runtime.execution import spawning
 from tests.runtime.executors import cluster, end, events, registry
 from tests.runtime.takers import executing, taker_of

@@ -29,7 +29,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.groups.host import Host
-from raftoral.runtime import explanations
+from raftoral.interface import explanations
 from raftoral.runtime.execution.activities import runners
 from raftoral.runtime.execution.driver import urgency
 from raftoral.runtime.execution.threads import Threads

@@ -8,12 +8,12 @@ import pytest
 
 from raftoral import Interceptor
 from raftoral.errors import ResultExpired
+from raftoral.interface.operations.runs import WaitForAny
+from raftoral.interface.pagination import cursor_of
 from raftoral.machines import commands, outbox
 from raftoral.machines.children import lineage
 from raftoral.machines.placement import sealed_slots
 from raftoral.machines.records import generation_counters
-from raftoral.runtime.operations.runs import WaitForAny
-from raftoral.runtime.pagination import cursor_of
 from tests.runtime.control.ask_flows import BROKEN, LEDGER, asker, desk
 from tests.runtime.growth import flows
 from tests.runtime.growth.flows import HOME, NEW, OLD, OTHER, groups_of, holding, ids_on, registry

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral.ids import Millis
+from raftoral.interface.explanations import parked_commands, why
+from raftoral.interface.views import NodeView, RunView, WarningView
 from raftoral.machines.cluster import encryption_keys
 from raftoral.machines.runs import restored_runs
 from raftoral.owner import stalls
-from raftoral.runtime.explanations import parked_commands, why
 from raftoral.runtime.monitoring import metrics
 from raftoral.runtime.monitoring.health import ClusterSnapshot, warnings_of
-from raftoral.runtime.views import NodeView, RunView, WarningView
 from tests import virtual
 
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftoral.ids import Millis
+from raftoral.interface.views import GroupView, NodeView, WarningView
 from raftoral.runtime.monitoring.health import (
     ClusterSnapshot,
     LoggedWarnings,
@@ -15,7 +16,6 @@ from raftoral.runtime.monitoring.health import (
     warnings_of,
 )
 from raftoral.runtime.monitoring.symptoms import Symptoms
-from raftoral.runtime.views import GroupView, NodeView, WarningView
 from raftoral.storage.disk_space import GIB
 
 DAY = 86_400_000

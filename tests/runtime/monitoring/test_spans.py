@@ -12,10 +12,10 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from raftoral.codec import pack
+from raftoral.interface.views import HistoryView
 from raftoral.otel import Tracing, context_of
 from raftoral.registry.interceptors import Attempting
 from raftoral.replay import history as h
-from raftoral.runtime.views import HistoryView
 
 CALL = pack(["pay", [], {}])
 BUSY = ["ValueError", "busy", {}]

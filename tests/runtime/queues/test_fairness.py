@@ -8,8 +8,8 @@ import pytest
 from raftoral import Compute, Flow, ForEach, Queue, Registry, activity, workflow
 from raftoral.errors import InvalidInput, Unavailable, UsageError
 from raftoral.formats import first_format
+from raftoral.interface.operations.cluster import PutQueue
 from raftoral.runtime.cluster import registration
-from raftoral.runtime.operations.cluster import PutQueue
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 

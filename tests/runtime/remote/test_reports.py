@@ -10,6 +10,7 @@ from raftoral import Forbidden, InvalidInput, LimitExceeded
 from raftoral.api.connections import ConnectionLimiter
 from raftoral.codec import Sealed, pack, pack_record
 from raftoral.errors import SessionEnded
+from raftoral.interface.operations.cluster import AddToken
 from raftoral.registry.offers import Offer
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.protocol import (
@@ -28,7 +29,6 @@ from raftoral.runtime.execution.remote.protocol import (
     Refused,
     Wait,
 )
-from raftoral.runtime.operations.cluster import AddToken
 from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.runtime.remote.rig import cluster, in_virtual_time
 

@@ -8,8 +8,8 @@ import pytest
 
 from raftoral import InvalidInput, Queue
 from raftoral.cli.runs import _attempt_line
+from raftoral.interface.explanations import why
 from raftoral.replay.display.notation import PYTHON
-from raftoral.runtime.explanations import why
 from raftoral.runtime.monitoring import workers
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
 from tests.runtime.virtual_node import VirtualNode

@@ -24,8 +24,8 @@ from raftoral import (
     remember,
 )
 from raftoral.codec import pack_record
+from raftoral.interface.operations.work import Work
 from raftoral.runtime.execution.remote import enrolment, protocol
-from raftoral.runtime.operations.work import Work
 from raftoral.security.keys import create_ring
 from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import app

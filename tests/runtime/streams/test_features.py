@@ -32,6 +32,7 @@ from raftoral import (
 )
 from raftoral.errors import CodecFailed
 from raftoral.formats import first_format
+from raftoral.interface.operations.streams import split_item_id
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.machines.runs import streams
@@ -41,7 +42,6 @@ from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.execution.activities.streams import FLUSH_S
 from raftoral.runtime.execution.remote.taken import ITEMS_DELAY_S
 from raftoral.runtime.group_port import GroupPort
-from raftoral.runtime.operations.streams import split_item_id
 from raftoral.storage.disk_space import GIB, DiskSpace
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.virtual_stage import VirtualStage

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from raftoral import Race, ReceiveSignal, Registry, workflow
+from raftoral.interface.explanations import headline, waiting_line
 from raftoral.lang.differences import differences
 from raftoral.lang.verify import decode, new_forms
-from raftoral.runtime.explanations import headline, waiting_line
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 

@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 
 from raftoral import Registry, activity, errors
+from raftoral.interface.explanations import why
 from raftoral.registry.notation import notation_of
-from raftoral.runtime.explanations import why
 from raftoral.values import instant_of
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run

@@ -19,13 +19,13 @@ from raftoral import (
     current_attempt,
     workflow,
 )
+from raftoral.interface.explanations import literal
+from raftoral.interface.operations.runs import Start
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.taker import Taker
-from raftoral.runtime.explanations import literal
-from raftoral.runtime.operations.runs import Start
 from raftoral.runtime.visibility import listing
 from raftoral.runtime.visibility.filters import where_of
 from raftoral.testing import World

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.interface.views import RetryReason, RetryStepView
 from raftoral.machines.retry import truncation
 from raftoral.machines.retry.steps import is_cancellation, is_failure, path_of
 from raftoral.replay.attempt_outcomes import recorded_outcome, unknown_steps
@@ -19,7 +20,6 @@ from raftoral.replay.history import (
     RunAsked,
     TimerFired,
 )
-from raftoral.runtime.views import RetryReason, RetryStepView
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral import lang
 from raftoral.codec import pack_record, unpack_record
+from raftoral.interface.worker_views import WorkerCheckView
 from raftoral.registry import catalog
 from raftoral.replay.display.text import visible
 from raftoral.runtime.execution.remote.protocol import REQUEST_BYTES_MAX
 from raftoral.runtime.execution.remote.validation import REASON_LENGTH_MAX
-from raftoral.runtime.worker_views import WorkerCheckView
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable

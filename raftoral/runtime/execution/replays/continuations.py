@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, RunConflict, Unavailable
+from raftoral.interface.views import MoveView
 from raftoral.machines.base import is_refused
 from raftoral.machines.children import children
 from raftoral.machines.commands import MarkRun
@@ -23,7 +24,6 @@ from raftoral.runtime.execution.replays import trial_inputs
 from raftoral.runtime.execution.replays.decryption import plain_history
 from raftoral.runtime.execution.replays.reused_steps import histories_to_reuse
 from raftoral.runtime.execution.replays.trials import CannotTell
-from raftoral.runtime.views import MoveView
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from raftoral.ids import GroupId, NodeId
+    from raftoral.interface.views import ClusterView
     from raftoral.runtime.engine import Engine
-    from raftoral.runtime.views import ClusterView
     from tests.harness.sim.cluster import Options
     from tests.harness.sim.node import SimNode
 

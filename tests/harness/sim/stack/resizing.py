@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import Unavailable
 from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId
+from raftoral.interface.views import ClusterView
 from raftoral.machines import commands
 from raftoral.machines.cluster import management
-from raftoral.runtime.views import ClusterView
 from tests.harness.sim.cluster import CONVERGES
 from tests.harness.sim.stack.moving import MovingCluster
 

@@ -28,13 +28,13 @@ from raftoral import (
 )
 from raftoral.convert import result_as
 from raftoral.errors import Unavailable
+from raftoral.interface.operations.streams import split_item_id
 from raftoral.machines.records import runs
 from raftoral.machines.runs import streams
 from raftoral.replay.activity import streams as buffers
 from raftoral.runtime.execution.activities.streams import StreamWriter
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.history import streams as reading
-from raftoral.runtime.operations.streams import split_item_id
 from tests.harness.sim.cluster import CONVERGES
 from tests.harness.sim.mutants import Mutant
 from tests.harness.sim.soak import Layer

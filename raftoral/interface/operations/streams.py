@@ -7,10 +7,10 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from typing import Annotated, Any, Final, Self
 
-from raftoral.runtime.operations import arguments
-from raftoral.runtime.operations.arguments import Kind, RunId, check_argument
-from raftoral.runtime.operations.base import Stream
-from raftoral.runtime.views import StreamItem
+from raftoral.interface.operations import arguments
+from raftoral.interface.operations.arguments import Kind, RunId, check_argument
+from raftoral.interface.operations.base import Stream
+from raftoral.interface.views import StreamItem
 
 MARK_DIGITS: Final = 12
 _ITEM_ID: Final = re.compile(rf"[0-9a-f]{{{MARK_DIGITS}}}-[0-9]{{12,18}}")

@@ -4,10 +4,10 @@ Each class declares one API call: its route, the token permission (``scope``) th
 fields. Its docstring is the call's description in OpenAPI.
 """
 
-from raftoral.runtime.operations import responses
-from raftoral.runtime.operations.arguments import RequestId, RunId, Timeout
-from raftoral.runtime.operations.base import Operation
-from raftoral.runtime.views import CompactionView
+from raftoral.interface.operations import responses
+from raftoral.interface.operations.arguments import RequestId, RunId, Timeout
+from raftoral.interface.operations.base import Operation
+from raftoral.interface.views import CompactionView
 
 
 class Delete(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.runtime.operations import runs, schedules
+from raftoral.interface.operations import runs, schedules
 
 if TYPE_CHECKING:
-    from raftoral.runtime.operations.base import Operation
+    from raftoral.interface.operations.base import Operation
 
 WORK: Final = "work"
 CONTROL: Final = "control"

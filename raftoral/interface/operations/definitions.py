@@ -10,12 +10,12 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated, Any
 
 from raftoral.errors import CorruptionError
-from raftoral.runtime.canary_views import ComparisonView
-from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Author, Kind, Name, Version, Wire, list_of
-from raftoral.runtime.operations.base import Operation
-from raftoral.runtime.views import DefinitionView, HistoryBatch, WorkflowView
-from raftoral.runtime.worker_views import WorkerCheckView
+from raftoral.interface.canary_views import ComparisonView
+from raftoral.interface.operations import arguments, responses
+from raftoral.interface.operations.arguments import Author, Kind, Name, Version, Wire, list_of
+from raftoral.interface.operations.base import Operation
+from raftoral.interface.views import DefinitionView, HistoryBatch, WorkflowView
+from raftoral.interface.worker_views import WorkerCheckView
 
 if TYPE_CHECKING:
     from raftoral.registry import definition as stored

@@ -14,11 +14,9 @@ from hashlib import sha256
 from typing import Annotated, Any, Final, Self, get_args
 
 from raftoral.errors import CorruptionError, Forbidden, InvalidInput
-from raftoral.registry.screening import warn_caller
-from raftoral.replay.effects.queues import PRIORITY, PRIORITY_LAST, queue_key
-from raftoral.runtime import views
-from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import (
+from raftoral.interface import views
+from raftoral.interface.operations import arguments, responses
+from raftoral.interface.operations.arguments import (
     Actor,
     Attributes,
     Details,
@@ -40,10 +38,12 @@ from raftoral.runtime.operations.arguments import (
     one_of,
     whole,
 )
-from raftoral.runtime.operations.base import Operation, Perform, Stream
-from raftoral.runtime.operations.start_times import Delay, StartTime, StartTimes, TimeLimit
-from raftoral.runtime.pagination import cursor_of
-from raftoral.runtime.views import HistoryView, MoveView, RunView, Steps
+from raftoral.interface.operations.base import Operation, Perform, Stream
+from raftoral.interface.operations.start_times import Delay, StartTime, StartTimes, TimeLimit
+from raftoral.interface.pagination import cursor_of
+from raftoral.interface.views import HistoryView, MoveView, RunView, Steps
+from raftoral.registry.screening import warn_caller
+from raftoral.replay.effects.queues import PRIORITY, PRIORITY_LAST, queue_key
 from raftoral.values.limits import VALUE_BYTES_MAX
 
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeAlias
 
 from raftoral.errors import InvalidInput
 from raftoral.ids import Millis
+from raftoral.interface.operations.arguments import Kind, check_argument, check_time, expected
 from raftoral.replay.effects import as_span
-from raftoral.runtime.operations.arguments import Kind, check_argument, check_time, expected
 from raftoral.values import EPOCH, format_span, span_of
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from itertools import count
 from typing import Annotated, Final, Self, get_args
 
 from raftoral.errors import Forbidden, UnknownSchedule
-from raftoral.runtime.operations import responses
-from raftoral.runtime.operations.arguments import (
+from raftoral.interface.operations import responses
+from raftoral.interface.operations.arguments import (
     CalendarTime,
     Duration,
     Input,
@@ -23,10 +23,10 @@ from raftoral.runtime.operations.arguments import (
     Wire,
     one_of,
 )
-from raftoral.runtime.operations.base import Operation, Perform
-from raftoral.runtime.operations.runs import Parameters, Reason
-from raftoral.runtime.operations.start_times import TimeLimit
-from raftoral.runtime.views import Overlap, ScheduleView
+from raftoral.interface.operations.base import Operation, Perform
+from raftoral.interface.operations.runs import Parameters, Reason
+from raftoral.interface.operations.start_times import TimeLimit
+from raftoral.interface.views import Overlap, ScheduleView
 from raftoral.values import instant_of, millis_since_epoch
 
 

@@ -1,6 +1,6 @@
 """Response objects other than views. Most of them wrap a result in their first field.
 
-A *view* is a result dataclass from `raftoral.runtime.views`. `Secret` fields are emptied for a caller whose token lacks
+A *view* is a result dataclass from `raftoral.interface.views`. `Secret` fields are emptied for a caller whose token lacks
 the scope ``values``; `Public` ones are kept. The class docstrings appear in the OpenAPI document.
 """
 
@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Annotated, Any, Final, TypeVar, dataclass_transform
 
-from raftoral.runtime.marks import Public, PublicKeys, Secret
-from raftoral.runtime.views import (
+from raftoral.interface.secrecy import Public, PublicKeys, Secret
+from raftoral.interface.views import (
     CompactionView,
     CountView,
     DefinitionView,
@@ -19,7 +19,7 @@ from raftoral.runtime.views import (
     ScheduleView,
     TokenView,
 )
-from raftoral.runtime.worker_views import WorkerCheckView
+from raftoral.interface.worker_views import WorkerCheckView
 
 K = TypeVar("K")
 

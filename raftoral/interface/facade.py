@@ -1,6 +1,6 @@
 """The public methods that nodes and clients share.
 
-Each method builds an operation (`raftoral.runtime.operations`), which validates the arguments, and passes it to
+Each method builds an operation (`raftoral.interface.operations`), which validates the arguments, and passes it to
 the transport. Nodes, worker processes and clients differ only in that transport.
 
 A *checkpoint* is a replicated variable of a workflow. A *parked* run is stuck until its code is fixed or a node can
@@ -35,6 +35,24 @@ from raftoral.errors import (
     UpdateHeld,
     UsageError,
 )
+from raftoral.interface import operations as ops
+from raftoral.interface.operations.arguments import (
+    ATTRIBUTES,
+    arguments_of,
+    check_argument,
+    instance_of,
+    seconds,
+    text,
+)
+from raftoral.interface.pagination import Cursors, Page, parse_cursor
+from raftoral.interface.run_handle import (
+    Run,
+    for_caller,
+    result_kind,
+    unwrap_result,
+    why_stopped,
+    why_unreceived,
+)
 from raftoral.registry.interceptors import Interceptor, Sending, enter_all, incoming
 from raftoral.registry.positions import caller_parameters
 from raftoral.registry.python import as_input
@@ -43,24 +61,6 @@ from raftoral.replay.effects.base import as_seconds
 from raftoral.replay.effects.queues import PRIORITY
 from raftoral.replay.effects.tasks import check_workflow
 from raftoral.replay.stored_failures import without_origin
-from raftoral.runtime import operations as ops
-from raftoral.runtime.operations.arguments import (
-    ATTRIBUTES,
-    arguments_of,
-    check_argument,
-    instance_of,
-    seconds,
-    text,
-)
-from raftoral.runtime.pagination import Cursors, Page, parse_cursor
-from raftoral.runtime.runs import (
-    Run,
-    for_caller,
-    result_kind,
-    unwrap_result,
-    why_stopped,
-    why_unreceived,
-)
 from raftoral.security.tokens import digest_of, new_token
 from raftoral.system.textfiles import NotText, read_text
 
@@ -68,11 +68,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
     from datetime import datetime
 
-    from raftoral.registry.definition import Definition
-    from raftoral.replay.history import Verdict
-    from raftoral.runtime.canary_views import ComparisonView
-    from raftoral.runtime.operations.base import Operation, Stream, Transport
-    from raftoral.runtime.views import (
+    from raftoral.interface.canary_views import ComparisonView
+    from raftoral.interface.operations.base import Operation, Stream, Transport
+    from raftoral.interface.views import (
         AdvanceView,
         AttentionView,
         ClockView,
@@ -97,7 +95,9 @@ if TYPE_CHECKING:
         UpdateStage,
         WorkflowView,
     )
-    from raftoral.runtime.worker_views import WorkerCheckView, WorkersView
+    from raftoral.interface.worker_views import WorkerCheckView, WorkersView
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.history import Verdict
 
 R = TypeVar("R")
 Ts = TypeVarTuple("Ts")

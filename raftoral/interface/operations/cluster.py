@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from datetime import timedelta
 from typing import Annotated, Any, get_args
 
-from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Duration, Kind, Name, NewId, RequestId, RunId
-from raftoral.runtime.operations.base import Operation, Stream
-from raftoral.runtime.views import (
+from raftoral.interface.operations import arguments, responses
+from raftoral.interface.operations.arguments import Duration, Kind, Name, NewId, RequestId, RunId
+from raftoral.interface.operations.base import Operation, Stream
+from raftoral.interface.views import (
     AdvanceView,
     ClockView,
     ClusterView,

@@ -6,7 +6,7 @@ routes, OpenAPI, gRPC, scopes and the audit log are derived from them.
 
 from typing import Final
 
-from raftoral.runtime.operations import (
+from raftoral.interface.operations import (
     cluster,
     definitions,
     deletion,
@@ -15,6 +15,6 @@ from raftoral.runtime.operations import (
     streams,
     work,
 )
-from raftoral.runtime.operations.base import declared_in
+from raftoral.interface.operations.base import declared_in
 
 OPERATIONS: Final = declared_in(runs, streams, schedules, definitions, cluster, deletion, work)

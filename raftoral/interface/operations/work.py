@@ -3,10 +3,10 @@
 from base64 import b64decode
 from typing import Annotated, Final
 
-from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Kind, Name, Timeout
-from raftoral.runtime.operations.base import Operation
-from raftoral.runtime.worker_views import WorkersView
+from raftoral.interface.operations import arguments, responses
+from raftoral.interface.operations.arguments import Kind, Name, Timeout
+from raftoral.interface.operations.base import Operation
+from raftoral.interface.worker_views import WorkersView
 
 _ROUTINE: Final = ("nodes", "wait", "exchange", "outbox")
 _KINDS: Final = ("offer", "open", *_ROUTINE)

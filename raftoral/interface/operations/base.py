@@ -30,9 +30,9 @@ from typing import (
 )
 
 from raftoral.errors import InvalidInput
+from raftoral.interface.operations import arguments, responses
+from raftoral.interface.operations.arguments import Kind, Large, Wire, check_argument
 from raftoral.registry.screening import Screening
-from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Kind, Large, Wire, check_argument
 
 if TYPE_CHECKING:
     from collections.abc import (

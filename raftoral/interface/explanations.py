@@ -14,6 +14,7 @@ from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from raftoral.interface.views import HIDDEN_VALUE
 from raftoral.machines.queues.queued_runs import DELAYED
 from raftoral.machines.runs import restored_runs
 from raftoral.registry.calls import awaited_activities
@@ -23,13 +24,11 @@ from raftoral.replay.display.rewording import reword
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import HISTORY_TOO_LONG
 from raftoral.replay.waiting import Awaited, limit_text, timeouts, waiting_text
-from raftoral.runtime.views import HIDDEN_VALUE
 from raftoral.values import format_span, instant_of, span_of
 from raftoral.values.labels import DJANGO_TASK
 
 if TYPE_CHECKING:
-    from raftoral.replay.display.notation import Notation
-    from raftoral.runtime.views import (
+    from raftoral.interface.views import (
         AttemptView,
         AttentionView,
         CauseView,
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
         RunView,
         StandingView,
     )
+    from raftoral.replay.display.notation import Notation
 
 FAILING_FROM_ATTEMPT: Final = 5
 """The attempt number from which a step that is still being retried needs attention."""

@@ -1,0 +1,169 @@
+"""Views that compare a canary version with its baseline, and their text for the CLI, console and log.
+
+A canary is a version that receives a percentage (its *share*) of the new runs. Its baseline is the version before it.
+
+A run is *parked* if it is stuck until its code is fixed or a node can continue it.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftoral.interface.secrecy import Public  # noqa: TC001 - the marks are read at run time
+from raftoral.values import instant_of
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator, Sequence
+
+    from raftoral.interface.views import DefinitionView
+
+
+@dataclass(frozen=True, slots=True)
+class VersionRuns:
+    """Run statistics of one version in a comparison. The version currently receives ``percent`` of new runs.
+
+    ``started`` includes cancelled and terminated runs. ``median_ms`` is the median duration of completed runs,
+    sampled from the newest 200 of each group.
+    """
+
+    version: Public[int]
+    percent: Public[int]
+    started: Public[int]
+    completed: Public[int]
+    failed: Public[int]
+    parked: Public[int]
+    live: Public[int]
+    median_ms: Public[int | None] = None
+
+    @property
+    def outcomes(self) -> int:
+        """The number of runs that have completed, failed or parked."""
+        return self.completed + self.failed + self.parked
+
+    @property
+    def counted(self) -> int:
+        """The number of runs that count towards a failure limit: all but the cancelled and terminated ones."""
+        return self.outcomes + self.live
+
+    @property
+    def failure_percent(self) -> float:
+        """The percentage of the `counted` runs that failed or were parked."""
+        return 100 * (self.failed + self.parked) / (self.counted or 1)
+
+
+@dataclass(frozen=True, slots=True)
+class FailureCount:
+    """The number of ``runs`` that failed with the same ``error`` at the same ``step``; parked runs have no error.
+
+    ``example`` is the id of one of these runs.
+    """
+
+    error: Public[str]
+    step: Public[str]
+    runs: Public[int]
+    example: Public[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ComparisonView:
+    """A comparison of a ``canary`` version with its ``baseline``, over the runs ``since`` its share was set.
+
+    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` runs, or too few for a significant result),
+    ``within`` or ``beyond`` the limit of ``max_failed`` percent, or ``outage`` if the baseline fails about as often.
+    If the cluster has ``rolled_back`` the canary, ``rolled_back_at`` says when and ``rollback`` says why.
+    """
+
+    name: Public[str]
+    since: Public[int]
+    baseline: Public[VersionRuns]
+    canary: Public[VersionRuns]
+    verdict: Public[str]
+    max_failed: Public[float | None] = None
+    min_runs: Public[int] = 0
+    only_in_canary: Public[list[FailureCount]] = field(default_factory=list)
+    rolled_back: Public[bool] = False
+    rolled_back_at: Public[int] = 0
+    rollback: Public[str] = ""
+
+
+def verdict_line(view: ComparisonView) -> str:
+    """Format the verdict of a comparison."""
+    canary = view.canary
+    if view.rolled_back_at and view.verdict == "beyond":
+        at = instant_of(view.rolled_back_at)
+        return f"rolled back at {at:%Y-%m-%d %H:%M:%S} UTC: {view.rollback}"
+    if view.max_failed is None:
+        return "no failure limit is set; `--max-failed` sets one"
+    if view.verdict == "too_early" and canary.counted < view.min_runs:
+        return f"too early: the limit applies from {view.min_runs:,} runs, and there are {canary.counted:,}"
+    failures, limit = _failures_text(canary), f"the limit of {view.max_failed:g} %"
+    if view.verdict == "too_early":
+        return f"too early: {failures}. That is above {limit}, but not yet significantly"
+    line = f"{'within' if view.verdict == 'within' else 'beyond'} {limit}: {failures}"
+    baseline = f"{view.name}@{view.baseline.version}"
+    if view.verdict == "outage":
+        return f"{line}. There is no rollback, since {baseline} fails too: {_failures_text(view.baseline)}"
+    if view.verdict == "beyond" and canary.failure_percent <= view.max_failed:
+        line += f". Runs fail where those of {baseline} complete"
+    return f"{line}. It was rolled back" if view.rolled_back else line
+
+
+def _failures_text(runs: VersionRuns) -> str:
+    """Say how many of a version's runs have failed, and how many still may."""
+    failed = f"{runs.failed + runs.parked:,} of {runs.counted:,} runs failed or parked"
+    running = f"; {runs.live:,} {'is' if runs.live == 1 else 'are'} running" * bool(runs.live)
+    return f"{failed} ({runs.failure_percent:.3g} %){running}"
+
+
+def rollback_line(view: DefinitionView) -> str:
+    """Return a message that says why the cluster rolled a version back."""
+    return f"{view.name}@{view.version} was rolled back: {view.rollback}"
+
+
+def planned_shares(
+    views: Iterable[DefinitionView], name: str, drafts: Container[int] = ()
+) -> dict[int, int]:
+    """Return the shares of a workflow's versions once the nodes have the code of all active ones, and of ``drafts``."""
+    from raftoral.registry.catalog import resolve_shares
+
+    return resolve_shares(
+        {
+            each.version: each.percent
+            for each in views
+            if each.name == name
+            and (each.state == "active" or (each.state == "draft" and each.version in drafts))
+        }
+    )
+
+
+def skipped_versions(views: Sequence[DefinitionView]) -> Iterator[str]:
+    """Yield a line for each version that gets no new runs only because the node has older code."""
+    by_name: dict[str, dict[int, DefinitionView]] = {}
+    for view in views:
+        by_name.setdefault(view.name, {})[view.version] = view
+    for name, versions in by_name.items():
+        has_shares = any(each.share for each in versions.values())  # Early releases report none.
+        for version, share in planned_shares(versions.values(), name).items():
+            if has_shares and share and not versions[version].share:
+                yield (
+                    f"{name}@{version} is active, but this node has older code. It takes new runs "
+                    f"on nodes that have its code; to prevent that: "
+                    f"raftoral versions retire {shlex.quote(name)}@{version}"
+                )
+
+
+def pinned_callers(views: Sequence[DefinitionView], name: str) -> Iterator[str]:
+    """Yield a line for each workflow that calls a fixed version of ``name`` whose share is below 100 %."""
+    shares = {f"{each.name}@{each.version}": each.share for each in views if each.name == name}
+    for caller in views:
+        for called in caller.calls:
+            if caller.name == name or (share := shares.get(called, 100)) == 100:
+                continue
+            relation = (
+                f"always calls {called}, regardless of its share"
+                if share
+                else f"still calls {called}"
+            )
+            yield f"{caller.name}@{caller.version} {relation}: deploy a new version of it to change that"
