@@ -23,7 +23,7 @@ from raftoral import (
 )
 from raftoral.advice.suggestions import FORMS, guided
 from raftoral.cli import main
-from raftoral.cli.options import parse_seconds
+from raftoral.cli.shared.options import parse_seconds
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.slips.advice import advice_for
 

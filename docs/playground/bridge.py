@@ -12,7 +12,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.cli.cache import FolderCache
+from raftoral.cli.shared.cache import FolderCache
 from raftoral.errors import RaftoralError
 from raftoral.lang import ast
 from raftoral.lang.editor.completion import Document

@@ -37,12 +37,12 @@ def main(
     import gc
     import os
 
-    from raftoral.cli import streams
+    from raftoral.cli.shared import stdio
 
     if argv is None:
-        streams.restart_for_arguments()
+        stdio.restart_for_arguments()
     if argv is None or ends_process:
-        streams.set_up()
+        stdio.set_up()
     try:
         code = _run(argv, defaults)
         if not sys.stdout.closed:  # the language server closes it
@@ -52,7 +52,7 @@ def main(
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     finally:
-        gc.enable()  # `cli.sources` disables it
+        gc.enable()  # `cli.shared.sources` disables it
     if argv is None or ends_process:
         _exit_if_threads_remain(code)
         # The process is about to exit. Skip the interpreter's final garbage collection, which would add a tenth
@@ -99,7 +99,7 @@ def _run(argv: Sequence[str] | None, defaults: Mapping[str, object] | None) -> i
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
     except RaftoralError as error:
-        from raftoral.cli.options import print_error
+        from raftoral.cli.shared.options import print_error
 
         print_error(str(error))
         return _exit_code(error)
@@ -146,7 +146,7 @@ def _report_unexpected(error: Exception) -> int:
     import os
     import traceback
 
-    from raftoral.cli.options import print_error
+    from raftoral.cli.shared.options import print_error
 
     print_error(
         f"unexpected {type(error).__name__}: {error} (RAFTORAL_LOG=debug shows the traceback)"

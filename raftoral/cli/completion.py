@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from raftoral.cli.argv import Line, scan
-from raftoral.cli.options import DEFAULT_URL, node_url
 from raftoral.cli.root import app_for
+from raftoral.cli.shared.options import DEFAULT_URL, node_url
 from raftoral.errors import RaftoralError
 
 if TYPE_CHECKING:
@@ -177,7 +177,7 @@ def _complete_value(line: Line, param: Any, current: str) -> Candidates:
 
 
 def _static_choices(option: str) -> Sequence[str]:
-    from raftoral.cli.runs import POLICIES, STATUSES
+    from raftoral.cli.runs.inspecting import POLICIES, STATUSES
 
     return {
         "--status": STATUSES,

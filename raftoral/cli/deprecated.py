@@ -8,7 +8,7 @@ from argparse import ArgumentError, ArgumentParser
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftoral.cli.options import DEFAULT_URL, print_error
+from raftoral.cli.shared.options import DEFAULT_URL, print_error
 from raftoral.errors import UsageError
 from raftoral.system.textfiles import NotText, read_stdin, read_text
 

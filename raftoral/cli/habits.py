@@ -58,7 +58,7 @@ def refuse_extra_argument(line: Line, words: Sequence[str]) -> None:
 
 
 def _with_option(words: Sequence[str], position: int, option: str) -> list[str]:
-    from raftoral.cli.json_advice import is_file_name
+    from raftoral.cli.shared.json_advice import is_file_name
 
     value = words[position]
     value = f"@{value}" if is_file_name(value) else value

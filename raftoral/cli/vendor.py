@@ -14,7 +14,7 @@ from typing import Final
 from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
 from raftoral import __version__
-from raftoral.cli import origin
+from raftoral.cli.shared import origin
 
 _INFO: Final = f"raftoral-{__version__}.dist-info"
 _CONTENTS: Final = (

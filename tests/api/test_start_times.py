@@ -12,7 +12,8 @@ import sqlalchemy as sa
 
 from raftoral import BlockingNode, Client, Node, ReceiveSignal, Registry, Worker, activity, workflow
 from raftoral.api import proto
-from raftoral.cli import bulk, main
+from raftoral.cli import main
+from raftoral.cli.runs import bulk
 from raftoral.interface.explanations import why
 from raftoral.runtime.backup import rebootstrap
 from raftoral.runtime.cluster.dev_clock import DevClock

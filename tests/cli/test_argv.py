@@ -10,7 +10,8 @@ import sys
 import pytest
 
 from raftoral import BlockingNode
-from raftoral.cli import completion, main, start
+from raftoral.cli import completion, main
+from raftoral.cli.serve import start
 from tests.docs.site import all_commands
 
 WAITING = """

@@ -7,7 +7,7 @@ import pytest
 
 PROGRAM = """
 import ctypes, os, signal, time
-from raftoral.cli import process
+from raftoral.cli.serve import process
 
 async def block_the_loop():
     if not os.fork():

@@ -159,7 +159,7 @@ def test_bulk_terminate_ends_the_matching_live_runs_once_confirmed(client, capsy
 
 def test_bulk_terminate_gives_no_parent_the_failure_of_its_child(client, monkeypatch):
     """Lists have the newest run first, which is the child."""
-    monkeypatch.setattr("raftoral.cli.bulk.CONCURRENCY", 1)
+    monkeypatch.setattr("raftoral.cli.runs.bulk.CONCURRENCY", 1)
     client.deploy("workflow inner version 1 () { sleep 1h }")
     client.deploy("workflow inner version 1 ()\nworkflow outer version 1 () { call inner() }")
     client.start("outer", id="outer")
@@ -188,7 +188,7 @@ def test_bulk_retry_can_leave_children_out(client, capsys):
 def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
     """The line for scripts stays the last on stdout, and stderr says what it counts."""
     order = []
-    monkeypatch.setattr("raftoral.cli.bulk.CONCURRENCY", 1)
+    monkeypatch.setattr("raftoral.cli.runs.bulk.CONCURRENCY", 1)
     monkeypatch.setattr(Client, "retry", lambda _, run_id, **__: order.append(run_id))
     for run_id in "425":
         client.terminate(run_id)

@@ -125,7 +125,7 @@ def test_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_list_of_commands_says_what_each_says_itself() -> None:
     """Its lines are kept apart, so that the list needs none of the commands."""
     for name, (place, text) in root._COMMANDS.items():
-        module, _, attribute = place.partition(".")
+        module, _, attribute = place.rpartition(".")
         found = getattr(import_module(f"raftoral.cli.{module}"), attribute)
         said = found.info.help if isinstance(found, typer.Typer) else found.__doc__
         assert said.splitlines()[0] == text, name

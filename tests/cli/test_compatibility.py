@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.cli.compatibility import Sample, replay_by_shape
+from raftoral.cli.runs.compatibility import Sample, replay_by_shape
 from raftoral.errors import RaftoralError
 from raftoral.ids import RunId
 from raftoral.interface.views import HistoryView

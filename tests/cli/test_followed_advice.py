@@ -10,9 +10,9 @@ import pytest
 
 from raftoral import InvalidInput, Registry, UsageError, WorkflowFailed, activity
 from raftoral.cli import main
-from raftoral.cli.json_advice import json_advice
-from raftoral.cli.options import read_json
-from raftoral.cli.runs import _suggested_commands
+from raftoral.cli.runs.inspecting import _suggested_commands
+from raftoral.cli.shared.json_advice import json_advice
+from raftoral.cli.shared.options import read_json
 from raftoral.convert import EXACT_VALUES
 from raftoral.interface.explanations import why
 from raftoral.interface.views import RunView

@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 PROGRAM = """
 import asyncio, multiprocessing, os, signal, sys, threading, time
-from raftoral.cli.process import run_main
+from raftoral.cli.serve.process import run_main
 
 def work():
     is_deploy = sys.argv[1] == "deploy"

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from raftoral.cli import logs
+from raftoral.cli.shared import logs
 
 
 @pytest.mark.parametrize("terminal", [False, True])

@@ -17,7 +17,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.cli import main
-from raftoral.cli.compatibility import live_histories, replay_by_shape
+from raftoral.cli.runs.compatibility import live_histories, replay_by_shape
 from raftoral.errors import Forbidden
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node

@@ -6,7 +6,8 @@ import tomllib
 import pytest
 
 from raftoral import __version__
-from raftoral.cli import main, origin
+from raftoral.cli import main
+from raftoral.cli.shared import origin
 
 GIT = {"vcs_info": {"vcs": "git", "commit_id": "c0ffee", "requested_revision": "main"}}
 ARCHIVE = {"archive_info": {"hashes": {"sha256": "abc"}}}

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftoral.cli import nodes
-from raftoral.cli.other_nodes import other_urls
+from raftoral.cli.cluster import nodes
+from raftoral.cli.shared.other_nodes import other_urls
 from raftoral.errors import NodeRemoved, Unavailable
 from raftoral.interface.views import NodeView
 

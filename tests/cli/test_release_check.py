@@ -5,7 +5,8 @@ import json
 import pytest
 
 from raftoral import BlockingNode, DefinitionRefused
-from raftoral.cli import main, release_check
+from raftoral.cli import main
+from raftoral.cli.deploy import release_check
 from raftoral.registry.apps import load_app
 from raftoral.runtime.definitions.checking import check
 from raftoral.runtime.history.rhx import write_rhx

@@ -7,7 +7,7 @@ import pytest
 
 from raftoral import BlockingNode, Client, Registry
 from raftoral.cli import main
-from raftoral.cli.compatibility import has_pending_timer
+from raftoral.cli.runs.compatibility import has_pending_timer
 from raftoral.errors import Forbidden, RunConflict
 from raftoral.replay.history import BranchesClosed, SignalReceived, TimerFired, TimerStarted
 from raftoral.security.keys import create_ring

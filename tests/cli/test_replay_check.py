@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, Registry, workflow
-from raftoral.cli import compatibility, main
-from raftoral.cli import replay as command
+from raftoral.cli import main
+from raftoral.cli.deploy import replay as command
+from raftoral.cli.runs import compatibility
 from raftoral.testing import World, run, rwf
 
 SOURCE = """

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from raftoral import errors
-from raftoral.cli import main, render
+from raftoral.cli import main
+from raftoral.cli.shared import render
 from raftoral.client.clients import Client
 from raftoral.interface.views import RunView
 from raftoral.replay.effects import Queue

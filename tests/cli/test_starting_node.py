@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral import BlockingNode, Registry
-from raftoral.cli import main, options
+from raftoral.cli import main
+from raftoral.cli.shared import options
 
 
 @pytest.mark.long

@@ -8,7 +8,8 @@ from xml.etree import ElementTree as Xml
 
 import pytest
 
-from raftoral.cli import main, render
+from raftoral.cli import main
+from raftoral.cli.shared import render
 from raftoral.system.assets import asset
 from raftoral.testing.world import World
 

@@ -33,7 +33,7 @@ workflow book version 1 (seconds: int) -> string {
 def command(tmp_path, monkeypatch, capsys):
     """Return a function that runs a command in an empty folder, and returns its output."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("raftoral.cli.logs.set_up", lambda _: None)
+    monkeypatch.setattr("raftoral.cli.shared.logs.set_up", lambda _: None)
 
     def run(line, code=0):
         actual, output = main(line.split()), " ".join("".join(capsys.readouterr()).split())

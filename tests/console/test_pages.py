@@ -18,7 +18,7 @@ from raftoral import Client, InvalidInput, Node, Registry, activity, remember
 from raftoral.api import console
 from raftoral.api.access import Caller
 from raftoral.cli import main
-from raftoral.cli.compatibility import ended_histories
+from raftoral.cli.runs.compatibility import ended_histories
 from raftoral.console import pages, render
 from raftoral.errors import Unauthenticated
 from raftoral.interface.explanations import headline

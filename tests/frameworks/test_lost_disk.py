@@ -22,7 +22,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.advice import slips
-from raftoral.cli import bulk
+from raftoral.cli.runs import bulk
 from raftoral.machines.deduplication import reused_id_message
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 from lark import UnexpectedInput
 
-from raftoral.cli.cache import FolderCache
+from raftoral.cli.shared.cache import FolderCache
 from raftoral.lang import grammar, tables
 from raftoral.lang.grammar import STARTS, grammar_text
 from tests.examples import FIXED_EXAMPLES

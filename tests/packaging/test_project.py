@@ -14,7 +14,7 @@ from zipfile import ZipFile
 import httpx
 import pytest
 
-from raftoral.cli.origin import VENDORED_WHEEL
+from raftoral.cli.shared.origin import VENDORED_WHEEL
 from tests.harness.bench.processes import free_port
 from tests.runtime.backup.s3 import s3_server, store_on
 

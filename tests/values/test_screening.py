@@ -14,7 +14,7 @@ import pytest
 
 from raftoral import AsyncClient, Flow, InvalidInput, Node, ReceiveSignal, Registry, workflow
 from raftoral.api.server import serve
-from raftoral.cli.options import client
+from raftoral.cli.shared.options import client
 from raftoral.convert.screening import check_objects, unknown_fields
 from raftoral.registry.screening import UNKNOWN_FIELDS, log_once
 
@@ -209,7 +209,7 @@ def test_callers_of_a_node(caplog):
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_only_a_command_at_a_terminal_rejects_unknown_fields(is_terminal, monkeypatch):
     """A script that captures the output keeps working, also if a person has started it."""
-    monkeypatch.setattr("raftoral.cli.logs.set_up", lambda _level: None)
+    monkeypatch.setattr("raftoral.cli.shared.logs.set_up", lambda _level: None)
     for name in ("stdin", "stdout", "stderr"):
         answer = is_terminal or name != "stdout"
         monkeypatch.setattr(getattr(sys, name), "isatty", lambda answer=answer: answer)

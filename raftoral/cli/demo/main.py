@@ -29,7 +29,7 @@ from raftoral.cli.demo.cluster import (
     run_in_temp_folder,
 )
 from raftoral.cli.demo.watch import FAST_SECONDS, SLOW_SECONDS, Takeover, Watch
-from raftoral.cli.render import DemoScreen
+from raftoral.cli.shared.render import DemoScreen
 from raftoral.client.clients import Client
 from raftoral.errors import Unavailable, UnknownRun
 from raftoral.replay.history import RunEnded, decode

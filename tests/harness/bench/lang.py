@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftoral.cli.cache import FolderCache
+from raftoral.cli.shared.cache import FolderCache
 from raftoral.lang import tables, verify
 from raftoral.lang.compile import compile_source, decode_input, start
 from raftoral.lang.diagnostics import Diagnostics

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raftoral import Client, Node
-from raftoral.cli.release_check import check_folder, save_live_runs
+from raftoral.cli.deploy.release_check import check_folder, save_live_runs
 from raftoral.registry.apps import load_app
 
 SOURCE = """

@@ -31,8 +31,8 @@ from raftoral import (
     current_attempt,
     workflow,
 )
-from raftoral.cli import logs
-from raftoral.cli.process import until_signal
+from raftoral.cli.serve.process import until_signal
+from raftoral.cli.shared import logs
 from raftoral.errors import NodeRemoved
 from raftoral.runtime.settings import STOP_GRACE_S
 from tests.harness.drill.ledger import LIMITS, Ledger, kind_of

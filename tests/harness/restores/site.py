@@ -13,7 +13,7 @@ from unittest.mock import patch
 import sqlalchemy as sa
 
 from raftoral import Node, Registry, activity, cli, current_attempt
-from raftoral.cli import bulk
+from raftoral.cli.runs import bulk
 from raftoral.groups.clock import SystemClock
 from raftoral.runtime.schedules import alarms
 from raftoral.sqlalchemy import Transactions

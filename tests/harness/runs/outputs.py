@@ -7,8 +7,8 @@ from functools import cache
 
 from opentelemetry.sdk.trace import SpanProcessor
 
-from raftoral.cli.compatibility import Sample, replay_by_shape
-from raftoral.cli.runs import _suggested_commands
+from raftoral.cli.runs.compatibility import Sample, replay_by_shape
+from raftoral.cli.runs.inspecting import _suggested_commands
 from raftoral.errors import NonDeterminismError
 from raftoral.interface.views import HistoryView
 from raftoral.otel import Tracing

@@ -23,7 +23,8 @@ from raftoral import (
     activity,
     workflow,
 )
-from raftoral.cli import bulk, main
+from raftoral.cli import main
+from raftoral.cli.runs import bulk
 from raftoral.interface.explanations import why
 from raftoral.machines.runs.restored_runs import REASON, TIMER_REASON
 from raftoral.replay.history import TimerStarted, is_kind

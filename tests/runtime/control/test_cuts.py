@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral import CallWorkflow, Registry, UnknownDefinition, activity, workflow
-from raftoral.cli.lifecycle import _step_lines
+from raftoral.cli.runs.lifecycle import _step_lines
 from raftoral.console.actions import recovery_action
 from raftoral.replay import rules
 from raftoral.replay.history import decode

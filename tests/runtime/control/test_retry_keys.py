@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftoral import Compute, Registry, RunConflict, Saga, activity, current_attempt, workflow
-from raftoral.cli.compatibility import Sample, replay_by_shape
-from raftoral.cli.lifecycle import _key_warnings
+from raftoral.cli.runs.compatibility import Sample, replay_by_shape
+from raftoral.cli.runs.lifecycle import _key_warnings
 from tests.runtime.definitions.editing import Hotel
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 from raftoral import DefinitionRefused
-from raftoral.cli import release_check
+from raftoral.cli.deploy import release_check
 from raftoral.registry.apps import load_app
 from tests.runtime.pods import Pods
 from tests.runtime.virtual_node import VirtualNode

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftoral import DefinitionRefused
-from raftoral.cli.deploy_report import canary_hints
+from raftoral.cli.deploy.report import canary_hints
 from raftoral.codec import pack
 from raftoral.interface.canary_views import skipped_versions
 from raftoral.interface.explanations import cause_line

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftoral import CallWorkflow, Compute, Queue, Registry, workflow
-from raftoral.cli.runs import _suggested_commands
+from raftoral.cli.runs.inspecting import _suggested_commands
 from raftoral.errors import ProposalDropped
 from raftoral.interface.explanations import why
 from raftoral.machines.children import children

@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 
 from raftoral import Compute, ForEach, Saga, WorkflowFailed, activity, current_attempt, workflow
-from raftoral.cli.runs import _attempt_line
+from raftoral.cli.runs.inspecting import _attempt_line
 from raftoral.codec import pack
 from raftoral.interface.explanations import whereabouts
 from raftoral.interface.views import AttemptView

@@ -7,7 +7,7 @@ from dataclasses import astuple
 import pytest
 
 from raftoral import InvalidInput, Queue
-from raftoral.cli.runs import _attempt_line
+from raftoral.cli.runs.inspecting import _attempt_line
 from raftoral.interface.explanations import why
 from raftoral.replay.display.notation import PYTHON
 from raftoral.runtime.monitoring import workers

@@ -1,0 +1,381 @@
+"""The `backup`, `restore` and `recover` commands, for disaster recovery.
+
+A *group* is a Raft group: group 0 holds the workflow definitions and other metadata, and the others hold runs. A
+*parked* run is suspended until an operator resumes it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shlex
+import sys
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftoral.cli.shared.options import DEFAULT_URL, Url, client, refuse
+from raftoral.errors import StorageFailed
+from raftoral.runtime.backup.bucket import BucketError, BucketPath, location
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral.runtime.backup.recovery import BestCopy, Recovery
+    from raftoral.storage.backup import BackupReader, Source
+    from raftoral.storage.base import Identity
+
+File = Annotated[
+    Path,
+    typer.Argument(
+        metavar="FILE",
+        help="The backup file, s3://BUCKET/PREFIX, or s3://BUCKET/PREFIX/NAME.backup.",
+    ),
+]
+NewData = Annotated[
+    Path,
+    typer.Option(
+        "--data", metavar="DIR", help="The new node's data folder; it must hold no node's data."
+    ),
+]
+Name = Annotated[
+    str,
+    typer.Option("--name", help="The new node's name, unless its first start gives another."),
+]
+
+
+def backup(file: File, node: Url = DEFAULT_URL) -> None:
+    """Back up the running cluster to a new file.
+
+    The backup is a consistent snapshot. It contains all run inputs, results and callback tokens, so the file is
+    readable only by you. An existing file is never overwritten. Below a bucket's prefix, the object is named after
+    the time.
+    """
+    place = location(file)
+    if isinstance(place, BucketPath):
+        _upload(place, node)
+    else:
+        _write_file(place, node)
+
+
+def _upload(file: BucketPath, node: str) -> None:
+    """Back up to a new object, and read it back. An object that fails this check is deleted."""
+    if not file.key.endswith(".backup"):
+        file /= f"manual-{datetime.now(UTC):%Y%m%d-%H%M%S}.backup"
+    try:
+        if file.exists():
+            refuse(f"{file} already exists, and a backup never overwrites one; choose another name")
+    except BucketError as error:
+        refuse(f"cannot write {file}: {error}")
+    size = 0
+    try:
+        with (
+            client(node) as http,
+            file.create() as write,
+            _progress_callback("backing up", None) as advance,
+        ):
+            for part in http.backup():
+                advance(write(part))
+                size += len(part)
+    except BucketError as error:
+        raise StorageFailed(f"cannot write {file}: {error}") from None
+    try:
+        groups = _verify(file)
+    except BaseException:
+        try:
+            file.unlink()
+        except BucketError as error:
+            print(f"warning: delete {file}, which is unchecked; {error}", file=sys.stderr)
+        raise
+    print(f"{file}: {groups} groups, {size:,} bytes, checked")
+
+
+def _write_file(file: Path, node: str) -> None:
+    """Back up to a new file, and read it back. After any error, the file is removed."""
+    from raftoral.errors import Unavailable
+    from raftoral.system.platforms import sync_file
+
+    with client(node) as http:
+        try:
+            descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        except FileExistsError:
+            refuse(
+                f"{file} already exists, and a backup never overwrites a file; choose another name"
+            )
+        except OSError as error:
+            refuse(f"cannot write {file}: {error.strerror}")
+        try:
+            with (
+                os.fdopen(descriptor, "wb") as out,
+                _progress_callback("backing up", None) as advance,
+            ):
+                for part in http.backup():
+                    advance(out.write(part))
+                out.flush()
+                sync_file(descriptor)
+            _sync_name(file)
+            groups, size = _verify(file), file.stat().st_size
+        except OSError as error:
+            file.unlink()
+            raise StorageFailed(f"cannot write {file}: {error.strerror}") from None
+        except Unavailable as error:
+            size = file.stat().st_size
+            file.unlink()
+            if not size:
+                raise
+            raise Unavailable(
+                f"the backup failed after {size:,} bytes, and {file} was removed: {error}. The node's log has the cause"
+            ) from None
+        except BaseException:
+            file.unlink()
+            raise
+    print(f"{file}: {groups} groups, {size:,} bytes, checked")
+
+
+def _sync_name(file: Path) -> None:
+    """Make a new file's name durable. Warn if its folder is write-only, or its file system cannot sync folders."""
+    from raftoral.system.platforms import sync_folder
+
+    try:
+        sync_folder(file.parent)
+    except OSError as error:
+        if error.errno not in (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP):
+            raise
+        print(
+            f"warning: cannot sync the folder of {file} ({error.strerror}), so a power failure may still lose "
+            "the backup; run `sync`",
+            file=sys.stderr,
+        )
+
+
+def _verify(file: Path | BucketPath) -> int:
+    """Verify a backup by reading all of it, and return the number of groups."""
+    with _open_backup(file, "checking") as reader:
+        count = 0
+        for _, chunks in reader.groups():
+            count += 1
+            for _ in chunks:
+                pass
+    return count
+
+
+@contextmanager
+def _open_backup(file: Path | BucketPath, label: str) -> Iterator[BackupReader]:
+    """Open a backup, which may be a pipe, and show the progress of reading it."""
+    from raftoral.storage.backup import BackupReader
+
+    with ExitStack() as stack:
+        try:
+            source: Source = stack.enter_context(file.open("rb"))
+        except OSError as error:
+            refuse(f"cannot read {file}: {error.strerror}")
+        advance = stack.enter_context(_progress_callback(label, file.stat().st_size or None))
+        yield BackupReader(_CountingReader(source, advance, str(file)), str(file))
+
+
+class _CountingReader:
+    """A file wrapper that passes the size of each read to a callback."""
+
+    def __init__(self, file: Source, advance: Callable[[int], None], name: str) -> None:
+        self._file, self._advance, self._name = file, advance, name
+
+    def read(self, size: int, /) -> bytes:
+        try:
+            data = self._file.read(size)
+        except BucketError as error:  # A restore would blame its data folder for an `OSError`.
+            raise StorageFailed(f"cannot read {self._name}: {error}") from None
+        self._advance(len(data))
+        return data
+
+
+@contextmanager
+def _progress_callback(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
+    """Yield a callback that advances a progress bar by a number of bytes. The bar needs a terminal on stderr."""
+    if not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    from rich import progress
+    from rich.console import Console
+
+    clock = progress.TimeRemainingColumn() if total else progress.TimeElapsedColumn()
+    columns = progress.BarColumn(), progress.DownloadColumn(), progress.TransferSpeedColumn(), clock
+    with progress.Progress(label, *columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task(label, total=total)
+        yield lambda size: bar.advance(task, size)
+
+
+def restore(file: File, data: NewData, name: Name = "") -> None:
+    """Create a new cluster from a backup.
+
+    This creates the data folder of the cluster's first node, with the runs, results, schedules and definitions of
+    the backup. Other nodes join with empty data folders. A bucket's prefix stands for its newest backup.
+    """
+    from raftoral.errors import CorruptionError, PeerError
+    from raftoral.runtime.backup.rebootstrap import make_folder
+
+    place = location(file)
+    if isinstance(place, BucketPath) and not place.key.endswith(".backup"):
+        place = _newest_below(place)
+    with _open_backup(place, "restoring") as reader:
+        try:
+            identity = make_folder(data, reader.groups(), name)
+        except PeerError:  # A damaged chunk fails to decode before the final checksum is reached.
+            raise CorruptionError(f"the backup {place} is damaged; use another one") from None
+    print(
+        f"{data} has the state of cluster {reader.head.cluster} at {_format_time(reader.head.at)}"
+    )
+    _print_next_steps(data, identity)
+    _print_lost_requests()
+
+
+def _newest_below(prefix: BucketPath) -> Path | BucketPath:
+    """Return the newest backup below a prefix. Exit unless all of them are of one cluster."""
+    from raftoral.runtime.backup.series import newest_backups
+
+    try:
+        newest = [*newest_backups(prefix).values()]
+    except BucketError as error:
+        refuse(f"cannot read {prefix}: {error}")
+    if not newest:
+        refuse(
+            f"{prefix} has no backups: no object directly below it has a name that ends in .backup"
+        )
+    if len(newest) > 1:
+        choices = "".join(f"\n{each} ({each.stat().st_size:,} bytes)" for each in newest)
+        refuse(
+            f"{prefix} has backups of several clusters, and the newest cluster may have started empty. "
+            f"Name one of their last backups, which are listed newest first:{choices}"
+        )
+    print(f"the newest backup is {newest[0]}")
+    return newest[0]
+
+
+def recover(
+    data: Annotated[
+        Path, typer.Option("--data", metavar="DIR", help="The data folder of a node that survived.")
+    ],
+    also: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--also", metavar="DIR", help="The data folder of another survivor, or a copy of it."
+        ),
+    ] = None,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force-new-cluster", help="Perform the recovery; the other nodes can never rejoin."
+        ),
+    ] = False,
+    name: Name = "",
+    drop_damaged: Annotated[
+        bool,
+        typer.Option(
+            "--drop-damaged-runs", help="Delete a single node's damaged runs that have ended."
+        ),
+    ] = False,
+) -> None:
+    """Recover from the loss of a majority of the nodes.
+
+    By default this only reports what survived and what may be lost. With --force-new-cluster, it converts the
+    data folder into the first node of a new cluster, and keeps the old data inside it. Stop all nodes of the old
+    cluster first.
+
+    It also names the damaged runs in the folder of a single node, and can drop those that have ended.
+    """
+    from raftoral.runtime.backup.recovery import Recovery
+
+    with Recovery([data, *(also or ())]) as recovery:
+        for folder in recovery.outdated:
+            print(
+                f"{folder} is an older copy: its node has stored more since, so it is not counted"
+            )
+        for copy in recovery.found:
+            print(_describe_group(copy))
+        for each in recovery.reused:
+            print(
+                f"run {each.id}: its id was used again in group {each.kept}, so the earlier run in the "
+                f"outdated copy of group {each.dropped} is left out"
+            )
+        for run in recovery.damaged:
+            print(f"{run}: a recovery DELETES its history and result, and keeps its id reserved")
+        if is_complete := all(each.is_complete for each in recovery.found):
+            nothing = "nothing else" if recovery.damaged else "nothing"
+            print(
+                f"If these are the nodes' own folders, {nothing} is lost, and no request needs repeating. "
+                "A snapshot lacks all that came after the times above; then follow operate/backup.md in the guides"
+            )
+        if not force or (recovery.damaged and not drop_damaged):
+            print(f"Nothing was changed. {_advice(recovery)}")
+            raise typer.Exit(1 if force else 0)
+        identity, old = recovery.rebuild(name)
+    print(f"{old} has the old data; delete it once the new cluster works")
+    _print_next_steps(data, identity)
+    if not is_complete:
+        _print_lost_requests()
+
+
+def _advice(recovery: Recovery) -> str:
+    """Return what to do after the report, depending on how much has survived."""
+    if recovery.has_damage:
+        return "To recover without the damaged data, pass --force-new-cluster --drop-damaged-runs"
+    found = recovery.found
+    force = "stop all other nodes and add --force-new-cluster"
+    if all(each.has_majority for each in found):
+        return (
+            "These folders hold a majority of every group. If they are the nodes' own folders, start those "
+            f"nodes instead. If any is a copy, such as a volume snapshot, {force}"
+        )
+    missing = (
+        "Add --also for every other folder that is left, since some groups are in none of these. "
+        if any(each.folder is None for each in found)
+        else ""
+    )
+    return (
+        f"{missing}If a majority of the nodes still has its latest data, start those nodes instead. "
+        f"If it is lost permanently, {force}"
+    )
+
+
+def _describe_group(copy: BestCopy) -> str:
+    """Return a line that describes what survived of a group and what may be lost."""
+    if copy.folder is None:
+        return f"group {copy.group}: not found in any data folder, so ALL ITS RUNS ARE LOST"
+    summary = f"group {copy.group}: {copy.runs:,} runs, " if copy.group else "group 0: workflows, "
+    others = f" and {copy.others} without a vote" if copy.others else ""
+    summary += f"{copy.copies} of {copy.voters} copies{others}, the newest from {copy.folder}"
+    if copy.is_complete:
+        return f"{summary}; it has everything up to {_format_time(copy.at)}"
+    summary += f"; anything that the cluster stored after {_format_time(copy.at)} IS LOST"
+    if copy.conflicts:
+        folders = " and ".join(map(str, copy.conflicts))
+        summary += f", and so is the different history in {folders}; to keep that one, leave out {copy.folder}"
+    return summary
+
+
+def _print_next_steps(data: Path, identity: Identity) -> None:
+    folder = shlex.quote(str(data))
+    print(
+        f"{data} belongs to node {identity.node} ({identity.name}) of the new cluster {identity.cluster}; "
+        "other nodes --join it with empty data folders\n"
+        "1. Hold new requests, which /readyz does not do: stop all that writes to your outbox, and start the node "
+        f"without your web server, by `raftoral start --app APP --data {folder}` and your usual settings\n"
+        "2. The outbox repeats its starts and signals. When it has caught up, fire the overdue timers: repeat "
+        f"`raftoral bulk resume --node {folder}` until it finds no run\n"
+        f"3. Follow `raftoral doctor --node {folder}`, and replace the tokens: "
+        f"`raftoral tokens create --scope all --node {folder}`. Then stop the node, and start your service as usual\n"
+        "A run parks before an at_most_once step, which may have run; `raftoral show` says what to do"
+    )
+
+
+def _print_lost_requests() -> None:
+    print(
+        "Requests that bypassed the outbox since then, such as `cancel`, are lost, and so are releases. To repeat "
+        "them, add --pause-timers in step 1, and first read operate/backup.md in the guides"
+    )
+
+
+def _format_time(at: int) -> str:
+    return datetime.fromtimestamp(at // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

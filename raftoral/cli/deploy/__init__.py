@@ -1,0 +1,1 @@
+"""The commands that deploy code, manage its versions, and check that runs replay on it."""

@@ -1,0 +1,179 @@
+"""The `amend` command: replace the code of a deployed version after replaying its live runs.
+
+``meaning_hash`` identifies a version's code. A *shape* is a group of runs with the same sequence of steps, together
+with their replay result.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from raftoral.cli.shared.options import (
+    DEFAULT_URL,
+    AllowChangedCompensations,
+    Sign,
+    Url,
+    after_change,
+    client,
+    fail,
+    print_error,
+    refuse,
+    signature_of,
+)
+from raftoral.formats import supports
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.cli.runs.compatibility import Shape
+    from raftoral.client.clients import Client
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.effects import Workflow
+
+
+def amend(
+    file: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE", help="A `.rwf` file or folder, FILE.py[:NAME] or MODULE:NAME."
+        ),
+    ],
+    other_undo: AllowChangedCompensations = False,
+    breaking: Annotated[
+        bool, typer.Option("--breaking", help="Accept changes that break callers.")
+    ] = False,
+    sign: Sign = None,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Correct the code of a deployed version.
+
+    Its parked runs then continue. For `.rwf` workflows, live runs that do not replay on the new source keep the
+    old source and are listed. A process can load only one implementation of a Python version, so every live run
+    must replay on the new code, or nothing is changed. Restart the nodes with the new Python code, before or
+    after this command. Callers and activities are checked as by `raftoral deploy`.
+    """
+    from raftoral.cli.runs.compatibility import TIMERS_NOTE
+    from raftoral.interface.explanations import with_verb
+
+    pairs = list(_read_workflows(file))
+    with client(node) as http:
+        deployed = {(view.name, view.version): view.meaning_hash for view in http.definitions()}
+        changed = []
+        for code, local in pairs:
+            # Convert the definition to the cluster's storage format, which may be older during an upgrade.
+            definition = (
+                local.in_format(http.status().format) if local.reach or local.helpers else local
+            )
+            deployed_hash = deployed.get((definition.name, definition.version))
+            if deployed_hash is None:
+                refuse(f"{definition} is not deployed, so there is nothing to amend")
+            if deployed_hash == definition.meaning_hash:
+                continue
+            _check_dependents(http, definition, breaking=breaking)
+            shapes = _compatible_shapes(http, code, definition, other_undo=other_undo)
+            changed.append((definition, deployed_hash, shapes))
+        # Amend only after all checks, so that one incompatible workflow leaves all of them unchanged.
+        for definition, deployed_hash, shapes in changed:
+            http.amend(definition, deployed_hash, signature=signature_of(sign, [definition]))
+            condition = (
+                " once their nodes are restarted with it" if definition.kind == "python" else ""
+            )
+            runs = with_verb(sum(each.runs for each in shapes), "live run", "continues", "continue")
+            print(f"{definition} is amended; {runs} with the new code{condition}")
+            if any(each.has_timer for each in shapes):
+                print(TIMERS_NOTE)
+            with after_change():
+                _print_failed(http, definition)
+    if not changed:
+        print("nothing to change: this code is already deployed")
+
+
+def _check_dependents(http: Client, definition: Definition, *, breaking: bool) -> None:
+    """Exit with 1 if the nodes' activities do not match the new code, or if it breaks callers without ``breaking``."""
+    from raftoral.cli.deploy.plan import caller_warnings, interface_changes, node_problems
+    from raftoral.registry.contracts import is_mismatch
+
+    (missing,) = http.missing([definition])
+    for problem in node_problems(definition, missing):
+        details = "".join(f"\n  node {n}: {why}" for n, why in missing.items() if is_mismatch(why))
+        fail(f"{definition} is not amended: {problem}{details}")
+    old = http.definition(definition.name, definition.version)
+    changes = interface_changes(old, definition) if old.kind == definition.kind else []
+    for warning in caller_warnings(old, definition):
+        print_error(f"warning: {warning}")
+    if not breaking and (broken := [each.text for each in changes if each.breaks]):
+        fail(
+            f"{definition} is not amended: the change may break its callers; if it is intended, add --breaking"
+            + "".join(f"\n  {text}" for text in broken)
+        )
+
+
+def _print_failed(http: Client, definition: Definition) -> None:
+    """Print how to continue the failed runs of an amended version. Declared errors need no repair."""
+    from raftoral.interface.explanations import failed_filter, retry_all_command
+    from raftoral.registry.definition import declared_errors
+
+    where = failed_filter(definition.name, definition.version, declared_errors(definition))
+    if http.list(limit=1, where=where):
+        print(
+            f"its failed runs stay failed until you retry them: {retry_all_command(where)} --dry-run"
+        )
+
+
+def _read_workflows(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definition]]:
+    """Yield (code to replay on, definition to store) for each workflow in a file."""
+    from raftoral.registry.targets import is_python
+
+    if not is_python(file):
+        from raftoral.cli.deploy.candidates import load_candidates
+
+        for candidate in load_candidates([file]):
+            yield candidate.definition, candidate.definition
+        return
+    from raftoral.lint.check import check_workflow
+    from raftoral.lint.modules import Project
+    from raftoral.registry.apps import load_workflows
+    from raftoral.registry.definition import python_definition
+
+    project = Project()
+    workflows = load_workflows(file)
+    if editable := sorted({each.name for each in workflows if each.since}):
+        text = f"code with `@durable` or `since` is not amended ({', '.join(editable)}); restart the nodes with it"
+        if all(each.since for each in workflows):
+            refuse(text)
+        print_error(text)
+    for workflow in (each for each in workflows if not each.since):
+        yield workflow, python_definition(workflow, check_workflow(workflow, project))
+
+
+def _compatible_shapes(
+    http: Client, code: Any, definition: Definition, *, other_undo: bool
+) -> list[Shape]:
+    """Replay the live runs on ``code`` and return the compatible ones.
+
+    Exits with 1 if a run is incompatible and cannot keep its old code.
+
+    With ``other_undo``, code that would compensate completed steps differently counts as compatible.
+    """
+    from raftoral.cli.runs.compatibility import live_histories, replay_by_shape
+    from raftoral.interface.explanations import plural
+
+    histories = live_histories(http, definition.name, definition.version)
+    results = replay_by_shape(histories, code, other_undo=other_undo, http=http)
+    live = sum(shape.runs for shape in results)
+    incompatible = [shape for shape in results if shape.divergence]
+    can_keep_old_code = definition.kind == "rwf" and supports(http.status().format, "revisions")
+    if can_keep_old_code and not any(shape.changes_compensation for shape in incompatible):
+        for shape in incompatible:
+            print(f"  keep the old code: {shape.line()}")
+    elif incompatible:
+        print_error(f"run {incompatible[0].example} is incompatible with the new code:")
+        print_error("\n".join(f"  {line}".rstrip() for line in incompatible[0].divergence))
+        count = sum(shape.runs for shape in incompatible)
+        fail(
+            f"{count:,} of {plural(live, 'live run')} of {definition} {'is' if count == 1 else 'are'} "
+            "incompatible with the new code, so nothing was changed; deploy it as a new version for new runs"
+        )
+    return [shape for shape in results if not shape.divergence]

@@ -1,0 +1,230 @@
+"""The `deploy` command: check workflows (`plan`), show the results (`report`), and deploy all or none."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import redirect_stdout
+from dataclasses import replace
+from enum import Enum
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from raftoral.cli.deploy import plan as deploy_plan
+from raftoral.cli.deploy import report
+from raftoral.cli.deploy.canary import MaxFailed, MinRuns, Share  # noqa: TC001 - typer reads the annotations
+from raftoral.cli.deploy.candidates import (
+    Candidate,
+    as_first_deployed,
+    bundle_signature,
+    editable_in,
+    load_candidates,
+)
+from raftoral.cli.shared.options import (
+    DEFAULT_URL,
+    AsJson,
+    Sign,
+    Url,
+    fail,
+    failover_client,
+    print_error,
+    refuse,
+    signature_of,
+)
+from raftoral.formats import supports
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from pathlib import Path
+
+    from raftoral.cli.deploy.plan import Deployed, Plan
+    from raftoral.client.clients import Client
+    from raftoral.interface.views import DefinitionView
+
+
+class Require(Enum):
+    """Which runs must be compatible with a new version."""
+
+    NEW_ONLY = "new-only"
+    ALL = "all"
+
+
+def deploy(
+    files: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[FILE]...",
+            help="`.rwf` files or folders, Python registries (app.py, MODULE:NAME), or one bundle. "
+            "Default: what pyproject.toml names.",
+        ),
+    ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check everything and deploy nothing.")
+    ] = False,
+    confirm: Annotated[
+        bool,
+        typer.Option(
+            "--confirm", help="Show the results of the checks, and prompt before deploying."
+        ),
+    ] = False,
+    require: Annotated[
+        Require,
+        typer.Option(
+            "--require", help="`all`: reject a version that any live run does not replay on."
+        ),
+    ] = Require.NEW_ONLY,
+    breaking: Annotated[
+        bool,
+        typer.Option(
+            "--breaking", help="Accept changes that break callers, stored values or compensations."
+        ),
+    ] = False,
+    sample: Annotated[
+        bool,
+        typer.Option(
+            "--sample", help="Replay only one of the live runs that are at the same point."
+        ),
+    ] = False,
+    percent: Share = 100,
+    max_failed: MaxFailed = None,
+    min_runs: MinRuns = None,
+    note: Annotated[
+        str, typer.Option("--note", help="The reason; `raftoral versions` shows it.")
+    ] = "",
+    sign: Sign = None,
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Deploy `.rwf` files and Python workflows, all or none.
+
+    The command first runs the tests in the files, compares each workflow with the version that new runs currently
+    use, checks its activities against every node, and replays the live runs on it. Live runs always stay on their
+    version. Versions that are already deployed are not changed. A Python version is a draft until enough nodes
+    have its code. With --percent, new versions start as canaries. Exit code 0: success; 1: refused, and nothing
+    changed; 5: the outcome is unknown, so repeat the command.
+    """
+    if max_failed is not None and percent == 100:
+        refuse("--max-failed compares with the previous version, so it needs --percent below 100")
+    if min_runs is not None and max_failed is None:
+        refuse("--min-runs applies to a failure limit; add --max-failed")
+    files = files or []
+    candidates = load_candidates(files)
+    signature = signature_of(sign, [each.definition for each in candidates]) or bundle_signature(
+        files
+    )
+    from raftoral.cli.deploy import release_check
+    from raftoral.cli.shared import render
+
+    def show(lines: Iterable[str]) -> None:
+        for line in () if as_json else lines:
+            print(line)
+
+    with failover_client(node) as http:
+        deployed = {(view.name, view.version): view for view in http.definitions()}
+        editable = editable_in(candidates)
+        with redirect_stdout(sys.stderr):  # A workflow may print.
+            checks = [release_check.check_cluster(http, each) for each in editable.values()]
+        for check in () if as_json else checks:
+            release_check.print_report(check)
+        candidates, signature = _as_sent(http, deployed, candidates, sign, signature)
+        conflicts = [deploy_plan.conflict(http, deployed, each.definition) for each in candidates]
+        if any(conflicts):
+            fail("\n".join(filter(None, conflicts)))
+        all_runs = require is Require.ALL
+        with redirect_stdout(sys.stderr):
+            plan = deploy_plan.check(
+                http,
+                deployed,
+                candidates,
+                checks,
+                breaking=breaking,
+                all_runs=all_runs,
+                sample=sample,
+            )
+        show(report.plan_lines(plan))
+        views: Sequence[DefinitionView] = ()
+        if not plan.is_refused:
+            if len(plan.new) > 1 and not supports(http.status().format, "deployall"):
+                print_error(
+                    "until `raftoral upgrade --finish`, workflows are deployed one by one, not all or none"
+                )
+            if not dry_run:
+                if confirm and plan.new:
+                    share = f", for {percent} % of the new runs" if percent < 100 else ""
+                    typer.confirm(f"Deploy this{share}?", abort=True, err=True)
+                canary = {"percent": percent, "max_failed": max_failed, "min_runs": min_runs}
+                views = _send_deploy(http, plan, note, signature, canary)
+        canaries = views if percent < 100 else report.unchanged_canaries(deployed, views)
+        hints = [*report.canary_hints(http, canaries, editable)] if canaries else []
+    if as_json:
+        render.json(report.result_json(plan, views))
+    show([*report.result_lines(plan, views, dry_run=dry_run), *hints])
+    if plan.is_refused:
+        print_error("nothing is deployed")
+        raise typer.Exit(1)
+
+
+def _as_sent(
+    http: Client,
+    deployed: Deployed,
+    candidates: Sequence[Candidate],
+    sign: Path | None,
+    signature: bytes,
+) -> tuple[list[Candidate], bytes]:
+    """Return the candidates in the form that this cluster has or takes, and the signature for that form."""
+    if editable_in(candidates):
+        candidates = [_as_deployed(http, deployed, each) for each in candidates]
+        signature = signature_of(sign, [each.definition for each in candidates])
+    has_forms = any(d.reach or d.helpers or d.earlier_form() is not d for d, _ in candidates)
+    candidates = [as_first_deployed(http, each) for each in candidates]
+    if has_forms and (sign or not signature):
+        # Nodes of earlier releases verify the signature against the definition in their own format.
+        format_ = http.status().format
+        candidates = [c._replace(definition=c.definition.in_format(format_)) for c in candidates]
+        signature = signature_of(sign, [each.definition for each in candidates])
+    return candidates, signature
+
+
+def _as_deployed(http: Client, deployed: Deployed, candidate: Candidate) -> Candidate:
+    """Give a function with ``since`` the definition that its version already has. Only nodes record edits."""
+    key = candidate.definition.name, candidate.definition.version
+    if candidate.has_since and key in deployed:
+        return candidate._replace(definition=http.definition(*key))
+    return candidate
+
+
+def _send_deploy(
+    http: Client, plan: Plan, note: str, signature: bytes, canary: Mapping[str, Any]
+) -> Sequence[DefinitionView]:
+    """Deploy all candidates in one request. Exits with 1 if it is refused, or 5 if the outcome is unknown.
+
+    ``canary`` holds the traffic share and rollback options.
+    """
+    from raftoral.errors import DefinitionRefused, Unavailable
+
+    definitions = [each.definition for each in (*plan.new, *plan.old)]
+    by = os.environ.get("USER", "")
+    try:
+        as_fields = any(each.shapes or each.ended for each in plan.reports) and supports(
+            http.status().format, "check_fields"
+        )
+        views = http.deploy_all(
+            definitions,
+            checked_against=plan.checked_against + [""] * len(plan.old),
+            by=by,
+            note=note,
+            signature=signature,
+            checks=[each.stored(as_fields=as_fields) for each in plan.reports],
+            **canary,
+        )
+    except DefinitionRefused as error:
+        print_error(f"{error}; nothing is deployed")
+        raise typer.Exit(1) from None
+    except Unavailable as error:
+        print_error(
+            f"{error}. The outcome is unknown: either everything or nothing was deployed. Repeat the command"
+        )
+        raise typer.Exit(5) from None
+    # If a response was lost, the request was resent, and the cluster no longer reports the versions as new.
+    return [replace(view, new=at < len(plan.new)) for at, view in enumerate(views)]

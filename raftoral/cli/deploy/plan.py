@@ -1,0 +1,416 @@
+"""Checks the workflows of a deploy against their callers, nodes and runs. Nothing here changes the cluster.
+
+A *candidate* is a workflow version loaded from the given files. A *shape* is a group of runs with the same sequence
+of steps, together with their replay result. A *model* is a Python class whose instances are stored in histories.
+``meaning_hash`` identifies a version's code, and the cluster's *format* number limits which features nodes may use
+during an upgrade.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from raftoral.cli.deploy.candidates import (
+    Candidate,
+    editable_in,
+)
+from raftoral.formats import supports
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+
+    from raftoral.cli.runs.compatibility import Shape
+    from raftoral.client.clients import Client
+    from raftoral.interface.views import DefinitionView
+    from raftoral.lang.differences import Difference
+    from raftoral.registry.definition import Definition
+    from raftoral.registry.models import ModelChange
+    from raftoral.runtime.definitions.checking.reports import Report as ReleaseCheck
+
+
+Deployed: TypeAlias = "Mapping[tuple[str, int], DefinitionView]"
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The results of the checks for one new workflow version.
+
+    ``takes_over_from`` is the version that new runs currently use, or 0. ``wrong`` lists the reasons to refuse
+    the deploy. The field names are keys of the ``--json`` output.
+
+    ``callers`` describes the interface changes. ``nodes`` maps each node to the reason why it cannot run the
+    version, or to an empty string. ``shapes`` and ``ended`` are the replay results of live and finished runs.
+    """
+
+    name: str
+    version: int
+    takes_over_from: int
+    callers: list[str] = field(default_factory=list)
+    nodes: dict[int, str] = field(default_factory=dict)
+    shapes: list[Shape] = field(default_factory=list)
+    wrong: list[str] = field(default_factory=list)
+    ended: list[Shape] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    def stored(self, *, as_fields: bool) -> str:
+        """Serialize the replay results for storage in the cluster.
+
+        They are structured if ``as_fields``, and plain text for a cluster that does not support that yet. The
+        reason for a divergence is omitted: it may quote a run's values, which must not outlive the run.
+        """
+        views = [
+            replace(shape.view(kind), misfit="")
+            for kind, shapes in (("live", self.shapes), ("ended", self.ended))
+            for shape in shapes[:5]
+        ]
+        return "\n".join(each.stored() if as_fields else each.line for each in views)
+
+
+class ChangedModel(NamedTuple):
+    """A change to a model of ``workflow``. ``is_live`` if runs of that same version may hold the old form."""
+
+    workflow: str
+    change: ModelChange
+    is_live: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What a deploy would send, and the results of its checks.
+
+    Each ``new`` candidate has one of the ``reports``, and the code hash that it was ``checked_against``, if any.
+    The ``old`` ones are already deployed. ``in_use`` has the versions that share each workflow's new runs.
+    """
+
+    new: list[Candidate]
+    old: list[Candidate]
+    checked_against: list[str]
+    reports: list[Report]
+    in_use: dict[str, list[int]]
+    warnings: list[str]
+    models: list[ChangedModel]
+    release_checks: Sequence[ReleaseCheck]
+    breaking: bool
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether a check forbids the deploy."""
+        has_unsafe_model = any(each.is_live and not each.change.safe for each in self.models)
+        return (
+            any(report.wrong for report in self.reports)
+            or (has_unsafe_model and not self.breaking)
+            or any(each.is_refused for each in self.release_checks)
+        )
+
+
+def check(
+    http: Client,
+    deployed: Deployed,
+    candidates: Sequence[Candidate],
+    release_checks: Sequence[ReleaseCheck],
+    *,
+    breaking: bool,
+    all_runs: bool,
+    sample: bool,
+) -> Plan:
+    """Check candidates that have no `conflict`. ``release_checks`` are those of the workflows with ``since``."""
+    from raftoral.interface.canary_views import skipped_versions
+
+    editable, views = editable_in(candidates), deployed.values()
+    new = [c for c in candidates if (c.definition.name, c.definition.version) not in deployed]
+    current = [_current_version(views, each.definition.name) for each in new]
+    missing = http.missing([each.definition for each in new]) if new else []
+    reports = [
+        _check_version(http, *each, breaking=breaking, all_runs=all_runs, sample=sample)
+        for each in zip(new, current, missing, strict=True)
+    ]
+    in_use = {r.name: [v.version for v in views if v.name == r.name and v.share] for r in reports}
+    warnings = _candidate_warnings(http, deployed, candidates, reports)
+    warnings += skipped_versions([view for view in views if view.name in editable])
+    fixed = [view for view in views if view.name not in editable]
+    warnings += [*_deployed_warnings(http, fixed, candidates, new), *_crash_warnings(reports)]
+    return Plan(
+        new=new,
+        old=[each for each in candidates if each not in new],
+        checked_against=["" if each is None else each.meaning_hash for each in current],
+        reports=[
+            replace(each, takes_over_from=max(in_use[each.name], default=each.takes_over_from))
+            for each in reports
+        ],
+        in_use=in_use,
+        warnings=warnings,
+        models=_model_changes(http, deployed, candidates, editable),
+        release_checks=release_checks,
+        breaking=breaking,
+    )
+
+
+def _candidate_warnings(
+    http: Client, deployed: Deployed, candidates: Sequence[Candidate], reports: Sequence[Report]
+) -> list[str]:
+    """Return the warnings about the candidates' workers, callers, children and queues."""
+    definitions = [each.definition for each in candidates]
+    warnings = _check_workers(http, definitions, reports)
+    warnings += [line for report in reports for line in report.warnings]
+    if any(each.kind == "rwf" for each in definitions):
+        from raftoral.cli.deploy.imports import child_warnings, queue_warnings
+
+        warnings += child_warnings(http, deployed, definitions)
+        warnings += queue_warnings(http, definitions)
+    return warnings
+
+
+def _crash_warnings(reports: Iterable[Report]) -> Iterator[str]:
+    """Yield a warning for each new version that raises an exception on the histories of other runs."""
+    for report in reports:
+        if shape := next((each for each in (*report.shapes, *report.ended) if each.crashes), None):
+            yield (
+                f"{report.name} version {report.version} crashes on the history of run {shape.example}, so its "
+                f"new runs may park too: {shape.divergence[0]}"
+            )
+
+
+def conflict(http: Client, deployed: Deployed, new: Definition) -> str:
+    """Return the refusal of a version that is deployed with different code; empty for any other."""
+    from raftoral.registry.definition import (
+        changed_children,
+        changed_models,
+        changed_parts,
+        describe_changes,
+        is_same_program,
+    )
+
+    view = deployed.get((new.name, new.version))
+    if view is None or view.meaning_hash == new.meaning_hash:
+        return ""
+    old = http.definition(new.name, new.version)
+    if new.kind != old.kind or (
+        not is_same_program(old, new) if new.kind == "rwf" else describe_changes(old, new)
+    ):
+        for child, was, now in changed_children(old, new) if new.kind == old.kind == "rwf" else ():
+            return (
+                f"{new} is deployed with a call of {child} version {was}, and this file calls version {now}, so "
+                f"nothing is deployed; give {new.name} a new version too"
+            )
+        unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
+        changed = describe_changes(old, new) if new.kind == old.kind == "python" else ""
+        verb = "have" if changed and len(changed_parts(old, new)) > 1 else "has"
+        details = unsafe or ([f"{changed} {verb} changed"] if changed else [])
+        if new.kind == old.kind == "rwf":
+            from raftoral.cli.deploy.imports import changed_imports
+
+            details += [f"its import {path} has changed" for path in changed_imports(old, new)]
+        return (
+            f"{new} is already deployed with different code, so nothing is deployed; give this code a new "
+            "version, or correct the old one with `raftoral amend`"
+            + "".join(f"\n  {line}" for line in details)
+        )
+    return ""
+
+
+def _model_changes(
+    http: Client,
+    deployed: Deployed,
+    candidates: Sequence[Candidate],
+    editable: Container[str],
+) -> list[ChangedModel]:
+    """Compare the models of each Python workflow with its deployed version, or else with the current version."""
+    from raftoral.registry.definition import changed_models
+    from raftoral.registry.models import REMOVED
+
+    changes = []
+    for new in (each.definition for each in candidates if each.definition.kind == "python"):
+        view = deployed.get((new.name, new.version)) or _current_version(
+            deployed.values(), new.name
+        )
+        if view is not None:
+            changed = changed_models(http.definition(view.name, view.version), new)
+            if new.name in editable:  # The release check knows the marks and the stored values.
+                edited = {each.owner for each in changed if each.description == REMOVED}
+                changed = [each for each in changed if each.safe or each.owner not in edited]
+            changes += [
+                ChangedModel(str(new), each, view.version == new.version) for each in changed
+            ]
+    return changes
+
+
+def _current_version(views: Iterable[DefinitionView], name: str) -> DefinitionView | None:
+    """Return the newest active version with a share of new runs, else the oldest active one, else None."""
+    active = [each for each in views if each.name == name and each.state == "active"]
+    return max(
+        active, key=lambda view: view.version if view.percent else -view.version, default=None
+    )
+
+
+def _check_version(
+    http: Client,
+    new: Candidate,
+    current: DefinitionView | None,
+    missing: dict[int, str],
+    *,
+    breaking: bool,
+    all_runs: bool,
+    sample: bool,
+) -> Report:
+    """Check a new version against the current version, the nodes and the live runs.
+
+    ``missing`` maps each node to the reason why it cannot run the version, or to an empty string. ``breaking``,
+    ``all_runs`` and ``sample`` correspond to --breaking, --require all and --sample.
+    """
+    from raftoral.cli.runs.compatibility import ended_histories, live_histories, replay_by_shape
+    from raftoral.registry.definition import dropped_edition_warning, edition_of
+
+    definition, code = new
+    report = Report(
+        definition.name,
+        definition.version,
+        0 if current is None else current.version,
+        nodes=missing,
+    )
+    report.wrong.extend(node_problems(definition, missing))
+    if current is None:
+        return report
+    old = http.definition(current.name, current.version)
+    if edition_of(definition) < edition_of(old):
+        is_python = definition.kind == "python"
+        warning = dropped_edition_warning(definition.version, old.version, is_python=is_python)
+        report.warnings.append(f"{definition.name} {warning}")
+    if current.kind == definition.kind:
+        diffs = interface_changes(old, definition)
+        report.warnings.extend(caller_warnings(old, definition))
+        report.callers.extend(one.text for one in diffs)
+        if any(one.breaks for one in diffs) and not breaking:
+            report.wrong.append(
+                f"the change may break callers of version {current.version}; if it is intended, add --breaking"
+            )
+    if code is None or new.has_since:  # Its runs are checked on their own versions.
+        return report
+    live_shapes = replay_by_shape(
+        live_histories(http, definition.name, sample=sample), code, other_undo=breaking, http=http
+    )
+    report.shapes.extend(live_shapes)
+    report.ended.extend(
+        replay_by_shape(ended_histories(http, definition.name), code, other_undo=True)
+    )
+    if not breaking and any(one.changes_compensation for one in live_shapes):
+        report.wrong.append(
+            "it would compensate completed steps of live runs differently; if that is intended, add --breaking"
+        )
+    incompatible = sum(one.runs for one in live_shapes if one.divergence)
+    if incompatible and all_runs:
+        from raftoral.interface.explanations import with_verb
+
+        report.wrong.append(
+            f"{with_verb(incompatible, 'live run', 'is', 'are')} incompatible, which --require all forbids"
+        )
+    return report
+
+
+def node_problems(definition: Definition, missing: Mapping[int, str]) -> Iterator[str]:
+    """Yield why the nodes' activities rule out a definition. ``missing`` is as in `_check_version`."""
+    from raftoral.registry.contracts import is_mismatch
+
+    if mismatched := [node for node, why in missing.items() if is_mismatch(why)]:
+        nodes = ", ".join(map(str, mismatched))
+        yield f"its declarations do not match the functions of node {nodes}"
+    elif definition.kind == "rwf" and missing and all(missing.values()):
+        yield f"no node can run it: {next(iter(missing.values()))}"
+
+
+def _check_workers(
+    http: Client, definitions: Sequence[Definition], reports: Sequence[Report]
+) -> list[str]:
+    """Add the workers' mismatches to the ``reports`` of new versions. Return all else as warnings."""
+    from raftoral.lang.compile import activities
+
+    declaring = [each for each in definitions if each.kind == "rwf" and activities(each.ir)]
+    if not declaring or not supports(http.status().format, "addoffers"):
+        return []
+    warnings: list[str] = []
+    refusals = {(each.name, each.version): each.wrong for each in reports}
+    for definition, check in zip(declaring, http.check_workers(declaring), strict=True):
+        refusals.get((definition.name, definition.version), warnings).extend(check.mismatches)
+        warnings += check.warnings
+    return warnings
+
+
+def _deployed_warnings(
+    http: Client,
+    deployed: Sequence[DefinitionView],
+    candidates: Sequence[Candidate],
+    new: Sequence[Candidate],
+) -> Iterator[str]:
+    """Yield warnings about versions that are already deployed. They do not block the deploy."""
+    from raftoral.cli.runs.compatibility import LIVE_STATUSES
+    from raftoral.registry.contracts import is_mismatch
+
+    old = [one.definition for one in candidates if one not in new and one.definition.kind == "rwf"]
+    for definition, nodes in zip(old, http.missing(old) if old else [], strict=True):
+        for node, why in nodes.items():
+            if is_mismatch(why):
+                yield f"{definition} does not match the activities of node {node}: {why}"
+    candidate_keys = {(one.definition.name, one.definition.version) for one in candidates}
+    for view in deployed:
+        newest = max((number for name, number in candidate_keys if name == view.name), default=0)
+        if view.share and 0 < newest < view.version:
+            yield (
+                f"new runs of {view.name} still take version {view.version}; to return to the version in these "
+                f"files: raftoral versions activate {shlex.quote(view.name)}@{newest}"
+            )
+    has_registry = any(one.definition.kind == "python" and one.code for one in candidates)
+    for view in deployed:
+        name, version = view.name, view.version
+        if view.kind != "python" or (name, version) in candidate_keys:
+            continue
+        if not has_registry and all(name != other for other, _ in candidate_keys):
+            continue
+        pages = (http.list(status, name, 1, version=version) for status in LIVE_STATUSES)
+        example = next(chain.from_iterable(pages), None)
+        if example is None:
+            continue
+        if all(http.missing([http.definition(name, version)])[0].values()):
+            problem = "no node has its code, so they are parked"
+        elif has_registry:
+            problem = "its code is not in these files, so they park once no node has it"
+        else:
+            continue
+        newer = max(
+            (number for other, number in candidate_keys if other == name), default="VERSION"
+        )
+        yield (
+            f"{name} version {version} has live runs, such as {example.id}, and {problem}. Keep it in "
+            f"the Registry, or migrate them: `raftoral migrate {shlex.quote(name)} --from {version} --to {newer}`"
+        )
+
+
+def interface_changes(old: Definition, new: Definition) -> list[Difference]:
+    """Return the changes that affect callers. For a Python workflow, only the input names are compared."""
+    from raftoral.lang.differences import Difference, differences
+    from raftoral.lang.verify import decode
+    from raftoral.registry.definition import Interface
+
+    if new.kind == "rwf":
+        return differences(decode(old.ir), decode(new.ir))
+    before, after = (Interface.of(each).parameters for each in (old, new))
+    removed = [
+        Difference(f"input {name} was removed", True) for name in before if name not in after
+    ]
+    return removed + [
+        Difference(f"input {name} is new", False) for name in after if name not in before
+    ]
+
+
+def caller_warnings(old: Definition, new: Definition) -> list[str]:
+    """Return a warning for each change that may break callers, but needs no ``--breaking``."""
+    from raftoral.lang.differences import unrefused_breaks
+    from raftoral.lang.verify import decode
+
+    if not old.kind == new.kind == "rwf":
+        return []
+    return [
+        f"{new} may break callers of version {old.version}: {text}. Keep the old form, or update the callers"
+        for text in unrefused_breaks(decode(old.ir), decode(new.ir))
+    ]

@@ -1,0 +1,227 @@
+"""The release check of workflows with ``since``, for `replay-check` and `deploy`.
+
+`--fetch` keeps a workflow's batches in ``NAME.live``, a ZIP archive with one member for each. Its checksums reveal
+a damaged copy, which must not pass as a copy without runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import zlib
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
+
+from raftoral.cli.shared import render
+from raftoral.cli.shared.options import print_error, refuse
+from raftoral.errors import CorruptionError, UsageError
+from raftoral.formats import supports
+from raftoral.runtime.base.sealing import Sealer
+from raftoral.runtime.definitions.checking.batches import (
+    Batch,
+    RunCopy,
+    RunKey,
+    decode_batch,
+    decrypt_batch,
+)
+from raftoral.runtime.definitions.checking.check import (
+    STEP_LIMIT_S,
+    check_release,
+)
+from raftoral.runtime.definitions.checking.reading import NEEDS_UPGRADE
+from raftoral.runtime.definitions.checking.removals import Removal
+from raftoral.runtime.execution.replays.guard import Guard
+from raftoral.runtime.execution.replays.watchdog import Watchdog
+from raftoral.runtime.history.rhx import open_private
+from raftoral.security.keys import KeyRing
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from raftoral.client.clients import Client
+    from raftoral.interface.views import HistoryView
+    from raftoral.replay.effects import Workflow
+    from raftoral.runtime.definitions.checking.reports import Report
+
+SUFFIX: Final = ".live"
+
+
+def check_cluster(http: Client, functions: Sequence[Workflow[Any, Any]]) -> Report:
+    """Check a workflow against the runs that are live now."""
+    return _check(functions, map(decode_batch, _download(http, functions[0].name, decrypt=True)))
+
+
+def check_removals(http: Client, names: Collection[str]) -> list[Report]:
+    """Return a refusal for each workflow with ``since`` that is in use, and that the code with ``names`` removes.
+
+    Nodes may have different registries. So a workflow belongs to this code only if exactly the same nodes have run
+    both. If that is unclear, it gets a warning, and the starting nodes decide.
+    """
+    deployed = {each.name for each in http.definitions() if each.kind == "python"}
+    nodes = {name: {*decode_batch(http.live_histories(name).data).nodes} for name in deployed}
+    own = {node for name in names for node in nodes.get(name, ())}
+    refusals = []
+    for name in sorted(deployed.difference(names)):
+        if not nodes[name] or (own and own.isdisjoint(nodes[name])):
+            continue
+        removal = Removal(name)
+        for data in _download(http, name, decrypt=False):
+            removal.add(decode_batch(data))
+        if removal.report.is_refused and nodes[name] == own:
+            refusals.append(removal.report)
+        elif removal.report.is_refused:
+            print_error(
+                f"warning: {name} has live runs or a schedule, and is not in these files; "
+                "the last node that has it will refuse code without it"
+            )
+    return refusals
+
+
+def save_live_runs(http: Client, name: str, folder: Path) -> None:
+    """Replace the copy of a workflow's live runs. If that fails, the old copy stays."""
+    file, unfinished = folder / f"{name}{SUFFIX}", folder / f"{name}{SUFFIX}.part"
+    try:
+        with open_private(unfinished) as out, ZipFile(out, "w", ZIP_DEFLATED) as archive:
+            for number, data in enumerate(_download(http, name, decrypt=False)):
+                archive.writestr(str(number), data)
+        unfinished.replace(file)
+    except OSError as error:
+        refuse(f"cannot write {file}: {error.strerror}")
+    finally:
+        unfinished.unlink(missing_ok=True)
+
+
+def check_folder(
+    folder: Path, functions: Sequence[Workflow[Any, Any]], saved: Mapping[Path, HistoryView]
+) -> Report:
+    """Check a workflow against the copy of its live runs in ``folder``, and its histories among ``saved``."""
+    name = functions[0].name
+    file = folder / f"{name}{SUFFIX}"
+    has_copy = file.exists()
+    histories = [
+        (str(path), generation)
+        for path, each in saved.items()
+        if (each.name, each.kind) == (name, "python")
+        for generation in (*getattr(each, "below", ()), each)
+        if generation.run_id == each.run_id
+    ]
+    # Only the live runs decide which versions are still needed.
+    oldest = min(each.versions[0] for each in functions)
+
+    def batches() -> Iterator[Batch]:
+        live: set[str] = set()
+        for batch in _read_copy(file) if has_copy else ():
+            live.update(run.key.id for run in batch.runs if not run.is_completed)
+            yield batch
+        yield Batch(
+            runs=[
+                RunCopy(
+                    RunKey(each.run_id, each.version), each.meaning_hash, each.events, file=path
+                )
+                for path, each in histories
+                if each.version >= oldest and each.run_id not in live
+            ]
+        )
+
+    report = _check(functions, batches())
+    if not has_copy:
+        report.warnings.append(f"{folder} has no copy of the live runs of {name}; add --fetch")
+    for path, version in sorted(
+        {(path, each.version) for path, each in histories if each.version < oldest}
+    ):
+        report.warnings.append(
+            f"{path} is not checked, since no function serves {name} version {version}"
+        )
+    return report
+
+
+def print_report(report: Report) -> None:
+    """Print a report. Its warnings go to stderr."""
+    for line in (*report.lines(), *(f"note: {each}" for each in report.notes)):
+        render.line(line)
+    for warning in report.warnings:
+        print_error(f"warning: {warning}")
+
+
+def report_json(report: Report) -> dict[str, object]:
+    """Convert a report to its ``--json`` form."""
+    return {
+        "refused": report.is_refused,
+        "runs": report.runs,
+        "unchecked": report.unchecked,
+        "incompatible": [
+            {
+                "run": key.id,
+                "version": key.version,
+                "reason": reason,
+                "line": line,
+                "help": remedy,
+                "file": file,
+            }
+            for key, reason, line, remedy, file in report.incompatible
+        ],
+        "conflicts": report.conflicts,
+        "warnings": report.warnings,
+        "notes": report.notes,
+    }
+
+
+def _download(http: Client, name: str, *, decrypt: bool) -> Iterator[bytes]:
+    if not supports(http.status().format, "since"):  # An earlier release lacks the route.
+        raise UsageError(f"workflow {name}: {NEEDS_UPGRADE}")
+    batch = http.live_histories(name, decrypt=decrypt)
+    yield batch.data
+    while batch.after:
+        batch = http.live_histories(name, after=batch.after, decrypt=decrypt)
+        yield batch.data
+
+
+def _read_copy(file: Path) -> Iterator[Batch]:
+    problem = "it is incomplete"
+    try:
+        with ZipFile(file) as archive:
+            for number in range(len(archive.namelist())):
+                yield (batch := decode_batch(archive.read(str(number))))
+                if not batch.after:
+                    return
+    except (
+        OSError,
+        EOFError,
+        KeyError,
+        ValueError,
+        RuntimeError,
+        BadZipFile,
+        zlib.error,
+        CorruptionError,
+    ) as error:
+        problem = str(error)
+    raise UsageError(f"cannot read {file}: {problem}; --fetch replaces it")
+
+
+def _check(functions: Sequence[Workflow[Any, Any]], batches: Iterator[Batch]) -> Report:
+    name = functions[0].name
+
+    @cache
+    def sealer() -> Sealer:
+        if not (file := os.environ.get("RAFTORAL_ENCRYPTION")):
+            raise UsageError(
+                f"the runs of {name} are encrypted; set RAFTORAL_ENCRYPTION to the key file"
+            )
+        return Sealer(KeyRing(file), may_wait=False)
+
+    async def plaintext() -> AsyncIterator[Batch]:
+        shown = render.with_progress(batches, f"checking the runs of {name}, in batches", None)
+        # The client blocks, which it may not do on a running loop.
+        while batch := await asyncio.to_thread(next, shown, None):
+            if batch.is_encrypted:
+                # The tokens in the values must be masked like those outside them.
+                batch = decode_batch((await decrypt_batch(batch, sealer)).export())
+            yield batch
+
+    async def check() -> Report:
+        guard = Guard(Watchdog(STEP_LIMIT_S, uses_threads=True))
+        return await check_release(functions, plaintext(), guard)
+
+    return asyncio.run(check())

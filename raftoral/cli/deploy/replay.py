@@ -1,0 +1,328 @@
+"""The `replay` and `replay-check` commands: replay exported histories on new code before deploying it.
+
+A history *diverges* if the code requests different steps than were recorded. A *shape* is a group of runs whose
+histories have the same sequence of steps.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftoral.cli.shared.options import DEFAULT_URL, AsJson, Url, client, print_error, refuse
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterable, Iterator, Sequence
+
+    from raftoral.cli.deploy.candidates import Candidate
+    from raftoral.cli.runs.compatibility import Shape
+    from raftoral.interface.views import HistoryView
+    from raftoral.registry.app import Registry
+    from raftoral.replay.checking.divergence import Divergence
+    from raftoral.testing.histories import Code
+
+
+def replay(
+    files: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="FILE.rhx...", help="Histories from `raftoral history RUN --export FILE`."
+        ),
+    ],
+    app: Annotated[
+        str | None,
+        typer.Option(
+            "--app",
+            metavar="FILE.py:NAME",
+            help="The registry of Python workflows. Default: what pyproject.toml names.",
+        ),
+    ] = None,
+    on: Annotated[
+        Path | None,
+        typer.Option(
+            "--on", metavar="FILE.rwf", help="Changed source, for histories of `.rwf` workflows."
+        ),
+    ] = None,
+    twice: Annotated[
+        bool,
+        typer.Option("--twice", help="Also replay in processes with other hash seeds."),
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Check that exported histories replay on current code.
+
+    Exits with 1 if any history diverges. No activity is called, and no node is needed.
+    """
+    from raftoral.errors import UsageError
+    from raftoral.registry.apps import load_app
+    from raftoral.registry.pyproject import find_application
+    from raftoral.testing.histories import find_divergence, load
+
+    if twice and on is not None:
+        refuse("--twice is for Python workflows; `.rwf` workflows do not depend on the hash seed")
+    results: list[tuple[Path, HistoryView, Divergence | None]] = []
+    try:
+        views = [*map(load, files)]
+        if app is None and any(each.kind == "python" for each in views):
+            application = find_application()
+            app = (application and application.app) or None
+        registry = None if app is None else load_app(app)
+        with redirect_stdout(sys.stderr):  # A workflow may print.
+            for path, view in zip(files, views, strict=True):
+                results.append(
+                    (path, view, find_divergence(view, _select_code(view, registry, on)))
+                )
+        seed_report = _replay_with_other_seeds(files, app) if twice else ""
+    except UsageError as error:
+        refuse(str(error))
+    if as_json:
+        _print_json(results)
+    else:
+        for path, view, divergence in results:
+            _print_text(path, view, divergence, registry)
+        if seed_report:
+            print(seed_report.rstrip())
+    raise typer.Exit(1 if seed_report or any(divergence for _, _, divergence in results) else 0)
+
+
+def _select_code(view: HistoryView, registry: Code, on: Path | None) -> Code:
+    """Return the code to replay on: the workflow in the `.rwf` file ``on`` if it applies, else the registry."""
+    from raftoral.registry.files import workflow_file
+    from raftoral.testing.running import rwf
+
+    if on is None or view.kind == "python":
+        return registry
+    return rwf(workflow_file(on, view.name), view.name)
+
+
+def _replay_with_other_seeds(files: list[Path], app: str | None) -> str:
+    """Replay in subprocesses with other hash seeds. Return a report of the problems; empty if there are none."""
+    from raftoral.testing.hash_seeds import replay_in_subprocesses
+    from raftoral.testing.replay_process import CodeLocation
+
+    return replay_in_subprocesses(files, CodeLocation(app=app or ""))
+
+
+def _print_text(
+    path: Path, view: HistoryView, divergence: Divergence | None, registry: Registry | None
+) -> None:
+    from raftoral.replay.checking.divergence import render
+
+    label = f"{path}: {view.name} version {view.version}, {len(view.events)} events"
+    if divergence is None:
+        print(f"{label}: compatible")
+        return
+    print(f"{label}: incompatible")
+    for line in render(divergence):
+        print(f"  {line}".rstrip())
+    print(_remedy(view, divergence, registry), file=sys.stderr)
+
+
+def _remedy(view: HistoryView, divergence: Divergence, registry: Registry | None) -> str:
+    """Return how to release a change. With ``since``, existing runs execute the edited function."""
+    from raftoral.replay.checking.compatibility import Fit, Verdict
+    from raftoral.runtime.definitions.checking.remedies import remedy_for
+
+    workflows = registry.workflows if registry is not None and view.kind == "python" else {}
+    code = workflows.get((view.name, view.version))
+    if code is None or code.since is None:
+        return "a changed workflow needs a new version; existing runs stay on their version"
+    newest = max(version for name, version in workflows if name == view.name)
+    verdict = Verdict(Fit.DIFFERS, divergence=divergence)
+    return remedy_for(verdict, max(newest, view.version + 1), is_declared=newest > view.version)
+
+
+def _print_json(results: list[tuple[Path, HistoryView, Divergence | None]]) -> None:
+    from raftoral.cli.shared import render
+
+    render.json(
+        [
+            {
+                "file": str(path),
+                "run": view.run_id,
+                "workflow": view.name,
+                "version": view.version,
+                "events": len(view.events),
+                "fits": divergence is None,
+                "cause": "" if divergence is None else divergence.cause,
+                "words": "" if divergence is None else divergence.words,
+                "differences": [] if divergence is None else list(divergence.differences),
+                "line": "" if divergence is None else divergence.line,
+            }
+            for path, view, divergence in results
+        ]
+    )
+
+
+def replay_check(
+    paths: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[FILE]... [HISTORIES/]",
+            help="The files, as for `raftoral deploy`, then a folder of histories (FILE.rhx). "
+            "Default: what pyproject.toml names.",
+        ),
+    ] = None,
+    fetch: Annotated[
+        bool,
+        typer.Option(
+            "--fetch",
+            help="First save the live runs from --node to that folder: all with `since`, otherwise a sample.",
+        ),
+    ] = False,
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Replay stored histories on new code, without a cluster.
+
+    Exit code 1: with `since`, a run would not continue, so nodes would refuse the code. Otherwise, a history does
+    not replay, so its run could not migrate to the new code.
+    """
+    from raftoral.cli.deploy import release_check
+    from raftoral.cli.deploy.candidates import editable_in, load_candidates
+    from raftoral.cli.deploy.report import shape_json
+    from raftoral.cli.shared import render
+    from raftoral.cli.shared.sources import required_application
+    from raftoral.registry.pyproject import find_application
+
+    *files, folder = paths or [required_application().histories]
+    is_missing = not Path(folder).is_dir()
+    if not (files or find_application()) or (is_missing and _names_code(folder)):
+        refuse("give the files first, then the folder of histories")
+    if is_missing and not fetch:
+        refuse(f"the folder {folder} does not exist; --fetch creates it and saves some histories")
+    candidates = load_candidates(files)
+    editable = editable_in(candidates)
+    names = {candidate.definition.name for candidate in candidates}
+    if fetch:
+        _fetch(node, names, editable, Path(folder), as_json=as_json)
+    saved = _load_histories(Path(folder), names, editable)
+    stored = [*saved.values()]
+    fixed = [each for each in candidates if each.definition.name not in editable]
+    with redirect_stdout(sys.stderr):  # A workflow may print.
+        results = {str(each.definition): _replay_stored(each, fixed, stored) for each in fixed}
+        for warning in dict.fromkeys(_changed_code(fixed, stored)):
+            print_error(f"warning: {warning}")
+        reports = [
+            release_check.check_folder(Path(folder), each, saved) for each in editable.values()
+        ]
+    if fetch and editable:
+        with client(node) as http:
+            reports += release_check.check_removals(http, names)
+    if as_json:
+        render.json(
+            {name: [*map(shape_json, shapes)] for name, shapes in results.items()}
+            | {report.name: release_check.report_json(report) for report in reports}
+        )
+    else:
+        for name, shapes in results.items():
+            count = sum(one.runs for one in shapes)
+            print(f"{name}: {count or 'no'} {'history' if count == 1 else 'histories'}")
+            for shape in shapes:
+                print(f"  {shape.line()}")
+        for report in reports:
+            release_check.print_report(report)
+    diverges = any(shape.divergence for shapes in results.values() for shape in shapes)
+    if diverges or any(report.is_refused for report in reports):
+        raise typer.Exit(1)
+
+
+def _replay_stored(
+    candidate: Candidate, candidates: Sequence[Candidate], stored: Sequence[HistoryView]
+) -> list[Shape]:
+    """Replay histories on a version, except those of a newer version that is among the ``candidates``."""
+    from raftoral.cli.runs.compatibility import Sample, replay_by_shape
+    from raftoral.testing.histories import earlier_generations
+
+    code = candidate.definition
+    newer = {
+        other.version
+        for other, _ in candidates
+        if other.name == code.name and other.version > code.version
+    }
+    histories = [
+        Sample(generation)
+        for history in stored
+        if history.name == code.name
+        for generation in (*earlier_generations(history, code), history)
+        if generation.version not in newer
+    ]
+    if histories and not candidate.code:
+        print_error(
+            f"warning: {code} is not checked, because a bundle has no Python code; give its registry"
+        )
+    return replay_by_shape(histories, candidate.code) if candidate.code else []
+
+
+def _changed_code(candidates: Sequence[Candidate], stored: Sequence[HistoryView]) -> Iterator[str]:
+    """Yield a warning for each Python history whose version a node with these files could not run."""
+    by_version = {(code.name, code.version): code for code, _ in candidates}
+    names = {name for name, _ in by_version}
+    for view in (each for each in stored if each.kind == "python" and each.name in names):
+        if (code := by_version.get((view.name, view.version))) is None:
+            yield f"{view.name} version {view.version} is not in these files, so its live runs would park"
+        elif view.meaning_hash not in code.known_hashes():
+            yield (
+                f"{code} has other code than its histories were recorded with. If that code is still deployed, "
+                f"nodes refuse this one; write since={code.version} to edit it in place"
+            )
+
+
+def _names_code(path: str) -> bool:
+    """Return whether an argument is a file or a registry rather than a folder to create."""
+    from raftoral.registry.bundles import SUFFIX
+
+    return Path(path).exists() or ":" in Path(path).name or path.endswith((".py", ".rwf", SUFFIX))
+
+
+def _fetch(
+    node: str, names: set[str], editable: Container[str], folder: Path, *, as_json: bool
+) -> None:
+    """Save all live runs of the ``editable`` workflows, and one of each shape of the others."""
+    from raftoral.cli.deploy.release_check import save_live_runs
+    from raftoral.cli.runs.compatibility import live_histories, one_of_each_shape
+    from raftoral.runtime.history.rhx import open_private, write_rhx
+
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        refuse(f"cannot create {folder}: {error.strerror}")
+    with client(node) as http:
+        for name in sorted(names):
+            if name in editable:
+                save_live_runs(http, name, folder)
+                continue
+            for view in one_of_each_shape(live_histories(http, name)):
+                file = folder / f"{name}@{view.version}-{view.sha256[:12]}.rhx"
+                with open_private(file) as out:
+                    out.write(write_rhx(view))
+                print(f"run {view.run_id} saved to {file}", file=sys.stderr if as_json else None)
+
+
+def _load_histories(
+    folder: Path, names: set[str], editable: Iterable[str]
+) -> dict[Path, HistoryView]:
+    """Return the `.rhx` histories of some workflows. A copy of all live runs supersedes their earlier samples."""
+    from raftoral.cli.deploy.release_check import SUFFIX
+    from raftoral.errors import UsageError
+    from raftoral.testing.histories import load
+
+    copied = {path.stem for path in folder.glob(f"*{SUFFIX}")}
+    current = copied.intersection(editable)
+    samples = {path for name in current for path in folder.glob(f"{name}@*-{'[0-9a-f]' * 12}.rhx")}
+    try:
+        views = {path: load(path) for path in sorted({*folder.rglob("*.rhx")} - samples)}
+    except UsageError as error:
+        refuse(str(error))
+    if not (views or current):
+        refuse(f"{folder} has no histories; --fetch saves some from a cluster")
+    for name in sorted(({view.name for view in views.values()} | copied) - names):
+        print_error(
+            f"warning: the histories of {name} are not checked, because the files have no workflow of that "
+            "name; if it was renamed or removed, its live runs still need its code"
+        )
+    return {path: view for path, view in views.items() if view.name in names}

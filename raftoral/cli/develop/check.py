@@ -1,0 +1,228 @@
+"""The `check` command: report the diagnostics of `.rwf` files and the maximum length of their histories."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, replace
+from enum import Enum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from raftoral.cli.shared.options import refuse
+from raftoral.cli.shared.sources import read_sources, required_application, rewrite_file
+from raftoral.registry.targets import is_python
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from raftoral.lang import ast
+    from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lang.ir import Unit
+    from raftoral.lang.source import Source
+    from raftoral.registry.app import Registry
+
+
+class Format(Enum):
+    """The output format."""
+
+    TEXT = "text"
+    JSON = "json"
+    SARIF = "sarif"
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """The result of checking one file.
+
+    ``units`` are its compiled workflows, and ``fixed`` is the number of fixes applied.
+    """
+
+    source: Source
+    diagnostics: tuple[Diagnostic, ...]
+    units: tuple[Unit, ...]
+    fixed: int = 0
+    tree: ast.File | None = None
+
+
+def check(
+    paths: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[PATH]...",
+            help="`.rwf` files, folders, - for stdin, and a Python application, as for --with. "
+            "Default: what pyproject.toml names.",
+        ),
+    ] = None,
+    fix: Annotated[bool, typer.Option("--fix", help="Apply the unambiguous fixes.")] = False,
+    output: Annotated[Format, typer.Option("--format", help="The output format.")] = Format.TEXT,
+    app: Annotated[
+        str | None,
+        typer.Option(
+            "--with",
+            metavar="FILE.py:NAME",
+            help="Check the declared activities against this application.",
+        ),
+    ] = None,
+    strict: Annotated[bool, typer.Option("--strict", help="Exit with 1 on warnings too.")] = False,
+) -> None:
+    """Check `.rwf` files, and show how long histories can be.
+
+    Reports all errors, each with its location and a suggested fix. --with imports the application and compares
+    the signatures of its activities with the declarations in the files. Exit code 0: no errors (there may be
+    warnings); 1: errors, or with --strict warnings.
+    """
+    if not paths:
+        application = required_application()
+        paths, app = [*application.workflows], app or application.app
+    apps = [*filter(is_python, paths), *filter(None, [app])]
+    if len(apps) > 1:
+        refuse(f"give only one Python application, not {' and '.join(apps)}")
+    registry = _load_registry(apps[0]) if apps else None
+    sources = read_sources([path for path in paths if path not in apps])
+    results = [_check_file(source, registry, fix=fix) for source in sources]
+    results = _warn_of_missing_editions(results, registry)
+    if registry is not None and not sources:
+        count = _plural(len(registry.workflows), "Python workflow")
+        print(
+            f"{apps[0]} loads, with {count}; `raftoral lint` shows their warnings", file=sys.stderr
+        )
+    match output:
+        case Format.TEXT:
+            _print_text(results)
+        case Format.JSON:
+            _print_json(results)
+        case Format.SARIF:
+            _print_sarif(results)
+    severities = {one.severity for checked in results for one in checked.diagnostics}
+    if strict and registry is not None:
+        from raftoral.registry.app import lint_warnings
+
+        if any(map(lint_warnings.get, registry.declared_workflows())):  # Loading has printed them.
+            severities.add("warning")
+    raise typer.Exit(1 if "error" in severities or (strict and "warning" in severities) else 0)
+
+
+def _load_registry(app: str) -> Registry:
+    from raftoral.errors import UsageError
+    from raftoral.registry.apps import load_app
+
+    try:
+        return load_app(app, "--with: ")
+    except UsageError as error:
+        refuse(str(error))
+
+
+def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> CheckResult:
+    """Check a file, first rewriting it if ``fix``. With a ``registry``, also check its activity declarations."""
+    from raftoral.lang.read import read
+    from raftoral.registry.files import import_loader
+
+    load = import_loader(Path(source.path))
+    clean, fixed = source.clean(), 0
+    if fix:
+        clean, fixed = _apply_fixes(source, load)
+    analysis = read(clean, load)
+    diagnostics = analysis.diagnostics.all()
+    if registry is not None and analysis.units:
+        from raftoral.registry.contracts import breach_diagnostics
+        from raftoral.registry.queue_names import undeclared_queues
+
+        diagnostics += breach_diagnostics(analysis, clean, registry)
+        diagnostics += tuple(undeclared_queues(analysis.units, registry.queues, clean.text))
+        diagnostics = tuple(
+            sorted(diagnostics, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code))
+        )
+    return CheckResult(clean, diagnostics, analysis.units, fixed, analysis.file)
+
+
+def _warn_of_missing_editions(
+    results: list[CheckResult], registry: Registry | None
+) -> list[CheckResult]:
+    """Add the warnings for workflows without an edition, if another one, in either language, has edition 2."""
+    from raftoral.lang.missing_edition import has_edition_2, missing_editions
+    from raftoral.replay.effects.tasks import Task
+
+    in_python = registry.workflows.values() if registry else ()
+    if not any(has_edition_2(each.tree) for each in results) and not any(
+        each.edition > 1 and not isinstance(each, Task) for each in in_python
+    ):
+        return results
+    return [
+        replace(each, diagnostics=(*each.diagnostics, *missing_editions(each.tree)))
+        for each in results
+    ]
+
+
+def _apply_fixes(source: Source, load: Callable[[str], Source | None]) -> tuple[Source, int]:
+    """Apply the unambiguous fixes and rewrite the file. Return the new source and the number of fixes."""
+    from raftoral.lang.fixing import apply_safe_fixes
+    from raftoral.lang.read import read
+
+    if source.path == "<stdin>":
+        refuse("--fix rewrites files, so it cannot be used with standard input")
+    clean, fixes = apply_safe_fixes(source.clean(), lambda text: read(text, load).diagnostics.all())
+    if fixes:
+        rewrite_file(Path(source.path), clean.text)
+    return clean, len(fixes)
+
+
+# ------------------------------------------------------------------ output
+def _print_text(results: Sequence[CheckResult]) -> None:
+    from raftoral.cli.shared import render
+    from raftoral.lang.check.size import max_history_size
+    from raftoral.lang.render import render_all
+
+    for one in results:
+        render.diagnostics(render_all(one.diagnostics, one.source))
+    for one in results:
+        for unit in one.units:
+            print(
+                f"{unit.name} version {unit.version}: history of at most {max_history_size(unit.body, unit.spans)}"
+            )
+    fixed = sum(one.fixed for one in results)
+    if fixed:
+        print(f"{_plural(fixed, 'problem')} fixed", file=sys.stderr)
+    severities = [one.severity for checked in results for one in checked.diagnostics]
+    errors, warnings = severities.count("error"), severities.count("warning")
+    counts = f"{_plural(errors, 'error')}, {_plural(warnings, 'warning')}"
+    outcome = counts if severities else "no problems found"
+    print(f"{_plural(len(results), 'file')} checked: {outcome}", file=sys.stderr)
+    if severities:
+        print("for details on a code: raftoral explain CODE", file=sys.stderr)
+
+
+def _plural(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def _print_json(results: Sequence[CheckResult]) -> None:
+    from raftoral.cli.shared import render
+    from raftoral.lang.check.size import max_history_size
+    from raftoral.lang.output import findings
+
+    workflows: list[dict[str, Any]] = []
+    for result in results:
+        for unit in result.units:
+            size = max_history_size(unit.body)
+            per_iteration = [{"loop": name, "events": events} for name, events in size.turns]
+            workflows.append(
+                {
+                    "file": result.source.path,
+                    "name": unit.name,
+                    "version": unit.version,
+                    "meaning_hash": unit.meaning_hash(),
+                    "largest_history": {"events": size.events, "for_each_turn": per_iteration},
+                }
+            )
+    render.json({"findings": findings(results), "workflows": workflows})
+
+
+def _print_sarif(results: Sequence[CheckResult]) -> None:
+    from raftoral import __version__
+    from raftoral.cli.shared import render
+    from raftoral.lang.output import sarif
+    from raftoral.lang.pages import pages
+
+    render.json(sarif(results, pages(), "raftoral check", __version__))

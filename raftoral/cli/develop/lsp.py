@@ -1,0 +1,23 @@
+"""The `lsp` command: run the language server for editors."""
+
+from __future__ import annotations
+
+from raftoral.cli.shared.options import fail
+
+
+def lsp() -> None:
+    """Run the language server on standard input and output.
+
+    Editors start this command and use the Language Server Protocol with it. Needs pip install 'raftoral[lsp]'.
+    """
+    try:
+        from raftoral.lsp.server import make
+    except ModuleNotFoundError as error:
+        if (error.name or "").split(".")[0] not in ("pygls", "lsprotocol"):
+            raise
+        fail("the language server needs pygls: pip install 'raftoral[lsp]'")
+    from raftoral import __version__
+    from raftoral.cli.shared import cache
+
+    cache.keep_tables()
+    make(__version__).start_io()

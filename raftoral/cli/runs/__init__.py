@@ -1,0 +1,1 @@
+"""The commands that start, inspect and control runs, and those for schedules and queues."""

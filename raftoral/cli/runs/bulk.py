@@ -1,0 +1,534 @@
+"""The `count` and `bulk` commands, which act on all runs that match a filter."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from hashlib import sha256
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar
+
+import typer
+
+from raftoral.cli.runs.compatibility import LIVE_STATUSES, iter_runs
+from raftoral.cli.runs.deletion import Match, compact_nodes, count_of, select_families
+from raftoral.cli.runs.loop_moves import AsNew, LoopMoves
+from raftoral.cli.shared.options import (
+    DEFAULT_URL,
+    AllowChangedCompensations,
+    AsJson,
+    Reason,
+    RetryVersion,
+    Url,
+    Where,
+    Yes,
+    client,
+    print_error,
+    read_json,
+    refuse,
+    split_commas,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from raftoral.client.clients import Client
+    from raftoral.interface.views import HoldView, RunView
+
+R = TypeVar("R", bound="RunView | Match | str")
+Action: TypeAlias = "Callable[[Client, RunView], object]"
+
+app = typer.Typer(
+    no_args_is_help=True,
+    help="Resolve, resume, retry, cancel, terminate, signal, migrate or delete matching runs.",
+)
+
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the preview.")]
+CONCURRENCY: Final = 8
+NEXT_TIMER_S: Final = 1.0
+_UNSUCCESSFUL: Final = ("failed", "cancelled", "terminated")
+
+
+def count(
+    by: Annotated[
+        str, typer.Option("--by", help="Fields to group by: workflow, version, and status or step.")
+    ] = "workflow,status",
+    where: Where = "",
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Count runs by status, workflow, version or step."""
+    from raftoral.cli.shared import render
+
+    names = split_commas([by])
+    with client(node) as http:
+        counts = http.count(*names, where=where)
+    if as_json:
+        render.json(counts)
+    else:
+        render.table(
+            (*names, "runs"),
+            [(*(str(getattr(c, name)) for name in names), f"{c.runs:,}") for c in counts],
+        )
+
+
+@app.command()
+def resolve(
+    where: Where = "held == true",
+    again: Annotated[
+        bool,
+        typer.Option("--again", help="Attempt the steps again, with the same idempotency keys."),
+    ] = False,
+    fail: Annotated[
+        bool, typer.Option("--fail", help="The steps were not done; raise their errors.")
+    ] = False,
+    activity: Annotated[
+        str | None, typer.Option("--activity", help="Only steps of this activity.")
+    ] = None,
+    error: Annotated[
+        str | None, typer.Option("--error", help="Only steps that are held after this error.")
+    ] = None,
+    in_doubt: Annotated[
+        bool | None,
+        typer.Option(
+            "--in-doubt/--not-in-doubt", help="Only steps that are, or are not, in doubt."
+        ),
+    ] = None,
+    reason: Reason = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Give one verdict on the held steps of the matching runs.
+
+    Of the steps that are in doubt, --again leaves out those with at_most_once, and --fail leaves out all.
+    """
+    from raftoral.cli.shared import render
+    from raftoral.errors import UsageError
+    from raftoral.interface.views import HOLDS_LISTED_MAX
+
+    if again == fail:
+        refuse("give exactly one of --again and --fail")
+    chosen: dict[str, list[HoldView]] = {}
+
+    def is_selected(hold: HoldView) -> bool:
+        return (
+            activity in (None, hold.activity)
+            and error in (None, hold.error)
+            and in_doubt in (None, hold.in_doubt)
+        )
+
+    def select(http: Client, runs: list[RunView]) -> list[RunView]:
+        lines: dict[str, list[str]] = {}
+        for run in runs:
+            is_cut = len(run.holds) >= HOLDS_LISTED_MAX
+            for hold in filter(is_selected, http.show(run.id).holds if is_cut else run.holds):
+                line = f"steps of {hold.activity} after {hold.error}" + ", in doubt" * hold.in_doubt
+                if hold.ended or (hold.in_doubt and (fail or hold.at_most_once)):
+                    line += ": left out, since each needs its own `raftoral resolve`"
+                else:
+                    chosen.setdefault(run.id, []).append(hold)
+                    line += (
+                        ": each may be done twice unless its service uses the key" * hold.in_doubt
+                    )
+                lines.setdefault(line, []).append(run.id)
+        for line, ids in lines.items():
+            render.line(f"{len(ids):>7,}  {line}; such as in {ids[0]}")
+        return [run for run in runs if run.id in chosen]
+
+    def action(http: Client, run: RunView) -> None:
+        for hold in chosen[run.id]:
+            try:
+                http.resolve(
+                    run.id,
+                    hold.path,
+                    "again" if again else "fail",
+                    reason=reason,
+                    held_since=hold.since,
+                )
+            except UsageError:
+                # The verdict on another step may have ended this one.
+                if hold is chosen[run.id][0] or hold in http.show(run.id).holds:
+                    raise
+
+    _check_filter(where)
+    where = f"held == true and ({where})"
+    _apply_to_matching("resolve", where, LIVE_STATUSES, yes, dry_run, node, action, select=select)
+
+
+@app.command()
+def resume(
+    where: Where = 'status in ["parked", "paused"]',
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Resume the runs that have stopped before a timer or a message.
+
+    These runs have an overdue timer, start or signal after a restore, or a message whose target needs a migration.
+    First repeat the lost requests, or migrate the targets. Runs that are parked for other reasons are left out.
+    """
+    from raftoral.errors import Forbidden
+
+    codes = "restored_timer", "restored_signal", "restored_start", "target_version"
+
+    def select(_http: Client, runs: list[RunView]) -> list[RunView]:
+        runs = [run for run in runs if run.status == "parked" or run.park_code]
+        if any(run.hidden and not run.park_code for run in runs):
+            raise Forbidden(
+                "a node before release 0.8 needs the scope values to say why a run is parked"
+            )
+        chosen = [run for run in runs if run.park_code in codes]
+        if others := len(runs) - len(chosen):
+            print(f"{others:>7,}  left out: parked for another reason; see `raftoral attention`")
+        return chosen
+
+    def action(http: Client, run: RunView) -> None:
+        # A message may have taken the run to an at_most_once step since the preview.
+        if http.show(run.id).park_code in codes:
+            http.resume(run.id)
+
+    def is_overdue(run: RunView, last_due: float) -> bool:
+        if run.park_code == "restored_timer":
+            return any(0 < each.due <= last_due for each in run.standing)
+        return run.park_code == "restored_signal"
+
+    def rounds(runs: list[RunView]) -> Iterator[list[RunView]]:
+        """Yield the runs again that have reached their next overdue timer or signal."""
+        last_due = time.time() * 1000  # With paused timers, the rounds would otherwise never end.
+        seen = {run.id: (run.generation, run.events) for run in runs}
+        with client(node) as http:
+            while runs:
+                yield runs
+                time.sleep(NEXT_TIMER_S)
+                runs = [
+                    run
+                    for run in iter_runs(http, ("parked",))
+                    if is_overdue(run, last_due)
+                    and seen.get(run.id) not in (None, (run.generation, run.events))
+                ]
+                seen |= {run.id: (run.generation, run.events) for run in runs}
+
+    note = "a run that is still busy may park before another timer; then repeat this command"
+    _apply_to_matching(
+        "resume",
+        where,
+        ("parked", "paused"),
+        yes,
+        dry_run,
+        node,
+        action,
+        select=select,
+        batches=rounds,
+        note=note,
+    )
+
+
+@app.command()
+def retry(
+    where: Where,
+    version: RetryVersion = None,
+    no_children: Annotated[
+        bool, typer.Option("--no-children", help="Leave out the runs that a parent has started.")
+    ] = False,
+    other_undo: AllowChangedCompensations = False,
+    yes: Yes = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only show which runs can be retried.")
+    ] = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Retry runs that did not complete. Repeating the command retries only runs that failed again."""
+
+    def action(http: Client, run: RunView, *, dry_run: bool = False) -> None:
+        http.retry(
+            run.id,
+            generation=run.generation,
+            version=version,
+            other_undo=other_undo,
+            dry_run=dry_run,
+        )
+
+    def check(http: Client, run: RunView) -> None:
+        from raftoral.errors import UsageError
+
+        if version is not None:
+            action(http, run, dry_run=True)
+        elif refusal := http.show(run.id).retry_refusal:  # This needs only the scope `read`.
+            raise UsageError(f"a retry cannot continue run {run.id}: {refusal}")
+
+    _apply_to_matching(
+        "retry",
+        where,
+        _UNSUCCESSFUL,
+        yes,
+        dry_run,
+        node,
+        action,
+        check=check,
+        select=lambda _http, runs: [run for run in runs if not (no_children and "/" in run.id)],
+        version=version,
+        batches=_earliest_failures_first,
+        note="`succeeded` counts the runs that were retried. They may fail again; this command then finds them again",
+    )
+
+
+def _earliest_failures_first(runs: list[RunView]) -> list[list[RunView]]:
+    """Order runs by their ends, since a run that has failed may be why later ones did."""
+    return [sorted(runs, key=lambda run: run.ended_at or 0)]
+
+
+@app.command()
+def cancel(
+    where: Where,
+    reason: Reason = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Cancel live runs. Safe to repeat."""
+
+    def action(http: Client, run: RunView) -> None:
+        # Include the reason in the request id: reusing an id with a different reason is rejected.
+        digest = sha256(reason.encode()).hexdigest()[:16]
+        http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}-{digest}")
+
+    _apply_to_matching("cancel", where, LIVE_STATUSES, yes, dry_run, node, action)
+
+
+@app.command()
+def terminate(
+    where: Where,
+    reason: Reason = "",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Terminate live runs immediately, as `raftoral terminate` does. Safe to repeat."""
+
+    def action(http: Client, run: RunView) -> None:
+        from raftoral.errors import RunEnded
+
+        try:
+            http.terminate(run.id, reason=reason)
+        except RunEnded:
+            if not run.parent or http.show(run.id).status != "cancelled":
+                raise  # Otherwise the end of its parent has cancelled it.
+
+    # A parent that outlived its child would handle the child's failure, for example by compensating.
+    _apply_to_matching(
+        "terminate", where, LIVE_STATUSES, yes, dry_run, node, action, batches=_parents_first
+    )
+
+
+def _parents_first(runs: list[RunView]) -> Iterator[list[RunView]]:
+    """Split runs into batches, so that each run is in a later batch than its parent."""
+    while runs:
+        ids = {run.id for run in runs}
+        children = [run for run in runs if run.parent in ids]
+        if len(children) == len(runs):  # Ids that were used again can form a cycle.
+            yield runs
+            return
+        yield [run for run in runs if run.parent not in ids]
+        runs = children
+
+
+@app.command()
+def signal(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The signal's name.")],
+    where: Where,
+    request: Annotated[
+        str,
+        typer.Option("--id", help="An idempotency key: each run receives the signal only once."),
+    ],
+    payload: Annotated[
+        str, typer.Option("--payload", metavar="JSON", help="The value to send, or @FILE.")
+    ] = "null",
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Send a signal to live runs."""
+    value = read_json(payload, "--payload")
+    _apply_to_matching(
+        "signal",
+        where,
+        LIVE_STATUSES,
+        yes,
+        dry_run,
+        node,
+        lambda http, run: http.signal(run.id, name, value, id=request),
+    )
+
+
+@app.command()
+def migrate(
+    where: Where,
+    version: Annotated[
+        int, typer.Option("--to", min=1, metavar="VERSION", help="The version to migrate to.")
+    ],
+    other_undo: AllowChangedCompensations = False,
+    as_new: AsNew = False,
+    yes: Yes = False,
+    dry_run: DryRun = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Migrate live runs to another version, if their histories replay on it. Safe to repeat."""
+    from raftoral.cli.runs.move_warnings import warn_before_migration
+
+    def move(http: Client, run: RunView) -> None:
+        LoopMoves(version, dry_run=dry_run).move(http, run.id)
+
+    if as_new:
+        _apply_to_matching(
+            "migrate", where, LIVE_STATUSES, yes, dry_run, node, move, check=move, version=version
+        )
+        return
+    _apply_to_matching(
+        "migrate",
+        where,
+        LIVE_STATUSES,
+        yes,
+        dry_run,
+        node,
+        lambda http, run: http.migrate(run.id, version, other_undo=other_undo),
+        warn=lambda http, runs: warn_before_migration(http, runs, version),
+    )
+
+
+@app.command()
+def delete(
+    where: Where,
+    yes: Yes = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only show which runs can be deleted.")
+    ] = False,
+    no_compact: Annotated[
+        bool, typer.Option("--no-compact", help="Leave the disk space to `raftoral compact`.")
+    ] = False,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Delete top-level runs that have ended, with their descendants, and free the disk space. Safe to repeat."""
+    from raftoral.cli.shared import render
+
+    sizes: list[int] = []
+
+    def action(http: Client, run: Match) -> None:
+        sizes.append(http.delete(run.id, generation=run.generation, dry_run=dry_run))
+
+    _check_filter(where)
+    with client(node) as http:
+        ended = iter_runs(http, ("completed", *_UNSUCCESSFUL), where=where)
+        families, kinds, notes = select_families(http, ended, where)
+        for kind, ids in sorted(kinds.items(), key=lambda each: -len(each[1])):
+            render.line(f"{len(ids):>7,}  {kind}, such as {ids[0]}")
+        for note in notes:
+            render.line(note)
+        print(f"{count_of(len(families), 'run')} to delete, with all descendants")
+        if not families:
+            print("`raftoral compact` frees the disk space of runs that were deleted before")
+            return
+        if not (dry_run or yes):
+            typer.confirm("This cannot be undone. Continue?", abort=True, err=True)
+        failures = apply_to_each(http, families, action, "check" if dry_run else "delete")
+        for failure in failures:
+            (render.line if dry_run else print_error)(failure)
+        outcome = "would be deleted" if dry_run else "deleted"
+        print(
+            f"{len(sizes):,} {outcome} ({count_of(sum(sizes), 'run')} in all), {len(failures):,} refused"
+        )
+        is_compacted = dry_run or no_compact or not sizes or compact_nodes(http)
+    raise typer.Exit(0 if dry_run or (is_compacted and not failures) else 1)
+
+
+def _check_filter(where: str) -> None:
+    if not where.strip():
+        refuse("--where is empty; for all runs write --where 'version > 0'")
+
+
+def _apply_to_matching(
+    verb: str,
+    where: str,
+    statuses: tuple[str, ...],
+    yes: bool,
+    dry_run: bool,
+    node: str,
+    action: Action,
+    *,
+    check: Action | None = None,
+    warn: Callable[[Client, list[RunView]], None] | None = None,
+    select: Callable[[Client, list[RunView]], list[RunView]] = lambda _http, runs: runs,
+    version: int | None = None,
+    batches: Callable[[list[RunView]], Iterable[list[RunView]]] = lambda runs: [runs],
+    note: str = "",
+) -> None:
+    """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
+
+    Exits with 1 if the action fails for any run.
+
+    ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview,
+    and after a ``check`` of each run that raises what the action would. ``version`` is where the action moves runs.
+    ``batches`` orders the runs: each batch finishes before the next one starts. ``warn`` adds to the preview.
+    ``select`` narrows the matching runs. ``note`` explains the result on stderr.
+    """
+    from raftoral.cli.shared import render
+
+    _check_filter(where)
+    with client(node) as http:
+        runs = select(http, [*iter_runs(http, statuses, where=where)])
+        names = sorted({run.name for run in runs})
+        if version is not None and len(names) > 1:
+            refuse(
+                f"a version belongs to one workflow, and these runs have {len(names)}: {', '.join(names[:5])}. "
+                f'Add `workflow == "{names[0]}"` to the filter'
+            )
+        kinds = [
+            f"{run.name}@{run.version} {run.status} {run.error.name if run.error else ''}".strip()
+            for run in runs
+        ]
+        for kind, number in Counter(kinds).most_common():
+            render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
+        target = f" on version {version}" * (version is not None)
+        print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}{target}")
+        if warn is not None:
+            warn(http, runs)
+        if dry_run and check is not None and runs:
+            refusals = apply_to_each(http, runs, check, "check")
+            for refusal in refusals:
+                render.line(refusal)
+            print(f"{len(runs) - len(refusals):,} would be accepted, {len(refusals):,} refused")
+        if dry_run or not runs or not (yes or typer.confirm("Continue?", abort=True, err=True)):
+            return
+        failures = [
+            line for batch in batches(runs) for line in apply_to_each(http, batch, action, verb)
+        ]
+    for failure in failures:
+        print_error(failure)
+    print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")
+    if note and len(failures) < len(runs):
+        typer.echo(f"note: {note}", err=True)
+    raise typer.Exit(1 if failures else 0)
+
+
+def apply_to_each(
+    http: Client, runs: list[R], action: Callable[[Client, R], object], label: str
+) -> list[str]:
+    """Apply an action to the runs concurrently, and return a line for each one that it failed for."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    from raftoral.cli.shared import render
+    from raftoral.errors import Forbidden, RaftoralError, Unauthenticated
+
+    def attempt(run: R) -> str:
+        try:
+            action(http, run)
+        except (Forbidden, Unauthenticated):
+            raise
+        except RaftoralError as error:
+            return f"{getattr(run, 'id', run)}: {error}"
+        return ""
+
+    pool = ThreadPoolExecutor(CONCURRENCY)
+    try:
+        return [*filter(None, render.with_progress(pool.map(attempt, runs), label, len(runs)))]
+    finally:
+        pool.shutdown(cancel_futures=True)

@@ -1,0 +1,281 @@
+"""Check whether runs are compatible with new code by replaying their histories on it.
+
+Runs with the same sequence of steps and the same outcome are reported together. The cluster is not modified.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from functools import lru_cache
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from raftoral.cli.shared.options import print_error
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable, Iterator, Sequence
+
+    from raftoral.client.clients import Client
+    from raftoral.interface.views import CheckView, HistoryView, RunView, Status
+    from raftoral.replay.history import Event
+    from raftoral.testing.histories import Code
+
+LIVE_STATUSES: Final[tuple[Status, ...]] = ("running", "paused", "parked")
+FINISHED_RUNS_MAX: Final = 10
+PAGE_SIZE: Final = 200
+REPORT_AFTER_S: Final = 5.0
+WATCHDOG_TIMEOUT_S: Final = 5.0
+"""How long workflow code may compute between two steps before the watchdog interrupts it."""
+TIMERS_NOTE: Final = (
+    "sleeps and timeouts that have started keep their end, even if the new code gives another"
+)
+
+
+class Sample(NamedTuple):
+    """A history that represents a number of ``runs``. ``run`` is the view of its run, if that is live."""
+
+    history: HistoryView
+    runs: int = 1
+    run: RunView | None = None
+
+
+class Shape(NamedTuple):
+    """Runs of one version whose histories have the same sequence of steps, and their replay result.
+
+    ``example`` is the id of one of the runs. ``divergence`` describes, as lines, where the code diverges from that
+    run's history; it is empty if the code is compatible. ``changes_compensation`` means that the history
+    replays, but the code would compensate a completed step differently; ``divergence`` is empty if that is
+    allowed. ``has_timer`` means that the runs wait for a timer that has started. ``crashes`` means that the
+    code raises an exception, rather than taking other steps.
+    """
+
+    version: int
+    example: str
+    runs: int
+    steps: int
+    divergence: list[str]
+    changes_compensation: bool = False
+    encrypted: bool = False
+    has_timer: bool = False
+    crashes: bool = False
+
+    def view(self, kind: str = "live") -> CheckView:
+        """Return the result as a view. ``kind`` is "live" or "ended"."""
+        from raftoral.interface.views import CheckView
+
+        head = kind, self.version, self.example, self.runs, self.steps
+        return CheckView(*head, not self.divergence, "".join(self.divergence[:1]))
+
+    def line(self) -> str:
+        """Return a one-line summary of the runs, and of where the code diverges from their history."""
+        if not self.divergence:
+            return compatible_line([self])
+        detail = f"{self.example}, {self.steps} event{'s' * (self.steps != 1)}"
+        crash = "the code CRASHES: " * self.crashes
+        return f"{_subject(self.runs, [self.version], detail)} incompatible: {crash}{self.divergence[0]}"
+
+
+def compatible_line(compatible: Sequence[Shape]) -> str:
+    """Return one line that summarizes all ``compatible`` shapes, of which there must be at least one."""
+    runs = sum(shape.runs for shape in compatible)
+    versions = sorted({shape.version for shape in compatible})
+    return f"{_subject(runs, versions, compatible[0].example)} compatible"
+
+
+def _subject(runs: int, versions: Sequence[int], example: str) -> str:
+    """Return the start of a sentence about runs: ``2 runs of version 1 (such as o-2) are``."""
+    of = f"version{'s' * (len(versions) > 1)} {', '.join(map(str, versions))}"
+    if runs == 1:
+        return f"1 run of {of} ({example}) is"
+    return f"{runs:,} runs of {of} (such as {example}) are"
+
+
+def iter_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
+    """Yield all runs that have one of ``statuses``. ``filters`` are passed to `Client.list`."""
+    for status in statuses:
+        after = None
+        while True:
+            page = http.list(status, limit=PAGE_SIZE, after=after, **filters)
+            yield from page
+            if len(page) < PAGE_SIZE:
+                break
+            after = page.after
+
+
+def live_histories(
+    http: Client, name: str, version: int | None = None, *, sample: bool = False
+) -> Iterator[Sample]:
+    """Yield the histories of the live runs of a workflow.
+
+    Each represents one run unless ``sample`` is set. Then one history represents all runs that have the same version,
+    event count and ``waiting_for``.
+    """
+    from raftoral.cli.shared import render
+    from raftoral.errors import ResultExpired, UnknownRun
+
+    def position(run: RunView) -> tuple[int, int, str]:
+        return run.version, run.events, run.waiting_for
+
+    runs = sorted(iter_runs(http, LIVE_STATUSES, name=name, version=version), key=position)
+    batches = (
+        [[*group] for _, group in groupby(runs, position)] if sample else [[run] for run in runs]
+    )
+    started = time.monotonic()
+    for group in render.with_progress(batches, f"replaying the live runs of {name}", len(batches)):
+        try:
+            yield Sample(http.history(group[0].id), len(group), group[0])
+        except (ResultExpired, UnknownRun):
+            continue  # The run has finished and been deleted since it was listed.
+    elapsed = time.monotonic() - started
+    if len(batches) < len(runs):
+        print_error(
+            f"sampled {len(batches):,} of {len(runs):,} live runs of {name}, one for each point that runs have reached"
+        )
+    elif elapsed > REPORT_AFTER_S:
+        print_error(f"{len(runs):,} live runs of {name} were replayed in {elapsed:.0f} s")
+
+
+def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
+    """Yield one history for each group of runs that have the same version, took the same steps and await the same."""
+    from raftoral.codec import unpack
+    from raftoral.replay.history import ActivityEnded, ChildRequested, decode
+
+    seen: set[Hashable] = set()
+    for history, _, run in samples:
+        events = [*map(decode, history.events)]
+        # The rest has the arguments of an activity, or the id of a child or of another run.
+        waiting_for = run.waiting_for.partition(" = ")[0].partition(" run ")[0] if run else ""
+        calls: list[Hashable] = []
+        for event in events:
+            if isinstance(event, ActivityEnded):
+                calls.append((str(cast("list[Any]", unpack(event.call))[0]), event.ok))
+            elif isinstance(event, ChildRequested):
+                calls.append(event.name)
+        key = history.version, _steps_of(events), tuple(calls), waiting_for
+        if key not in seen:
+            seen.add(key)
+            yield history
+
+
+def _steps_of(events: Iterable[Event]) -> tuple[tuple[str, str], ...]:
+    """Return the kind and the path of each event."""
+    return tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
+
+
+def ended_histories(http: Client, name: str) -> Iterator[Sample]:
+    """Yield the histories of a workflow's latest completed and failed runs, skipping unreadable ones."""
+    from raftoral.errors import CodecFailed, Forbidden, ResultExpired, UnknownRun
+
+    for run in [
+        *http.list("completed", name, FINISHED_RUNS_MAX),
+        *http.list("failed", name, FINISHED_RUNS_MAX),
+    ]:
+        with suppress(CodecFailed, Forbidden, ResultExpired, UnknownRun):
+            yield Sample(http.history(run.id))
+
+
+def has_pending_timer(events: Iterable[Event]) -> bool:
+    """Return whether a history has a sleep or a time limit that has started and not ended."""
+    from raftoral.replay import history
+
+    pending: set[str] = set()
+    for event in events:
+        match event:
+            case history.TimerStarted(path, due) | history.CallbackOpened(path, _, due) if due:
+                pending.add(path)
+            case (
+                history.TimerFired(path)
+                | history.SignalReceived(path)
+                | history.ActivityEnded(path)
+                | history.CallbackEnded(path)
+            ):
+                pending.discard(path)
+            case history.BranchesClosed(path):
+                pending = {
+                    each for each in pending if not each.startswith((f"{path}/", f"{path}["))
+                }
+            case _:
+                pass
+    return bool(pending)
+
+
+def _changed_unread_signal(http: Client, history: HistoryView, code: Code) -> str:
+    """Describe an unread signal of a `.rwf` run whose type ``code`` changes, or return "".
+
+    Only the run's node has the payload, so a migration can still accept such a run.
+    """
+    from raftoral.errors import ResultExpired, UnknownRun
+    from raftoral.registry.definition import Definition
+
+    if history.kind != "rwf" or not (isinstance(code, Definition) and code.kind == "rwf"):
+        return ""
+    for name in _changed_signals(history.ir, code.ir):
+        with suppress(ResultExpired, UnknownRun):
+            if any(
+                each.startswith(f"signal {name} (") for each in http.show(history.run_id).unread
+            ):
+                return f"its unread signal `{name}` may be set aside, because the new code changes its type"
+    return ""
+
+
+@lru_cache(maxsize=16)
+def _changed_signals(old: bytes, new: bytes) -> list[str]:
+    from raftoral.lang.compile import declares_mail
+    from raftoral.lang.differences import changed_messages
+    from raftoral.lang.verify import decode
+
+    changed = changed_messages(decode(old), decode(new))
+    return [name for noun, name in changed if noun == "signal" and declares_mail(new, noun, name)]
+
+
+def replay_by_shape(
+    histories: Iterable[Sample], code: Code, *, other_undo: bool = False, http: Client | None = None
+) -> list[Shape]:
+    """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.
+
+    Code that would compensate a completed step differently counts as incompatible, unless ``other_undo`` is set.
+    With ``http``, so does code that changes the type of a live run's unread signal, and the warnings for
+    compatible runs are printed.
+    """
+    from raftoral.cli.runs.move_warnings import MoveWarnings
+    from raftoral.registry.app import Registry
+    from raftoral.replay.checking.compatibility import FITS
+    from raftoral.replay.history import decode
+    from raftoral.runtime.execution.replays.watchdog import Watchdog
+    from raftoral.testing.histories import check_history, render_verdict
+
+    by_key: dict[Hashable, Shape] = {}
+    warnings = None
+    if http is not None and code is not None and not isinstance(code, Registry):
+        warnings = MoveWarnings(http, code)
+    watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
+    watchdog.start()
+    try:
+        for history, runs, run in histories:
+            verdict = check_history(history, code, run, watchdog)
+            divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
+            if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
+                divergence, verdict = [unread], FITS
+            if warnings is not None and run is not None and not divergence:
+                warnings.report(run, history, verdict.warnings)
+            events = [*map(decode, history.events)]
+            steps = _steps_of(events)
+            problem = "" if verdict.position else verdict.reason  # A divergence may name its run.
+            key = history.version, steps, not divergence, problem, verdict.crashes
+            first = Shape(
+                history.version,
+                history.run_id,
+                0,
+                len(steps),
+                divergence,
+                verdict.is_compensation,
+                bool(history.stored),
+                has_pending_timer(events),
+                verdict.crashes,
+            )
+            shape = by_key.get(key, first)
+            by_key[key] = shape._replace(runs=shape.runs + runs)
+    finally:
+        watchdog.stop()
+    return sorted(by_key.values(), key=lambda one: (not one.divergence, -one.runs, one.example))

@@ -1,0 +1,151 @@
+"""The `queues` commands: list the queues and change their cluster-wide limits."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import typer
+
+from raftoral.cli.shared.options import (
+    DEFAULT_URL,
+    AsJson,
+    Request,
+    Url,
+    client,
+    has_subcommand,
+    print_error,
+    refuse,
+    report_success,
+)
+
+NONE: Final = "none"
+
+app = typer.Typer(help="List the queues, or change their limits.")
+
+
+@app.callback(invoke_without_command=True)
+def queues(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """List the queues, or change their limits."""
+    if has_subcommand(context):
+        return
+    with client(node) as http:
+        views = http.queues()
+    from raftoral.cli.shared import render
+
+    if as_json:
+        render.json(views)
+        return
+    render.table(
+        ("queue", "running", "waiting", "concurrency", "rate", "per key", "fair"),
+        [
+            (
+                view.name,
+                str(view.running),
+                str(view.waiting),
+                _format_limit(view.concurrency)
+                if view.declared
+                else "not declared: nothing starts",
+                "" if view.rate is None else f"{view.rate} in {_format_period(view.per_ms)}",
+                _format_limit(view.per_key),
+                "yes" if view.fair else "",
+            )
+            for view in views
+        ],
+    )
+
+
+@app.command("set")
+def set_(
+    name: Annotated[str, typer.Argument(metavar="QUEUE", help="The name of a queue.")],
+    concurrency: Annotated[
+        str,
+        typer.Option(
+            "--concurrency", metavar="N", help="The maximum number of concurrent calls, or none."
+        ),
+    ] = "",
+    rate: Annotated[
+        str,
+        typer.Option(
+            "--rate",
+            metavar="N",
+            help="The maximum number of calls that start per period, or none.",
+        ),
+    ] = "",
+    per: Annotated[
+        str, typer.Option("--per", metavar="DURATION", help="The period of the rate, such as 1m.")
+    ] = "",
+    per_key: Annotated[
+        str,
+        typer.Option(
+            "--per-key",
+            metavar="N",
+            help="The maximum number of concurrent calls per key, or none.",
+        ),
+    ] = "",
+    fair: Annotated[
+        bool | None,
+        typer.Option(
+            "--fair/--no-fair",
+            help="Let the keys take turns, instead of starting the oldest call first.",
+            show_default=False,
+        ),
+    ] = None,
+    request: Request = None,
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Change the limits of a queue. Limits that you omit are unchanged.
+
+    A concurrency of 0 blocks all calls. The new limits apply until the code declares different ones.
+    """
+    from raftoral.interface.views import QueueView
+    from raftoral.replay.effects import Queue
+
+    changes = {
+        field: _parse_limit(option, text)
+        for option, field, text in (
+            ("--concurrency", "concurrency", concurrency),
+            ("--rate", "rate", rate),
+            ("--per-key", "per_key", per_key),
+        )
+        if text
+    }
+    if not changes and not per and fair is None:
+        refuse("give a limit to change: --concurrency, --rate, --per, --per-key or --fair")
+    with client(node) as http:
+        views = {view.name: view for view in http.queues()}
+        old = views.get(name, QueueView(name))
+        limits = {
+            "concurrency": old.concurrency if old.declared else None,
+            "rate": old.rate,
+            "per_key": old.per_key,
+            **changes,
+        }
+        period, is_fair = per or _format_period(old.per_ms), old.fair if fair is None else fair
+        if per and limits["rate"] is None:
+            print_error("--per has no effect, because the queue has no rate; give --rate too")
+        http.set_queue(Queue(name, per=period, fair=is_fair, **limits), request=request)
+    if name not in views:
+        from difflib import get_close_matches
+
+        advice = "".join(f"; did you mean {each}?" for each in get_close_matches(name, views, 1))
+        print_error(f"this has created the queue {name}, which nothing has used so far{advice}")
+    report_success(f"queue {name} has new limits", as_json)
+
+
+def _parse_limit(option: str, text: str) -> int | None:
+    if text == NONE:
+        return None
+    if not (text.isascii() and text.isdecimal()) or len(text) > 9:
+        refuse(f"{option} must be a whole number, or `{NONE}` for no limit, not {text!r:.40}")
+    return int(text)
+
+
+def _format_limit(number: int | None) -> str:
+    return "" if number is None else str(number)
+
+
+def _format_period(millis: int) -> str:
+    from raftoral.values import format_span, span_of
+
+    return format_span(span_of(millis))

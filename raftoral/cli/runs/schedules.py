@@ -1,0 +1,310 @@
+"""The `schedules` commands: manage schedules, which start runs at set times."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from raftoral.cli.runs.start_options import CancelAfter, Labels, read_labels
+from raftoral.cli.shared.options import (
+    DEFAULT_URL,
+    AsJson,
+    Reason,
+    Request,
+    Url,
+    client,
+    has_subcommand,
+    parse_optional_time,
+    parse_time,
+    read_json,
+    refuse,
+    report_success,
+)
+from raftoral.values.labels import encode_labels
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.interface.views import RunView, ScheduleView
+
+OVERLAPS = ("skip", "buffer_one", "allow", "cancel_other", "terminate_other")
+
+Id = Annotated[str, typer.Argument(metavar="SCHEDULE", help="The id of a schedule.")]
+
+app = typer.Typer(help="List the schedules, or change them.")
+
+
+@app.callback(invoke_without_command=True)
+def schedules(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """List the schedules, or change them."""
+    if has_subcommand(context):
+        return
+    with client(node) as http:
+        views = http.schedules()
+    from raftoral.cli.shared import render
+
+    if as_json:
+        render.json(views)
+        return
+    render.table(
+        (
+            "id",
+            "workflow",
+            "when",
+            "zone",
+            "next",
+            "last",
+            "fired",
+            "skipped",
+            "current",
+            "last runs",
+        ),
+        [
+            (
+                view.id,
+                _workflow_label(view),
+                view.spec.when,
+                view.spec.zone,
+                "paused" if view.paused else _format_timestamp(view.next_at),
+                _format_timestamp(view.last_at),
+                str(view.fired),
+                str(view.left_out or ""),
+                view.current,
+                " ".join(each.status for each in view.recent),
+            )
+            for view in views
+        ],
+    )
+
+
+@app.command()
+def put(
+    schedule: Id,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The workflow's name.")],
+    when: Annotated[
+        str,
+        typer.Option("--when", help="A cron expression such as '0 9 * * MON-FRI', or 'every 15m'."),
+    ],
+    input_: Annotated[
+        str,
+        typer.Option(
+            "--input", "-i", metavar="JSON|@FILE|-", help="An object of parameters, or a list."
+        ),
+    ] = "{}",
+    zone: Annotated[
+        str, typer.Option("--zone", help="The time zone, such as Europe/Berlin.")
+    ] = "UTC",
+    version: Annotated[
+        int | None,
+        typer.Option("--version", min=1, help="Default: the newest version at each start."),
+    ] = None,
+    overlap: Annotated[
+        str,
+        typer.Option(
+            "--overlap",
+            help=f"If the previous run is still live: {', '.join(OVERLAPS)}.",
+            metavar="POLICY",
+        ),
+    ] = "skip",
+    start: Annotated[
+        str | None,
+        typer.Option(
+            "--start", metavar="TIME", help="Do not fire before this time. A backfill ignores it."
+        ),
+    ] = None,
+    end: Annotated[
+        str | None,
+        typer.Option(
+            "--end", metavar="TIME", help="Do not fire after this time. A backfill ignores it."
+        ),
+    ] = None,
+    catch_up: Annotated[
+        str | None,
+        typer.Option(
+            "--catch-up",
+            metavar="DURATION",
+            help="Skip missed runs that are older than this. Default: 7d.",
+        ),
+    ] = None,
+    label: Labels = None,
+    cancel_after: CancelAfter = None,
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Create or replace a schedule.
+
+    Its runs have ids such as SCHEDULE@2026-11-25T09:00:00Z.
+    """
+    value = read_json(input_, "--input")
+    if not isinstance(value, (dict, list)):
+        refuse('--input must be a JSON object such as {"order_id": "o-1"}, or a list of arguments')
+    if overlap not in OVERLAPS:
+        refuse(f"--overlap must be one of {', '.join(OVERLAPS)}, not {overlap!r}")
+    chosen: Any = overlap
+    with client(node) as http, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "schedule ", UserWarning)
+        view = http.put_schedule(
+            schedule,
+            name,
+            value,
+            when=when,
+            zone=zone,
+            version=version,
+            overlap=chosen,
+            start=parse_optional_time(start, "--start", http),
+            end=parse_optional_time(end, "--end", http),
+            catch_up=catch_up,
+            labels=read_labels(label),
+            cancel_after=cancel_after,
+        )
+    if view.warning:
+        print(f"warning: {view.warning}", file=sys.stderr)
+    next_at = f"fires next at {_format_timestamp(view.next_at)}" if view.next_at else "never fires"
+    report_success(f"schedule {view.id} {next_at}", as_json, view)
+
+
+@app.command()
+def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """Show one schedule."""
+    from raftoral.cli.shared import render
+    from raftoral.interface.views import HIDDEN_VALUE
+
+    with client(node) as http:
+        view = http.schedule(schedule)
+    if as_json:
+        render.json(view)
+        return
+    from raftoral.interface.explanations import plural
+    from raftoral.values import format_span, span_of
+
+    spec = view.spec
+    lines = [
+        ("schedule", view.id),
+        ("workflow", _workflow_label(view)),
+        ("input", HIDDEN_VALUE if view.hidden else render.json_text(spec.input)),
+        ("when", f"{spec.when} ({spec.zone}), overlap {spec.overlap}"),
+        (
+            "next",
+            f"paused: {view.reason}" if view.paused else _format_timestamp(view.next_at) or "never",
+        ),
+        ("fired", f"{plural(view.fired, 'time')}, {view.left_out} skipped"),
+    ]
+    for label, at in (("last", view.last_at), ("from", spec.start_at), ("to", spec.end_at)):
+        if at:
+            lines.append((label, _format_timestamp(at)))
+    if spec.catch_up_ms:
+        lines.append(("catch up", format_span(span_of(spec.catch_up_ms))))
+    if spec.cancel_after_ms:
+        lines.append(("time limit", format_span(span_of(spec.cancel_after_ms))))
+    if spec.labels:
+        lines.append(("labels", encode_labels(spec.labels)))
+    if view.current:
+        lines.append(("current", view.current))
+    if view.missed:
+        lines.append(("missed", f"{plural(view.missed, 'time')}; missed runs start one at a time"))
+    if view.waiting_at:
+        lines.append(("waiting", f"the run of {_format_timestamp(view.waiting_at)}"))
+    if view.warning:
+        lines.append(("warning", view.warning))
+    render.fields(lines)
+
+
+@app.command()
+def pause(
+    schedule: Id,
+    reason: Reason = "",
+    request: Request = None,
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Pause a schedule: it starts no runs.
+
+    Missed and buffered runs that are waiting to start are skipped; `backfill` starts them.
+    """
+    with client(node) as http:
+        http.pause_schedule(schedule, reason=reason, request=request)
+    report_success(f"schedule {schedule} is paused", as_json)
+
+
+@app.command()
+def resume(
+    schedule: Id, request: Request = None, node: Url = DEFAULT_URL, as_json: AsJson = False
+) -> None:
+    """Resume a paused schedule. Runs missed during the pause are not started."""
+    with client(node) as http:
+        http.resume_schedule(schedule, request=request)
+    report_success(f"schedule {schedule} is active again", as_json)
+
+
+@app.command()
+def drop(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """Delete a schedule. Its runs continue."""
+    with client(node) as http:
+        http.drop_schedule(schedule)
+    report_success(f"schedule {schedule} is deleted", as_json)
+
+
+@app.command()
+def trigger(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """Start a run now, even if the schedule has a live run.
+
+    Prints the id of the run.
+    """
+    with client(node) as http:
+        run_id = http.trigger_schedule(schedule)
+    report_success(run_id, as_json, {"runs": [run_id]})
+
+
+@app.command()
+def backfill(
+    schedule: Id,
+    start: Annotated[str, typer.Option("--from", metavar="TIME", help="The start of the period.")],
+    end: Annotated[str, typer.Option("--to", metavar="TIME", help="The end of the period.")],
+    node: Url = DEFAULT_URL,
+    as_json: AsJson = False,
+) -> None:
+    """Start the runs that were scheduled in a past period.
+
+    Prints their ids. The schedule's own --start and --end do not apply. Runs that already exist are not
+    started again; a warning names those that have failed or expired.
+    """
+    with client(node) as http:
+        first, last = parse_time(start, "--from", http), parse_time(end, "--to", http)
+        run_ids = http.backfill_schedule(schedule, first, last)
+        if run_ids or as_json:
+            report_success("\n".join(run_ids), as_json, {"runs": run_ids})
+        _warn_of_ended_runs(http.show, run_ids)
+
+
+def _warn_of_ended_runs(show: Callable[[str], RunView], run_ids: list[str]) -> None:
+    """Name the runs whose ids a backfill has printed although it will not do their work."""
+    from raftoral.errors import RaftoralError, ResultExpired
+
+    for run_id in run_ids:
+        try:
+            run = show(run_id)
+        except ResultExpired as error:
+            print(f"warning: not started again: {error}", file=sys.stderr)
+        except RaftoralError as error:  # The token may lack the scope `read`.
+            print(f"warning: cannot check which of these runs had ended: {error}", file=sys.stderr)
+            return
+        else:
+            if run.ended and run.status != "completed":
+                print(
+                    f"warning: run {run_id} has ended ({run.status}), and a backfill does not start it again; "
+                    "use `raftoral retry`",
+                    file=sys.stderr,
+                )
+
+
+def _workflow_label(view: ScheduleView) -> str:
+    return f"{view.spec.name} v{view.spec.version}" if view.spec.version else view.spec.name
+
+
+def _format_timestamp(millis: int) -> str:
+    from raftoral.cli.shared import render
+
+    return render.timestamp(millis) if millis else ""

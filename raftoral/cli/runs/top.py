@@ -1,0 +1,129 @@
+"""The `attention` and `top` commands: the console's overview page, in a terminal."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, TypeAlias
+
+import typer
+
+from raftoral.cli.shared import render
+from raftoral.cli.shared.options import (
+    DEFAULT_URL,
+    AsJson,
+    Url,
+    Where,
+    client,
+    notations_for,
+    now_of,
+    parse_seconds,
+)
+from raftoral.errors import Unavailable
+from raftoral.interface.canary_views import rollback_line
+from raftoral.interface.explanations import cause_line, duration_text, headline, waiting_line, why
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.client.clients import Client
+    from raftoral.interface.views import AttentionView
+
+# (title, column names, rows)
+Table: TypeAlias = tuple[str, tuple[str, ...], list[tuple[str, ...]]]
+
+
+def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """List runs that need attention, grouped by cause.
+
+    Runs that wait for a signal are listed apart, unless their workflow declares the signal as unattended.
+    With --json each cause has a filter (`where`) for `raftoral list` and `raftoral bulk`.
+    """
+    with client(node) as http:
+        report, now = http.attention(), now_of(http)
+    if as_json:
+        render.json(report)
+        return
+    for title, columns, rows in _cause_tables(report, len(report.causes), now):
+        print(title)
+        if rows:
+            render.table(columns, rows)
+    for view in report.rollbacks:
+        print(f"{rollback_line(view)}. See `raftoral versions compare {shlex.quote(view.name)}`")
+    for warning in report.warnings:
+        render.line(f"{warning.text}. {warning.hint}")
+
+
+def top(
+    where: Where = "",
+    every: Annotated[
+        float,
+        typer.Option(
+            "--every",
+            parser=partial(parse_seconds, least=0.2),
+            metavar="SECONDS",
+            help="The refresh interval.",
+        ),
+    ] = 2.0,
+    node: Url = DEFAULT_URL,
+) -> None:
+    """Watch the cluster, its problems and the newest runs.
+
+    Press Ctrl-C to quit. In a pipe, it prints once and exits.
+    """
+    with client(node) as http, suppress(KeyboardInterrupt):
+        render.watch(_poll_screens(http, where, every))
+
+
+def _poll_screens(http: Client, where: str, every: float) -> Iterator[list[Table]]:
+    """Yield a screen every ``every`` seconds. While the node is unavailable, mark the last one as stale."""
+    yield (last := _build_screen(http, where))
+    while True:
+        time.sleep(every)
+        try:
+            yield (last := _build_screen(http, where))
+        except Unavailable as error:
+            yield [(f"This data is stale: {error}", (), []), *last]
+
+
+def _build_screen(http: Client, where: str) -> list[Table]:
+    """Fetch the tables of one screen: cluster warnings, causes of problems, and runs that match ``where``."""
+    cluster, runs = http.status(), http.list(limit=50, where=where)
+    notations, now = notations_for(http, runs), now_of(http)
+    totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
+    return [
+        (
+            f"{sum(each.alive for each in cluster.nodes)} of {len(cluster.nodes)} nodes are up (Ctrl-C to quit)",
+            ("severity", "message"),
+            [(each.severity, each.text) for each in cluster.warnings[:3]],
+        ),
+        *_cause_tables(http.attention(), 8, now),
+        (
+            f"Runs: {totals or 'none'}",
+            ("id", "workflow", "node", "pending step"),
+            [
+                (
+                    r.id,
+                    f"{r.name} v{r.version}",
+                    str(r.owner),
+                    why(r, now, notations[r.name, r.version]).line,
+                )
+                for r in runs
+            ],
+        ),
+    ]
+
+
+def _cause_tables(report: AttentionView, limit: int, now: int) -> Iterator[Table]:
+    """Yield a table of problems, and one of waits if there are any. Together they have ``limit`` causes at most."""
+    rows: dict[bool, list[tuple[str, ...]]] = {False: [], True: []}
+    for c in report.causes[:limit]:
+        age = duration_text(now - c.since)
+        row = f"{c.runs:,}", f"{c.workflow} v{c.version}", c.examples[0], age, cause_line(c)
+        rows[c.kind == "waits"].append(row)
+    columns = "runs", "workflow", "first", "since", "cause"
+    yield headline(report), columns, rows[False]
+    if title := waiting_line(report):
+        yield title, columns, rows[True]

@@ -1,0 +1,151 @@
+"""Run a node as the main task of this process, with signal handling and an orderly shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import gc
+import logging
+import os
+import signal
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from raftoral.api.embedded import Node
+from raftoral.cli import CUT_OFF_MESSAGE, GRACE_S
+from raftoral.cli.serve.fork_signals import ForkSignals
+from raftoral.errors import NodeRemoved, RaftoralError
+from raftoral.registry.apps import load_app
+from raftoral.replay.effects.base import as_seconds
+from raftoral.runtime.base import hard_exit
+from raftoral.system.platforms import require_unix
+from raftoral.transport.descriptors import raise_limit
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+DEFAULT_GC_THRESHOLDS: Final = (700, 2_000)
+NODE_GC_THRESHOLD: Final = 50_000
+"""First-generation garbage collection thresholds: the defaults of Python releases, and the one for a node."""
+
+
+def run_until_signal(
+    app: str | None, options: dict[str, Any], *, shared: bool = False, storage_only: bool = False
+) -> None:
+    """Start a node, print its addresses, and stop it cleanly on SIGINT or SIGTERM.
+
+    If activities are still running after the grace period, the process waits one more second and then exits,
+    which kills them. No other node starts the same steps before then. If ``shared`` is true and the data folder
+    is in use, this process waits as a standby to take over.
+    """
+    require_unix()
+    grace_s = as_seconds(options["stop_grace"])  # A Django project may give a duration.
+    run_main(_serve(app, options, shared, storage_only), grace_s)
+
+
+def run_main(work: Coroutine[Any, Any, None], grace_s: float) -> None:
+    """Run a node or a worker as this process's main task; see `until_signal`."""
+    try:
+        asyncio.run(until_signal(work, grace_s))
+    except SystemExit as error:
+        # A supervisor would not restart the node after the code 0, nor after 2, which means invalid settings.
+        raise RaftoralError(
+            f"the application's code has called sys.exit({error.code!r})"
+        ) from error
+
+
+async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
+    """Await ``work``, a coroutine that runs a node, and cancel it on SIGINT or SIGTERM.
+
+    If it has not finished `GRACE_S` after the grace period of ``grace_s`` seconds, the process exits, unless
+    finished outcomes are still being stored.
+    """
+    if sys.__stderr__ is not None and not faulthandler.is_enabled():
+        faulthandler.enable(sys.__stderr__)  # Otherwise a crash in native code leaves no trace.
+    serving = asyncio.create_task(work)
+    loop = asyncio.get_running_loop()
+
+    def stop() -> None:
+        # The first signal stops the node cleanly; a second signal kills the process immediately.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.remove_signal_handler(number)
+            signal.signal(number, signal.SIG_DFL)
+        serving.cancel()
+        hard_exit.schedule(grace_s + GRACE_S, lambda: _exit_now(None))
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, stop)
+    ForkSignals()
+    problem: BaseException | None = None
+    try:
+        await serving
+    except asyncio.CancelledError:
+        if not serving.cancelled():
+            raise
+    except BaseException as error:
+        problem = error
+        raise
+    finally:
+        if await _cancel_remaining_tasks():
+            _exit_now(problem)
+
+
+async def _cancel_remaining_tasks() -> bool:
+    """Cancel all other tasks and wait up to `GRACE_S`. Return whether any is still running."""
+    remaining = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in remaining:
+        task.cancel()
+    return bool(remaining and (await asyncio.wait(remaining, timeout=GRACE_S))[1])
+
+
+def _exit_now(problem: BaseException | None) -> NoReturn:
+    """Exit the process immediately, because `asyncio.run` would wait forever for the remaining tasks."""
+    hard_exit.run_callbacks()
+    if problem is not None:
+        print(f"raftoral: {problem}", file=sys.stderr)
+    print(CUT_OFF_MESSAGE, file=sys.stderr, flush=True)
+    logging.shutdown()
+    os._exit(0 if problem is None else 1)
+
+
+async def _serve(
+    app: str | None, options: dict[str, Any], shared: bool, storage_only: bool
+) -> None:
+    """Run a node until it is cancelled, fails or leaves the cluster. See `run_until_signal` for ``shared``."""
+    raise_limit()
+    registry = load_app(app) if app else None
+    node = Node(registry, **options)
+    node.shared = shared
+    node.config = replace(node.config, storage_only=storage_only)
+    async with node:
+        _tune_gc()
+        print(await startup_line(node), flush=True)
+        # Wait until a signal cancels this task, the node's disk fails, or the node leaves the cluster.
+        failure = await node.failed()
+        if not isinstance(failure, NodeRemoved):
+            raise failure
+        print(f"raftoral: {failure}", flush=True)
+
+
+def _tune_gc() -> None:
+    """Make garbage collection less frequent in a dedicated node process, unless the application has tuned it.
+
+    Modules live as long as the process, and steps create no reference cycles. With the default threshold, each
+    batch of steps in flight is scanned several times.
+    """
+    young, *older = gc.get_threshold()
+    if young in DEFAULT_GC_THRESHOLDS:
+        gc.freeze()
+        gc.set_threshold(NODE_GC_THRESHOLD, *older)
+
+
+async def startup_line(node: Node) -> str:
+    """Return the startup line with a node's addresses, data folder and process id."""
+    view = await node.status()
+    (peers,) = (each.address for each in view.nodes if each.this)
+    data = view.data.removeprefix(f"{node.config.working_folder}/") or "memory"
+    return (
+        f"node {view.node} serves peers at {peers}, HTTP at {node.url}, data in {data}, "
+        f"process {os.getpid()}"
+    )

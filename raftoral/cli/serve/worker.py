@@ -1,0 +1,122 @@
+"""The `worker` command, which runs activities for a cluster until it receives a signal."""
+
+from __future__ import annotations
+
+import os
+from typing import Annotated, Any, Final
+
+import typer
+
+from raftoral.cli.shared.options import DEFAULT_URL, node_url, parse_seconds, refuse, split_commas
+from raftoral.errors import Forbidden, Unauthenticated, UsageError
+from raftoral.runtime.settings import STOP_GRACE_S
+
+LINGER_S: Final = 0.5
+"""How long interrupted steps have to clean up. Then their owners are notified, and the process exits."""
+
+
+def _option(name: str, metavar: str, text: str, **options: Any) -> Any:
+    variable = f"RAFTORAL_{name.replace('-', '_').upper()}"
+    return typer.Option(f"--{name}", metavar=metavar, envvar=variable, help=text, **options)
+
+
+def worker(
+    app: Annotated[
+        str | None,
+        _option(
+            "app",
+            "FILE.py[:NAME]",
+            "The activities; also MODULE:NAME. Default: what pyproject.toml names.",
+        ),
+    ] = None,
+    node: Annotated[
+        str | None,
+        _option(
+            "node",
+            "URL[,URL]",
+            "The URLs of any nodes or of a load balancer, or a data folder. Default: as for other commands.",
+        ),
+    ] = None,
+    slots: Annotated[int, _option("slots", "N", "How many steps to run at once.")] = 64,
+    stop_grace: Annotated[
+        float,
+        _option(
+            "stop-grace",
+            "SECONDS",
+            "How long steps have to finish after SIGTERM.",
+            parser=parse_seconds,
+        ),
+    ] = STOP_GRACE_S,
+    name: Annotated[
+        str | None, _option("name", "NAME", "Its name in `show`. Default: HOST:PID.")
+    ] = None,
+    activity_processes: Annotated[
+        int | None,
+        _option(
+            "activity-processes",
+            "N",
+            "How many steps with process=True to run at once. Default: the number of CPUs.",
+        ),
+    ] = None,
+    activity_process_max_calls: Annotated[
+        int | None,
+        _option(
+            "activity-process-max-calls",
+            "N",
+            "After how many calls an activity process is replaced.",
+        ),
+    ] = None,
+) -> None:
+    """Run activities for a cluster, without joining it.
+
+    For a URL, RAFTORAL_TOKEN needs a token from `raftoral tokens create --scope work`. The worker waits for a
+    cluster that is unavailable, and exits with 2 if its token is refused.
+    """
+    from raftoral.cli.serve.process import run_main
+    from raftoral.cli.shared import logs
+    from raftoral.registry.pyproject import find_application
+    from raftoral.system.platforms import require_unix
+
+    require_unix()
+    if app is None and (application := find_application()):
+        app = application.app
+    if not app:
+        refuse("name the activities with --app, or with `app` in [tool.raftoral] of pyproject.toml")
+    urls = [
+        node_url(each, is_default=node is None)
+        for each in split_commas([DEFAULT_URL if node is None else node])
+    ]
+    logs.set_up("info")
+    serving = _serve(
+        app,
+        urls,
+        slots=slots,
+        name=name,
+        stop_grace=stop_grace,
+        activity_processes=activity_processes,
+        activity_process_max_calls=activity_process_max_calls,
+    )
+    try:
+        run_main(serving, stop_grace)
+    except (UsageError, Unauthenticated, Forbidden) as error:
+        refuse(str(error))
+
+
+async def _serve(app: str, urls: list[str], **options: Any) -> None:
+    from raftoral.client.worker import Worker
+    from raftoral.interface.explanations import plural
+    from raftoral.registry.apps import load_app
+    from raftoral.transport.descriptors import raise_limit
+
+    raise_limit()
+    running = Worker(load_app(app), urls, **options)
+    running._linger_s = LINGER_S  # noqa: SLF001
+    async with running:
+        names = sorted(running.registry.activities)
+        more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+        print(
+            f"worker {running.name} takes steps of {', '.join(names[:5])}{more} "
+            f"in {plural(running.slots, 'slot')}, process {os.getpid()}",
+            flush=True,
+        )
+        raise await running.failed()

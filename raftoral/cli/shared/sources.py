@@ -1,0 +1,115 @@
+"""Read and rewrite the `.rwf` files named on the command line, including folders and standard input."""
+
+from __future__ import annotations
+
+import errno
+import gc
+import os
+import sys
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from raftoral.cli.shared import cache
+from raftoral.cli.shared.options import fail, refuse
+from raftoral.registry.files import BYTES_MAX, read_file
+from raftoral.registry.pyproject import find_application
+from raftoral.registry.targets import rwf_files
+from raftoral.system.textfiles import NotText, decode
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.lang.source import Source
+    from raftoral.registry.pyproject import Application
+
+STDIN: Final = "-"
+
+Paths = Annotated[
+    list[str], typer.Argument(metavar="PATH...", help="`.rwf` files, folders, or - for stdin.")
+]
+
+
+def required_application() -> Application:
+    """Return ``[tool.raftoral]``, for a command that was given no code. Exits with 2 if there is none."""
+    return find_application() or refuse(
+        "name the code: as an argument, or in [tool.raftoral] of pyproject.toml"
+    )
+
+
+def expand_folders(targets: Sequence[str]) -> list[str]:
+    """Replace each folder with its `.rwf` files. Exits with 2 if it has none."""
+    expanded: list[str] = []
+    for target in targets:
+        if not Path(target).is_dir():
+            expanded.append(target)
+        else:
+            files = rwf_files(Path(target)) or refuse(f"there is no .rwf file in {target}")
+            expanded += map(str, files)
+    return [*dict.fromkeys(expanded)]
+
+
+def read_sources(paths: Sequence[str]) -> list[Source]:
+    """Read the sources at ``paths``: files, folders (searched recursively for `.rwf`), or ``-`` for stdin.
+
+    Each file is returned once, in the order of ``paths``; the files of a folder are sorted by name. Exits with 2
+    if a file cannot be read. Also enables the cache of parser tables.
+    """
+    # These commands are short-lived, and garbage collection would take a tenth of their time.
+    gc.disable()
+    by_name: dict[str, Source] = {}
+    for path in paths:
+        for name, data in _read_files(path):
+            if name not in by_name:
+                by_name[name] = decode_source(name, data)
+    cache.keep_tables()
+    return list(by_name.values())
+
+
+def _read_files(path: str) -> Iterator[tuple[str, bytes]]:
+    """Yield (name, contents) for standard input, one file, or each `.rwf` file under a folder."""
+    if path == STDIN:
+        yield "<stdin>", sys.stdin.buffer.read(BYTES_MAX)
+        return
+    try:
+        for file in expand_folders([path]):
+            yield file, read_file(Path(file))
+    except OSError as error:
+        hint = "; pass `-` to read it from standard input" if error.errno == errno.EINVAL else ""
+        refuse(f"cannot read {error.filename or path}: {error.strerror}{hint}")
+
+
+def decode_source(name: str, data: bytes) -> Source:
+    """Decode the contents of a `.rwf` file. Exits with 2 if the file is too large, Python, or not text."""
+    from raftoral.lang.source import Source
+
+    if len(data) >= BYTES_MAX:
+        from raftoral.lang.parse import TEXT_BYTES_MAX
+
+        refuse(f"{name} is larger than {TEXT_BYTES_MAX // 1024} KiB, the limit for a .rwf file")
+    if name.endswith(".py"):
+        refuse(f"{name} is Python; this command reads .rwf files")
+    try:
+        return Source(name, decode(data))
+    except NotText as error:
+        refuse(f"{name} {error}")
+
+
+def rewrite_file(path: Path, text: str) -> None:
+    """Replace the contents of a file atomically, preserving its permissions."""
+    target = path.resolve()
+    try:
+        mode = target.stat().st_mode
+        handle, temporary = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}-")
+        try:
+            with os.fdopen(handle, "w", encoding="utf-8", newline="\n") as file:
+                file.write(text)
+            Path(temporary).chmod(mode)
+            Path(temporary).replace(target)
+        except OSError:
+            Path(temporary).unlink(missing_ok=True)
+            raise
+    except OSError as error:
+        fail(f"cannot write {path}: {error.strerror}")
