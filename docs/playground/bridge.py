@@ -179,7 +179,7 @@ def run_tests() -> list[dict[str, Any]] | None:
 
 
 def _position(session: Session) -> dict[str, Any]:
-    from raftoral_repl.words import format_event
+    from raftoral_repl.output import format_event
 
     stop, history = session.trace.stops[session.focus], session.run.current
     event, count = session.stop.position, len(history.times)

@@ -21,7 +21,7 @@ from raftoral_repl.trace import path_of
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftoral_repl.code import Frame
+    from raftoral_repl.languages.base import Frame
     from raftoral_repl.trace import Trace
 
 EVENT_KINDS = sorted(f"event:{kind.__name__}" for kind in get_args(Event))

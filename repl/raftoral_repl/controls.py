@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftoral.interface.views import RunView
-    from raftoral_repl.fork_run import ForkRun
+    from raftoral_repl.forks.fork_run import ForkRun
     from raftoral_repl.history import History
 
 NEVER: Final = h.DUE_MAX + 1

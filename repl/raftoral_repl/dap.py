@@ -18,7 +18,7 @@ from urllib.request import url2pathname
 
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.lang.source import Source
-from raftoral_repl import words
+from raftoral_repl import output
 from raftoral_repl.breakpoints import Breakpoint
 from raftoral_repl.commands import execute
 from raftoral_repl.incidents import fetch_for_breakpoints
@@ -222,7 +222,7 @@ class _Adapter:
         """Queue the `stopped` event, and invalidate all variable references."""
         session, self._references = self._session, []
         stop, thread = session.stop, next(iter(self._innermost_stops()))
-        for line in words.describe_ending(session.run.current) if stop.kind == "end" else ():
+        for line in output.describe_ending(session.run.current) if stop.kind == "end" else ():
             self._send_event("output", output=f"{line.text}\n")
         reason = "exception" if stop.error else reason
         self._send_event(

@@ -16,13 +16,13 @@ from raftoral.registry.apps import INSTALLED, files_of_error, load_code
 from raftoral.registry.files import import_loader
 from raftoral.registry.targets import is_python, python_file
 from raftoral_repl.breakpoints import did_you_mean
-from raftoral_repl.python import Project, PythonCode
-from raftoral_repl.rwf import RwfCode, read_source
+from raftoral_repl.languages.python import Project, PythonCode
+from raftoral_repl.languages.rwf import RwfCode, read_source
 
 if TYPE_CHECKING:
     from raftoral.lang.source import Source
     from raftoral.registry.app import Registry
-    from raftoral_repl.code import Code
+    from raftoral_repl.languages.base import Code
 
 
 class Draft:

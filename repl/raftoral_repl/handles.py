@@ -6,7 +6,7 @@ import ast
 from types import FrameType
 
 from raftoral.replay.effects import Cell
-from raftoral_repl.words import Line
+from raftoral_repl.output import Line
 
 
 def handle_notes(text: str, scope: object) -> list[Line | str]:

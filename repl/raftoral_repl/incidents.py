@@ -9,7 +9,7 @@ from raftoral.errors import RaftoralError, Unavailable
 from raftoral.machines.outbox import CLOSED
 from raftoral.replay import history as h
 from raftoral.replay.errors.failures import as_error
-from raftoral_repl.words import Line
+from raftoral_repl.output import Line
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -32,8 +32,8 @@ from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.errors.failures import as_error
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.driver.step_counts import kind_of
-from raftoral_repl.helpers import file_label
-from raftoral_repl.python import as_data
+from raftoral_repl.callees import file_label
+from raftoral_repl.languages.python import as_data
 from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from raftoral.interface.views import WorkflowView
     from raftoral.lang.graph.python import Places
     from raftoral.replay.display.notation import Notation
-    from raftoral_repl.code import Code
+    from raftoral_repl.languages.base import Code
 
 VALUE_WIDTH: Final = 200
 COLUMNS: Final = 200

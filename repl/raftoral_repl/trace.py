@@ -29,7 +29,7 @@ from raftoral.replay.history import (
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waiting import Awaited, awaited_of
 from raftoral.replay.waits import AskWait, ChildWait, ComputeWait, SignalWait, UpdateWait
-from raftoral_repl.code import VALUE_WIDTH, Frame
+from raftoral_repl.languages.base import VALUE_WIDTH, Frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
     from raftoral.replay.joins import Branch
     from raftoral.replay.waits import Wait
-    from raftoral_repl.code import Code
+    from raftoral_repl.languages.base import Code
 
 T = TypeVar("T")
 

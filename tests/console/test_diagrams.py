@@ -6,7 +6,7 @@ from types import FunctionType
 from raftoral.lang.graph.flow import simplify
 from raftoral.lang.graph.python import PLACES_MAX, Function, PythonDiagram
 from raftoral.lang.graph.svg import Canvas, paint_diagram
-from raftoral_repl.helpers import step_name
+from raftoral_repl.callees import step_name
 from tests.repl import club
 
 

@@ -29,7 +29,7 @@ from raftoral.replay.interpreter import advance
 from raftoral.replay.recorded_calls import ChangedCall
 from raftoral.testing import InTurn, Request, run, run_twice
 from raftoral.testing.histories import begin_of, find_divergence
-from raftoral_repl.python import PythonCode
+from raftoral_repl.languages.python import PythonCode
 from raftoral_repl.serving import DeployedVersion
 
 

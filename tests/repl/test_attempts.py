@@ -6,7 +6,7 @@ import pytest
 
 from raftoral.replay.history import ActivityEnded
 from raftoral_repl.app import run_script
-from raftoral_repl.forks import ForkBuilder
+from raftoral_repl.forks.builder import ForkBuilder
 from tests.repl.workbench import opened, typed
 
 SOURCE = """

@@ -15,12 +15,12 @@ from raftoral.registry.definition import rwf_definition
 from raftoral.registry.files import import_loader
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World, run_trial
-from raftoral_repl import recording
-from raftoral_repl.code import VALUE_WIDTH
 from raftoral_repl.commands import execute
 from raftoral_repl.commands.table import COMMANDS
-from raftoral_repl.forks import ForkBuilder
+from raftoral_repl.forks.builder import ForkBuilder
+from raftoral_repl.languages.base import VALUE_WIDTH
 from raftoral_repl.opening import DEMO, Cluster, Sources
+from raftoral_repl.recording import generate
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
 from tests.lang.pair_runs import compiled, history, mocks
@@ -115,6 +115,6 @@ def test_the_runs_of_the_examples_can_be_kept_as_tests(file: Path) -> None:
     made = compile_source(Source(file.name, file.read_text()), import_loader(file))
     for trial in made.tests:
         Path("w.rhx").write_bytes(write_rhx(run_trial(trial, made).exported))
-        text = recording.generate_test(opened("w.rhx").run.current, "again", file)
+        text = generate.generate_test(opened("w.rhx").run.current, "again", file)
         again = compile_source(Source(file.name, file.read_text() + text), import_loader(file))
         assert run_trial(again.tests[-1], again).passed

@@ -166,7 +166,7 @@ def _report(script: str, results: list[CommandResult], output: Format) -> None:
     from raftoral.cli.develop import test_reports
     from raftoral.cli.develop.testing import CaseResult, FileResult
     from raftoral.cli.shared import render
-    from raftoral_repl.words import sanitize_lines
+    from raftoral_repl.output import sanitize_lines
 
     if output is Format.JSON:
         render.json([result._asdict() for result in results])

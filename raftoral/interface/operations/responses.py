@@ -1,7 +1,7 @@
 """Response objects other than views. Most of them wrap a result in their first field.
 
-A *view* is a result dataclass from `raftoral.interface.views`. `Secret` fields are emptied for a caller whose token lacks
-the scope ``values``; `Public` ones are kept. The class docstrings appear in the OpenAPI document.
+A *view* is a result dataclass from `raftoral.interface.views`. `Secret` fields are emptied for a caller whose token
+lacks the scope ``values``; `Public` ones are kept. The class docstrings appear in the OpenAPI document.
 """
 
 from dataclasses import dataclass, field

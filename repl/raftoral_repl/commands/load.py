@@ -16,7 +16,7 @@ from raftoral.interface.explanations import waits_for
 from raftoral.interface.views import Status
 from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.display.rewording import reword
-from raftoral_repl import words
+from raftoral_repl import output
 from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.history import strip_restarts
 from raftoral_repl.opening import Cluster
@@ -40,12 +40,12 @@ def _open(session: Session, rest: str) -> Output:
     elif (child_match := _find_child(session, rest)) is not None:
         session.child(*child_match)
         session.enter((*child_match[0], child_match[1]))
-        yield from words.describe_stop(session)
+        yield from output.describe_stop(session)
         return
     else:
         target, _, on = rest.partition(" on ")
         session.open(target, on or None)
-    yield from words.describe_opened(session)
+    yield from output.describe_opened(session)
 
 
 def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
@@ -114,9 +114,9 @@ def _follow(session: Session, _: str) -> Output:
         session.go(len(session.trace.stops) - 1)
         first = len(before) if view.events[: len(before)] == before else 0
         yield from (
-            words.format_event(session.run.current, at) for at in range(first, len(view.events))
+            output.format_event(session.run.current, at) for at in range(first, len(view.events))
         )
-    yield from words.describe_stop(session)
+    yield from output.describe_stop(session)
 
 
 @command("replay", "vN|FILE")
@@ -128,4 +128,4 @@ def _replay(session: Session, on: str) -> Output:
     session.switch(new, len(trace.stops) - 1)
     if not trace.problem:
         yield f"all {len(trace.events)} events replay on {on}"
-    yield from words.describe_stop(session)
+    yield from output.describe_stop(session)

@@ -19,24 +19,24 @@ from raftoral.replay.display.text import TEXT_MAX
 from raftoral.replay.errors.failures import as_error
 from raftoral.replay.waiting import waits_in_source
 from raftoral.values import format_span, span_of
-from raftoral_repl import words
+from raftoral_repl import output
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.move import resolve_target
 from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.controls import NEVER
-from raftoral_repl.forks import ForkBuilder
+from raftoral_repl.forks.builder import ForkBuilder
 from raftoral_repl.handles import handle_notes
 from raftoral_repl.history import NEXT
+from raftoral_repl.output import Line
 from raftoral_repl.trace import path_of
-from raftoral_repl.words import Line
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.lang.inspecting import Typed
-    from raftoral_repl.code import Code
     from raftoral_repl.commands.table import Output
     from raftoral_repl.history import History, Route
+    from raftoral_repl.languages.base import Code
     from raftoral_repl.session import Session
 
 CONTEXT: Final = 20
@@ -127,13 +127,13 @@ def _where(session: Session, _: str) -> Output:
     for count, at in enumerate(session.frames()):
         stop = session.trace.stops[at]
         marker = ">" if at == session.focus else " "
-        yield f"{marker} {count} {words.format_location(stop)}: {words.format_statement(session.trace, stop)}"
+        yield f"{marker} {count} {output.format_location(stop)}: {output.format_statement(session.trace, stop)}"
     run = session.run
     for depth, path in reversed([*enumerate(run.route)]):
         if path != NEXT:
             parent = run.root.at(run.route[:depth]).trace
             stop = parent.stops[parent.child_stops[path]]
-            yield f"  called at {words.format_location(stop)}: {words.format_statement(parent, stop)}"
+            yield f"  called at {output.format_location(stop)}: {output.format_statement(parent, stop)}"
 
 
 @command("children")
@@ -179,7 +179,7 @@ def _history(session: Session, rest: str) -> Output:
             if trace.stops[at].kind == "event"
         ]
     yield from (
-        f"{'>' if at == here else ' '}{words.format_event(session.run.current, at)}"
+        f"{'>' if at == here else ' '}{output.format_event(session.run.current, at)}"
         for at in chosen
     )
     if len(chosen) < len(trace.events):
@@ -191,7 +191,7 @@ def _show(session: Session, selector: str) -> Output:
     """Show one event with all its fields."""
     event_number = parse_number(selector, "an event", len(session.trace.events))
     event = session.trace.events[event_number]
-    yield f"{type(event).__name__} at {words.format_timestamp(session.run.current.times[event_number])}"
+    yield f"{type(event).__name__} at {output.format_timestamp(session.run.current.times[event_number])}"
     notation = session.trace.code.notation
     for name, value in h.shown_fields(event).items():
         yield f"  {name}: {field_text(event, name, value, notation)}"
@@ -217,7 +217,7 @@ def _timeline(session: Session, _: str) -> Output:
             else format_span(span_of(end_time - start_time))
         )
         bar = " " * left + "#" * (right - left + 1)
-        yield f"{words.format_elapsed(history, start_time):>9} |{bar:{BAR_WIDTH}}| {path} {duration}"
+        yield f"{output.format_elapsed(history, start_time):>9} |{bar:{BAR_WIDTH}}| {path} {duration}"
     if not shown:
         yield "the run has not waited for any step"
 
@@ -230,7 +230,7 @@ def _mailbox(session: Session, _: str) -> Output:
     """
     history = session.run.current
     lines = [
-        f"received later: {words.format_event(history, at).strip()}"
+        f"received later: {output.format_event(history, at).strip()}"
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.MailReceived)
     ]
@@ -239,7 +239,7 @@ def _mailbox(session: Session, _: str) -> Output:
         f"{label}: {name} {history.trace.code.notation.value(payload, role, name)}"
         for role, name, payload, *_ in history.newest.messages
     ]
-    yield from words.describe_unknown(session)
+    yield from output.describe_unknown(session)
     yield from lines or ["the code receives no more signals or updates in this history"]
 
 
@@ -252,7 +252,7 @@ def _timers(session: Session, _: str) -> Output:
         waits = waits_in_source(awaited, session.trace.code.notation)
         texts = {path: each.text for each in waits for path in each.paths}
         lines = [
-            f"{words.format_timestamp(due)} ({words.format_elapsed(history, due)}) {verb} {texts[wait.path]}"
+            f"{output.format_timestamp(due)} ({output.format_elapsed(history, due)}) {verb} {texts[wait.path]}"
             for wait in replay.waits.values()
             for field, verb in (("due", "ends"), ("not_before", "retries"))
             if (due := getattr(wait, field, None)) and due < h.DUE_MAX
@@ -266,12 +266,12 @@ def _control_lines(session: Session) -> Iterator[str]:
         return
     with closing(ForkBuilder(history, cut, **session.switches)) as builder:
         controls, due = builder.run.controls, builder.run.cancels_at()
-    yield from words.describe_pause(history, controls)
+    yield from output.describe_pause(history, controls)
     limit = f"the time limit of {format_span(span_of(history.alarms.cancel_after))}"
     if due == NEVER:
         yield f"{limit} is suspended while the run waits for an operator"
     elif due:
-        yield f"{words.format_timestamp(due)} ({words.format_elapsed(history, due)}) {limit} cancels the run"
+        yield f"{output.format_timestamp(due)} ({output.format_elapsed(history, due)}) {limit} cancels the run"
 
 
 @command("retries", "[KEY]")
@@ -286,14 +286,15 @@ def _retries(session: Session, key: str) -> Output:
             case h.AttemptFailed(_, attempt, failed, retry_at):
                 error, outlook = (
                     as_error(failed),
-                    f"retried at {words.format_elapsed(history, retry_at)}",
+                    f"retried at {output.format_elapsed(history, retry_at)}",
                 )
             case h.ActivityEnded(_, _, False, value, attempt):
                 error, outlook = as_error(value), "not retried"
             case _:
                 continue
         count += 1
-        yield f"{path_of(event)}: attempt {attempt} at {words.format_elapsed(history, history.times[index])}, {outlook}"
+        elapsed = output.format_elapsed(history, history.times[index])
+        yield f"{path_of(event)}: attempt {attempt} at {elapsed}, {outlook}"
         details = trace.code.notation.value(error.details, "error", error.name, TEXT_MAX)
         yield Line(f"  {error} {details if error.details else ''}", "error")
         if error.where:

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.values import millis_of, millis_since_epoch, parse_span
-from raftoral_repl import words
+from raftoral_repl import output
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.history import NEXT
 from raftoral_repl.incidents import fetch_children
-from raftoral_repl.words import Line
+from raftoral_repl.output import Line
 
 if TYPE_CHECKING:
     from raftoral_repl.commands.table import Handler, Output
@@ -68,7 +68,7 @@ def _move_handler(move: Move, direction: int) -> Handler:
             session.move(move, direction, argument)
             if (session.run.route, session.at) == start or (session.hit and move != "continue"):
                 break
-        yield from words.describe_stop(
+        yield from output.describe_stop(
             session, before if session.run.current is history_before else None
         )
         if direction < 0 and session.at <= 1 and not session.run.route:
@@ -90,7 +90,7 @@ def _run(session: Session, _: str) -> Output:
     """Go from the start to the first breakpoint."""
     session.enter((), 0)
     session.move("continue", 1)
-    yield from words.describe_stop(session)
+    yield from output.describe_stop(session)
 
 
 @command("reverse-run")
@@ -98,7 +98,7 @@ def _reverse_run(session: Session, _: str) -> Output:
     """Go from the end to the last breakpoint."""
     session.enter((), len(session.run.root.trace.stops) - 1)
     session.move("continue", -1)
-    yield from words.describe_stop(session)
+    yield from output.describe_stop(session)
 
 
 @command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
@@ -112,7 +112,7 @@ def _goto(session: Session, target: str) -> Output:
         yield from _to_cause(session)
     else:
         session.go(resolve_target(session, target))
-    yield from words.describe_stop(
+    yield from output.describe_stop(
         session, before if session.run.current is history_before else None
     )
 
@@ -198,7 +198,7 @@ def _frame(session: Session, selector: str) -> Output:
         session.focus = (
             matches[0] if matches else frames[parse_number(selector, "a frame", len(frames))]
         )
-    yield from words.describe_stop(session)
+    yield from output.describe_stop(session)
 
 
 @command("up u")
@@ -214,7 +214,7 @@ def _up(session: Session, _: str) -> Output:
         session.enter(route[:-1], parent.stops[parent.child_stops[route[-1]]].statement)
     else:
         raise UsageError("this is the outermost frame")
-    yield from words.describe_stop(session)
+    yield from output.describe_stop(session)
 
 
 @command("down d")
@@ -229,4 +229,4 @@ def _down(session: Session, _: str) -> Output:
         session.enter((*session.run.route, path))
     else:
         raise UsageError("this is the innermost frame")
-    yield from words.describe_stop(session)
+    yield from output.describe_stop(session)

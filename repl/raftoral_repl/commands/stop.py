@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING
 
 from raftoral.errors import UsageError
-from raftoral_repl import words
+from raftoral_repl import output
 from raftoral_repl.breakpoints import Breakpoint
 from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.incidents import count_unfetched
@@ -70,7 +70,7 @@ def _info(session: Session, _: str) -> Output:
     """List breakpoints and marks."""
     yield from [_describe(session, each) for each in session.breakpoints] or ["no breakpoints"]
     for name, (history, route, at) in session.run.marks.items():
-        yield f"mark {name}: {words.format_location(history.at(route).trace.stops[at])} of {history.name}"
+        yield f"mark {name}: {output.format_location(history.at(route).trace.stops[at])} of {history.name}"
 
 
 def _parse_numbers(session: Session, rest: str) -> list[int]:

@@ -9,8 +9,8 @@ from raftoral.errors import RaftoralError, UsageError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from raftoral_repl.output import Line
     from raftoral_repl.session import Session
-    from raftoral_repl.words import Line
 
 Output: TypeAlias = "Iterator[Line | str]"
 Handler: TypeAlias = "Callable[[Session, str], Output]"

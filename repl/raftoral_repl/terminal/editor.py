@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from prompt_toolkit.formatted_text import StyleAndTextTuples
     from prompt_toolkit.key_binding import KeyPressEvent
 
+    from raftoral_repl.output import Line
     from raftoral_repl.session import Session
-    from raftoral_repl.words import Line
 
 POLL_INTERVAL_S: Final = 0.1
 """Interval at which a prompt polls the draft for changes."""

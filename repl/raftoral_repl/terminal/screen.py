@@ -46,9 +46,10 @@ from prompt_toolkit.widgets import SearchToolbar, TextArea
 from raftoral.errors import RaftoralError
 from raftoral.replay.display.text import visible
 from raftoral.system import platforms
-from raftoral_repl import words
+from raftoral_repl import output
 from raftoral_repl.breakpoints import parse_line
-from raftoral_repl.rwf import read_source
+from raftoral_repl.languages.rwf import read_source
+from raftoral_repl.output import Line
 from raftoral_repl.terminal.editor import (
     POLL_INTERVAL_S,
     STYLE,
@@ -58,7 +59,6 @@ from raftoral_repl.terminal.editor import (
     input_history,
     lexer_of,
 )
-from raftoral_repl.words import Line
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -308,7 +308,7 @@ class FullScreen:
         """Add what the application has printed to the output pane, and then ``lines``. Both threads call this."""
         with self._output_lock:
             if printed := self._capture.output.read() if self._capture else "":
-                lines = (*words.sanitize_lines([printed.removesuffix("\n")]), *lines)
+                lines = (*output.sanitize_lines([printed.removesuffix("\n")]), *lines)
             if not lines:
                 return
             self._output += lines
@@ -359,12 +359,12 @@ class FullScreen:
             self._bar = visible(
                 f" {'■' * done}{'□' * (10 - done)} {here}/{total}  "
                 f"{'local' if top.is_local else history.trace.run_id}  {code.name}@{code.version}  "
-                f"{_state_label(session)}  {words.format_timestamp(history.times[max(0, here - 1)])}"
+                f"{_state_label(session)}  {output.format_timestamp(history.times[max(0, here - 1)])}"
             )
 
             def event(at: int) -> StyleAndTextTuples:
                 style = "class:place" if at == here else "class:faint" * (at > here)
-                return [(style, f"{'▶' if at == here else ' '}{words.format_event(history, at)}")]
+                return [(style, f"{'▶' if at == here else ' '}{output.format_event(history, at)}")]
 
             self._events.rows = Rows(total, event, min(here, total - 1))
             source, shown = _source_rows(session), session.trace.stops[session.focus]
@@ -534,5 +534,5 @@ def _state_rows(session: Session) -> Rows:
     for name, text in {**stop.variables, **session.evaluate_displays()}.items():
         is_new = name in stop.variables and before.get(name) != text
         lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" * is_new))
-    shown = [*words.sanitize_lines(lines)]
+    shown = [*output.sanitize_lines(lines)]
     return Rows(len(shown), lambda at: highlight(session, shown[at]))

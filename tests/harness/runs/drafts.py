@@ -15,7 +15,7 @@ from textwrap import indent
 from raftoral.replay import history as h
 from raftoral.testing import Request, Signal, run
 from raftoral.testing.running import rwf
-from raftoral_repl.forks import ForkBuilder
+from raftoral_repl.forks.builder import ForkBuilder
 from tests.repl.workbench import opened, typed
 from tests.seeds import main
 

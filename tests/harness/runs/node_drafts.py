@@ -26,8 +26,8 @@ from raftoral.replay import history as h
 from raftoral.replay import pending_events
 from raftoral.replay.activity.context import current
 from raftoral.replay.waits import ComputeWait
-from raftoral_repl.attempts import may_be_running
 from raftoral_repl.commands.change import go_to_end
+from raftoral_repl.forks.attempts import may_be_running
 from raftoral_repl.hints import pending_steps
 from raftoral_repl.opening import Cluster, Sources
 from raftoral_repl.session import Session

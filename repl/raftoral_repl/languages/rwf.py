@@ -27,8 +27,8 @@ from raftoral.registry.files import read_file
 from raftoral.replay.effects import HistoryIsLong
 from raftoral.replay.history import ActivityEnded, MailReceived
 from raftoral.replay.waits import AskWait, ChildWait, ComputeWait, SignalWait, UpdateWait, ValueWait
-from raftoral_repl.code import Code
-from raftoral_repl.samples import sample_of_rwf
+from raftoral_repl.languages.base import Code
+from raftoral_repl.languages.samples import sample_of_rwf
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import Wait
     from raftoral.values import Value
-    from raftoral_repl.code import Frame, Listener
+    from raftoral_repl.languages.base import Frame, Listener
 
 _TOKEN = re.compile(r""""(?:\\.|[^"\\])*"|[^"]""", re.DOTALL)
 

@@ -15,13 +15,13 @@ from raftoral.owner.asks import BLOCKING_MS_MAX
 from raftoral.owner.decisions import STOPPED, Later
 from raftoral.replay import history as h
 from raftoral.replay.history import AttemptOutcome
-from raftoral_repl.asks import end_of
+from raftoral_repl.forks.asks import end_of
 from raftoral_repl.history import Message
 
 if TYPE_CHECKING:
     from raftoral.replay.waits import AskWait
     from raftoral.values import Value
-    from raftoral_repl.fork_run import ForkRun
+    from raftoral_repl.forks.fork_run import ForkRun
 
 
 class Deliver(NamedTuple):

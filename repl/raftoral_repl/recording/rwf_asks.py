@@ -12,7 +12,7 @@ from raftoral.replay.history import AskEnded
 from raftoral.replay.waits import AskWait
 from raftoral.testing.block_runs import arguments_of
 from raftoral.values import format_span, span_of
-from raftoral_repl.rwf import RwfCode
+from raftoral_repl.languages.rwf import RwfCode
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -20,7 +20,7 @@ from raftoral.replay.errors.failures import as_error
 from raftoral.replay.history import RunEnded
 from raftoral.replay.waiting import waits_in_source
 from raftoral.values import format_span, instant_of, span_of
-from raftoral_repl.fork_run import DEPTH_MAX
+from raftoral_repl.forks.fork_run import DEPTH_MAX
 from raftoral_repl.hints import pending_steps, suggest_commands
 from raftoral_repl.history import NEXT, strip_restarts
 from raftoral_repl.present import doubts, ignored_queues, may_be_full, mismatches

@@ -13,14 +13,14 @@ from raftoral.errors import RaftoralError
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.waits import ComputeWait
 from raftoral.values.tagged import MEMBER, Tagged, outer_tag, payload_of
-from raftoral_repl.python import PythonCode
-from raftoral_repl.rwf import RwfCode
+from raftoral_repl.languages.python import PythonCode
+from raftoral_repl.languages.rwf import RwfCode
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.replay.waits import Wait
-    from raftoral_repl.code import Code
+    from raftoral_repl.languages.base import Code
 
 
 class Choices:

@@ -24,7 +24,7 @@ from raftoral.system import platforms
 from raftoral.testing import InTurn, MockRun, Request, Resolve, Signal, Takes
 from raftoral.values import Money
 from raftoral.values.tagged import TEXT_PARSERS, TaggedText
-from raftoral_repl.python import evaluate_source, parts_of
+from raftoral_repl.languages.python import evaluate_source, parts_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -22,8 +22,8 @@ from raftoral.replay import history as h
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.recorded_calls import Attempt, as_called
 from raftoral.replay.waits import AskWait, ComputeWait, UpdateWait, WorkWait
-from raftoral_repl.choices import Choices
-from raftoral_repl.masking import Masker
+from raftoral_repl.redaction.choices import Choices
+from raftoral_repl.redaction.masking import Masker
 from raftoral_repl.trace import path_of
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from raftoral.machines.outbox import CLOSED
 from raftoral.replay import history as h
 from raftoral.replay.checking.divergence import explain
 from raftoral.replay.interpreter import Replay
-from raftoral_repl.fork_run import start_on
-from raftoral_repl.forks import cut_points
+from raftoral_repl.forks.builder import cut_points
+from raftoral_repl.forks.fork_run import start_on
 from raftoral_repl.history import NEXT
 from raftoral_repl.trace import Trace, path_of
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 
     from raftoral.ids import RunId
-    from raftoral_repl.code import Code
-    from raftoral_repl.forks import Switches
+    from raftoral_repl.forks.builder import Switches
     from raftoral_repl.history import History, Route
+    from raftoral_repl.languages.base import Code
 
 Difference: TypeAlias = "tuple[Route, int]"
 """The route of a run, and the number of its first event that edited code does not repeat."""

@@ -15,7 +15,7 @@ from raftoral.errors import WorkflowFailed
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping
 
-    from raftoral_repl.recording import Call, Step
+    from raftoral_repl.recording.tree import Call, Step
 
 ATTEMPTS_MAX: Final = 2_000
 """The attempts of an outage whose length in a test is unknown."""

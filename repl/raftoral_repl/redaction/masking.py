@@ -25,13 +25,13 @@ from raftoral.values.tagged import (
     payload_of,
     tagged,
 )
-from raftoral_repl.substrings import Substrings
+from raftoral_repl.redaction.substrings import Substrings
 from raftoral_repl.trace import path_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftoral_repl.choices import Choices
+    from raftoral_repl.redaction.choices import Choices
 
 _VALUE_FIELDS: Final = (
     "input",

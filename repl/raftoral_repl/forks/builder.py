@@ -23,15 +23,15 @@ from raftoral.owner.decisions import Later
 from raftoral.replay import history as h
 from raftoral.replay.waits import AskWait, ComputeWait, TimerWait
 from raftoral_repl.controls import NEVER
-from raftoral_repl.delivery import Deliver, restore_mailboxes
-from raftoral_repl.fork_run import ForkRun, SharedState
+from raftoral_repl.forks.delivery import Deliver, restore_mailboxes
+from raftoral_repl.forks.fork_run import ForkRun, SharedState
 from raftoral_repl.trace import path_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.replay.waits import Wait
-    from raftoral_repl.fork_run import Candidate
+    from raftoral_repl.forks.fork_run import Candidate
     from raftoral_repl.history import History, Route
 
 

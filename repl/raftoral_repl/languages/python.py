@@ -63,8 +63,8 @@ from raftoral.replay.waits import (
 )
 from raftoral.testing.histories import begin_of
 from raftoral.values import Money
-from raftoral_repl.code import Code, Frame
-from raftoral_repl.samples import sample_arguments, sample_of_python
+from raftoral_repl.languages.base import Code, Frame
+from raftoral_repl.languages.samples import sample_arguments, sample_of_python
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -75,7 +75,7 @@ if TYPE_CHECKING:
     from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import Wait
     from raftoral.values import Value
-    from raftoral_repl.code import Listener
+    from raftoral_repl.languages.base import Listener
 
 _IMMUTABLE: Final[frozenset[type]] = frozenset({str, bytes, int, float, bool, type(None)})
 _JSON_SCALARS: Final[tuple[type, ...]] = (*_IMMUTABLE, Decimal, Money, Enum, UUID, date, timedelta)
@@ -86,7 +86,7 @@ _BRACKETS: Final[dict[type, tuple[str, str]]] = {
     set: ("{", "}"),
     frozenset: ("frozenset({", "})"),
 }
-_LIBRARY_PATHS: Final = (*INSTALLED, str(Path(__file__).parent))
+_LIBRARY_PATHS: Final = (*INSTALLED, str(Path(__file__).parents[1]))
 _BUILTIN_NAMES: Final = {"WorkflowFailed": WorkflowFailed, "Money": Money, "Decimal": Decimal}
 """Names that expressions can use even if the file does not import them."""
 _RWF_NAMES: Final = {"none": None, "true": True, "false": False}

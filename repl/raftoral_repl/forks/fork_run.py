@@ -2,7 +2,7 @@
 
 Each pending step (a ``wait``) either reuses a recorded event or follows a *decision*: the action that the run's
 owner, the node executing it, would take (`decide`). `Begin` starts an attempt, `Settle` records an event, and
-`SetAside` rejects a signal's payload. `forks` drives a tree of these runs.
+`SetAside` rejects a signal's payload. `builder` drives a tree of these runs.
 """
 
 from __future__ import annotations
@@ -43,7 +43,6 @@ from raftoral.replay.waits import (
     ValueWait,
 )
 from raftoral.values import format_span, span_of
-from raftoral_repl import asks, attempts, delivery
 from raftoral_repl.controls import (
     DELAY,
     NEVER,
@@ -54,6 +53,7 @@ from raftoral_repl.controls import (
     is_overdue,
     needed_operator_until,
 )
+from raftoral_repl.forks import asks, attempts, delivery
 from raftoral_repl.history import NEXT, TYPED, History, RecordedEvent
 from raftoral_repl.trace import Trace, path_of
 
@@ -63,8 +63,8 @@ if TYPE_CHECKING:
 
     from raftoral.replay.waits import Wait
     from raftoral.values import Value
-    from raftoral_repl.code import Code
     from raftoral_repl.history import Message, Outcome
+    from raftoral_repl.languages.base import Code
 
 FAILURES_MAX: Final = 10
 """Failed attempts after which a mocked step is left pending. A compensation would otherwise retry forever."""

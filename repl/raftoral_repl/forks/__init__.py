@@ -1,0 +1,1 @@
+"""Continues a changed history in memory, by the rules that a node uses."""

@@ -1,0 +1,1 @@
+"""Python and `.rwf` workflows behind one interface, `base.Code`."""

@@ -1,0 +1,212 @@
+"""Generates a test from a history: a `test` block for `.rwf`, a pytest function for Python.
+
+A mock returns its outcomes in call order, and branches may make their calls in a different order in a test than
+on a cluster. The generated test is therefore run repeatedly, and its mocks are reordered to match the calls that
+it made, until every step ends as it did in the history and every message reaches the same run. The test then
+asserts the calls that it made, except for arguments that differ from the history's, such as a callback's token.
+As a last resort, it also omits the checkpoints that differ, such as a deadline.
+
+A test stops where its history does: at the run's end, at continue-as-new, at a wait, or at a bug.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from itertools import product
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.lang.branches import describe_branch
+from raftoral.lang.compile import compile_source
+from raftoral.registry.files import import_loader
+from raftoral.replay import history as h
+from raftoral.replay.display.text import text_of
+from raftoral.replay.errors.failures import as_error, outcome_unknown
+from raftoral.replay.waits import (
+    ChildWait,
+)
+from raftoral.testing import run_trial
+from raftoral.testing.coverage import Coverage
+from raftoral_repl.history import NEXT
+from raftoral_repl.languages.python import PythonCode
+from raftoral_repl.languages.rwf import RwfCode, read_source
+from raftoral_repl.recording.python_writer import PythonWriter
+from raftoral_repl.recording.retiming import Outage, find_outages, moved_before, with_outages
+from raftoral_repl.recording.rwf_writer import RwfWriter
+from raftoral_repl.recording.tree import SettledEvents, Step, Tree
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral_repl.history import History
+
+
+ROUNDS_MAX: Final = 8
+
+
+def generate_test(history: History, title: str, file: Path | None) -> str:
+    """Return the source of a test, to append to ``file``. It passes, unless a bug has parked the run.
+
+    Raises `UsageError` if mocks cannot reproduce the run.
+    """
+    code, tree = history.trace.code, Tree(history)
+    if history.trace.problem:
+        raise UsageError(
+            "this code diverges from the history; type `reload` to continue on it in a fork, or `export` the run"
+        )
+    if any(each.has_completed and NEXT in each.children for _, each in history.tree()):
+        raise UsageError(
+            "cannot record a run that a message has started again; write the test with "
+            "`Signal(..., start=True)` or `Request(..., start=True)`"
+        )
+    assert isinstance(code, RwfCode | PythonCode)
+    writer = (
+        RwfWriter(tree, code, file) if isinstance(code, RwfCode) else PythonWriter(tree, code, file)
+    )
+    differences: list[tuple[int, str]] = []
+    # From the simplest test to the most specific one.
+    has_kinds = any(call.kind for call in tree.calls(tree.settled))
+    for omits, stop, outages, replaces_errors, (timed, by_arguments), selects, spread in product(
+        (False, True) if isinstance(code, RwfCode) else (False,),
+        tree.stop_times(),
+        (tree.outages, {}) if tree.outages else ({},),
+        (False, True) if has_kinds else (False,),
+        ((False, False), (True, False), (True, True)),
+        writer.child_selections(),
+        (False, True),
+    ):
+        calls = tree.calls_to_mock(timed=timed, stops=stop is not None)
+        sent, in_test = tree.external_events(spread=spread), dict[Step, Outage]()
+        expected = _outcomes(tree.settled, tree, stops=stop is not None)
+        for _ in range(ROUNDS_MAX):
+            if stop is not None and sent:
+                stop = max(stop, sent[-1].after)
+            problem, settled = writer.attempt(
+                title,
+                tree.by_name(with_outages(calls, outages, in_test)),
+                sent,
+                stop,
+                by_arguments=by_arguments,
+                selects=selects,
+                omits=omits,
+                replaces_errors=replaces_errors,
+            )
+            actual = _outcomes(settled, tree, stops=stop is not None)
+            if tree.may_go_further:
+                actual = {subject: actual[subject] for subject in expected if subject in actual}
+            if not problem and actual == expected:
+                return writer.finish()
+            differences.append(_first_difference(expected, actual, problem))
+            before, made = (calls, in_test), tree.calls(settled)
+            order = {call[:2]: at for at, call in enumerate(made)}
+            calls = sorted(calls, key=lambda call: order.get(call[:2], len(order)))
+            in_test = in_test | find_outages(made, outages) if outages else in_test
+            if (calls, in_test) != before:
+                continue
+            times = [*(each.after for each in sent), *([] if stop is None else [stop])]
+            due = tree.early_timeout(settled) if timed or tree.has_pause else None
+            if due is None or (moved := moved_before(times, due)) == times:
+                break
+            sent = [each._replace(after=at) for each, at in zip(sent, moved, strict=False)]
+            stop = stop and moved[-1]
+    advice = "Save it with `export FILE.rhx`, and test that file with `raftoral replay` or `raftoral.testing.replay`"
+    if tree.is_parked:  # A replay passes on the faulty code.
+        advice = "Correct the code, `reload`, and complete the run in the fork; then record that"
+    raise UsageError(
+        writer.find_obstacle()
+        or f"mocks cannot reproduce this run: {min(differences, key=lambda each: each[0])[1]}. {advice}"
+    )
+
+
+def with_testable_children(top: History) -> History:
+    """Return a tree without the children that a test must mock. It mocks all children of a workflow, or none."""
+    steps = () if top.is_local else Tree(top).mocked_steps.values()
+    mocked = {each.name for each in steps if isinstance(each.wait, ChildWait)}
+
+    def is_testable(parent: History, child: History) -> bool:
+        code, name = parent.trace.code, child.started.name
+        if name in mocked:
+            return False
+        if isinstance(code, PythonCode):
+            return isinstance(child.trace.code, PythonCode)
+        return bool(code.sibling(name, 0)) or name in code.importable()
+
+    return top.copy(is_testable)
+
+
+def untested_branches(file: str) -> list[str]:
+    """Return the branches of a `.rwf` file that none of its tests takes."""
+    compiled = compile_source(read_source(file), import_loader(Path(file)))
+    coverage = Coverage(compiled)
+    for trial in compiled.tests:
+        run_trial(trial, compiled, coverage=coverage)
+    return [
+        describe_branch(word, line) for each in coverage.covered() for line, word in each.skipped
+    ]
+
+
+def _describe_step(step: Step) -> str:
+    child, generation, path = step
+    text = f"step `{path}` of the child {child[1:]}" if child else f"step `{path}`"
+    return f"{text} in generation {generation}" if generation else text
+
+
+def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, tuple[Any, ...]]:
+    """Return what a test must reproduce: mocked steps' attempts, holds and outcomes, children's messages, the end.
+
+    Each subject has a description, and then any result. Errors that may have stand-ins compare equal, and so do
+    the attempts of an outage. A test that ``stops`` must also have received the same messages, and still wait.
+    """
+    facts: dict[str, tuple[Any, ...]] = {}
+    is_python = isinstance(tree.top.trace.code, PythonCode)
+    for call in tree.calls(settled):
+        step = _describe_step(call.step)
+        attempt = "an attempt" if call.step in tree.outages else f"attempt {call.attempt}"
+        if not isinstance(call.outcome, WorkflowFailed):
+            facts[step] = f"ends in {attempt} with", call.outcome
+        elif is_python and isinstance(tree.mocked_steps[call.step].wait, ChildWait):
+            facts[step] = (f"fails with {call.outcome.name}",)
+        else:
+            facts[step] = (f"fails in {attempt}",)
+        if call.failure and call.failure.held:
+            doubt = " in doubt" if outcome_unknown(call.failure.error) else ""
+            facts[f"{attempt} of {step}"] = (f"is held{doubt}",)
+    top = settled[0][0] if settled else ""
+    # The id of a child starts with its parent's generation, which is 0 in a test.
+    messages = Counter(
+        (re.sub(r"^/\d+/", "", run_id.removeprefix(top)), event.path)
+        for run_id, event in settled
+        if (stops or run_id != top) and isinstance(event, h.MailReceived | h.CallbackEnded)
+    )
+    for (child, path), count in messages.items():
+        times = f" {count} times" if count > 1 else ""
+        facts[f"`{path}` of the child {child}" if child else f"`{path}`"] = (f"arrives{times}",)
+    ended = {step for step, event in tree.with_steps(settled) if isinstance(event, h.WaitResolved)}
+    for each in tree.pending if stops else ():
+        facts[f"at the end {_describe_step(each)}"] = ("has ended" if each in ended else "waits",)
+    own = [e for run_id, e in settled if run_id == top and not isinstance(e, h.RunStarted)]
+    match own[-1] if own else None:
+        case h.ContinuedAsNew(next_input) if tree.has_continued:
+            facts["the run"] = "continues as new with", next_input
+        case h.RunEnded("completed", value):
+            facts["the run"] = "returns", value
+        case h.RunEnded(status, value):
+            error = f" ({as_error(value).name})" if is_python else ""
+            facts["the run"] = (f"ends as {status}{error}",)
+        case _:
+            pass
+    return facts
+
+
+def _first_difference(
+    expected: Mapping[str, tuple[Any, ...]], actual: Mapping[str, tuple[Any, ...]], problem: str
+) -> tuple[int, str]:
+    """Return in how many `_outcomes` a test differs, and the first one, or the ``problem`` that stopped it before."""
+    subjects = [each for each in {**expected, **actual} if expected.get(each) != actual.get(each)]
+    if problem and not (subjects and subjects[0] in actual):
+        return len(subjects), problem
+    sides = (each.get(subjects[0], ("does not get that far",)) for each in (expected, actual))
+    old, new = (" ".join([text, *(text_of(v)[:200] for v in values)]) for text, *values in sides)
+    return len(subjects), f"in the history {subjects[0]} {old}, but in a test it {new}"

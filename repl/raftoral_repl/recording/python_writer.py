@@ -1,0 +1,425 @@
+"""Writes a recorded run as a pytest function, and runs the same test in memory."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from inspect import signature
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, get_type_hints
+
+from raftoral.advice import slips
+from raftoral.convert import result_as
+from raftoral.convert.hints import hints_of
+from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
+from raftoral.replay import history as h
+from raftoral.replay.effects.tasks import Task
+from raftoral.replay.errors.failures import as_error
+from raftoral.replay.waits import (
+    ChildWait,
+    ComputeWait,
+    SignalWait,
+    UpdateWait,
+)
+from raftoral.testing import InTurn, Request, Resolve, Signal, Takes
+from raftoral.testing import calls as asserted
+from raftoral.testing.blocks import is_bug
+from raftoral.testing.running import build_plan
+from raftoral.testing.world import START_TIME
+from raftoral.values import instant_of
+from raftoral_repl.forks.asks import mock_runs
+from raftoral_repl.languages.python import PythonCode, define_workflow, result_type
+from raftoral_repl.languages.rwf import read_source
+from raftoral_repl.recording import stand_ins
+from raftoral_repl.recording.python_source import Literals, layout, missing_imports, with_repeats
+from raftoral_repl.recording.tree import (
+    CANCELS_CHILD,
+    NEVER_MS,
+    NO_BUG,
+    PARKED,
+    PINNED,
+    Call,
+    Mocks,
+    SettledEvents,
+    TimedEvent,
+    Tree,
+    comparable,
+    format_duration,
+    outcome_of,
+    reproduced_arguments,
+    response_of,
+)
+from raftoral_repl.trace import path_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from raftoral.ids import RunId
+    from raftoral.replay.effects import Invocation, Workflow
+    from raftoral.replay.waits import Wait
+    from raftoral.testing import Tested
+    from raftoral.testing.running import Options
+    from raftoral.testing.world import World
+
+
+class PythonWriter:
+    """Generates a pytest function that calls `raftoral.testing.run`, and runs the same call."""
+
+    def __init__(self, tree: Tree, code: PythonCode, file: Path | None) -> None:
+        self._tree, self._code, self._file = tree, code, file
+        codes = (each.trace.code for each in tree.runs)
+        real = dict.fromkeys(c.workflow.declared for c in codes if isinstance(c, PythonCode))
+        real.pop(code.workflow.declared, None)
+        self._stubs = {stub.name: stub for stub in _stub_workflows(tree)}
+        self._children = [*real, *(each.define() for each in self._stubs.values())]
+        self._imported = [*real, *(each.original for each in self._stubs.values() if each.original)]
+        self._options_used: dict[str, Any] = {}
+        self._title, self._lines = "", list[str]()
+        """The body of the latest attempt."""
+        self._tested: Tested[Any] | None = None
+        self._activities: list[asserted.Call] = []
+        """The attempts of the latest test run, even if it has raised."""
+        self._literals = Literals()
+        self._parameters: dict[str, dict[Any, Any]] = {}
+        """The types of each callee's parameters, by position and by name."""
+
+    def child_selections(self) -> tuple[bool, ...]:
+        """Return the values of ``selects`` to try. A child is always selected by its step."""
+        return (True,)
+
+    def find_obstacle(self) -> str:
+        """Return "": the test imports the run's own code."""
+        return ""
+
+    def attempt(
+        self,
+        title: str,
+        mocks: Mocks,
+        events_to_send: list[TimedEvent],
+        stop: int | None,
+        *,
+        replaces_errors: bool,
+        **_: bool,
+    ) -> tuple[str, SettledEvents]:
+        """Generate and run the test without its calls. Return why it stopped, if it did, and the events of its runs.
+
+        With ``replaces_errors``, each failed attempt of edition 2 states its outcome.
+        """
+        if replaces_errors:
+            mocks = {name: [*map(_with_outcome, calls)] for name, calls in mocks.items()}
+        options = self._options(mocks, events_to_send, stop)
+        settled: list[tuple[str, h.Event]] = []
+        self._options_used = {name: value for name, value in options.items() if value}
+        self._title, self._lines, source = title, [], self._literals.source
+        try:
+            tested = self._run(self._code.workflow, settled)
+        except Exception as error:  # For example a bug in the workflow.
+            if self._tree.is_parked and is_bug(error):
+                return "", settled
+            causes = [f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())[:1]]
+            return f"a test raises {'; '.join(causes)}", settled
+        if self._tree.is_parked:
+            return NO_BUG, settled
+        last: Any = tested.events[-1]
+        lines = [f"assert tested.status == {tested.status!r}"]
+        if stop is not None and tested.waits:
+            lines.append(f"assert tested.waits == {source(tested.waits)}")
+        if tested.held:
+            lines.append(f"assert tested.held == {tested.held!r}")
+        if tested.status == "completed":
+            result = self._literals.with_classes(last.value, tested.kind)
+            if result is last.value:
+                lines.append(f"assert tested.events[-1].value == {result!r}")
+            else:
+                lines.append(f"assert tested.result == {source(result)}")
+        elif isinstance(last, h.RunEnded):
+            lines += [
+                f"with pytest.raises(WorkflowFailed, match={re.escape(as_error(last.value).name)!r}):"
+            ]
+            lines += ["    _ = tested.result"]
+        if tested.checkpoints:
+            lines.append(f"assert tested.checkpoints == {source(tested.checkpoints)}")
+        lines += _response_assertions(events_to_send, tested.responses)
+        self._lines, self._tested = lines, tested
+        return "", settled
+
+    def _run(self, workflow: Workflow[Any, Any], settled: list[tuple[str, h.Event]]) -> Tested[Any]:
+        """Run a workflow with the options of the latest attempt, and add the events of all runs to ``settled``."""
+
+        def listen(world: World, _mocks: object) -> None:
+            previous = world.settled
+
+            def record(run_id: RunId, event: h.Event) -> None:
+                settled.append((run_id, event))
+                previous(run_id, event)
+                if len(settled) > self._tree.events_max:
+                    raise UsageError("the test has taken another path than the history")
+
+            def note(call: Invocation) -> None:
+                self._activities.append(asserted.Call.of_activity(call))
+                on_call(call)
+
+            self._activities, on_call = [], world.on_call
+            world.settled, world.on_call = record, note
+
+        with slips.capture():  # This trial may take paths that the run did not.
+            return build_plan(workflow, (), cast("Options", self._options_used)).run(listen)
+
+    def _workflow_to_test(self) -> tuple[Workflow[Any, Any], bool]:
+        """Return the newest version if it passes the test, else the run's own; and whether that is a pin."""
+        own, code = self._code.workflow, self._code.sibling(self._code.workflow.name, 0)
+        newest = code.workflow if isinstance(code, PythonCode) else own.declared
+        if self._tested is None or newest.version <= own.version:
+            return own, False
+        with suppress(Exception):
+            if _asserted(self._run(newest, [])) == _asserted(self._tested):
+                return newest, False
+        return own, True
+
+    def finish(self) -> str:
+        """Return the source of the latest attempt, with assertions for its calls."""
+        workflow, is_pinned = self._workflow_to_test()
+        pin = f".at({workflow.version})" if is_pinned and workflow.since else ""
+        self._imported.insert(0, workflow)
+        if self._tested is None:  # Corrected code may make more calls.
+            lines, made = [PARKED], {f"activities[:{len(self._activities)}]": self._activities}
+        else:
+            lines = [PINNED] if is_pinned else []
+            names = "activities", "children", "asks", "continued"
+            made = {name: getattr(self._tested, name) for name in names}
+        options = {
+            name: self._literals.source(v)
+            for name, v in self._options_used.items()
+            if name != "children"
+        }
+        if self._children:
+            options["children"] = f"[{', '.join(map(_expression_for, self._children))}]"
+        arguments = ", ".join([_expression_for(workflow) + pin, *map("=".join, options.items())])
+        target = "tested = " if self._lines or self._activities else ""
+        lines = [f"    {each}" for each in lines]
+        lines += layout(f"{target}run({arguments})", "    ", splits=True)
+        lines += [line for each in self._lines for line in layout(each, "    ")]
+        recorded = self._tree.recorded_calls()
+        for attribute, calls in made.items():
+            if expected := ", ".join(with_repeats(self._expected_call(c, recorded) for c in calls)):
+                lines += layout(f"assert tested.{attribute} == [{expected}]", "    ", splits=True)
+        name = re.sub(r"[^a-z0-9]+", "_", self._title.lower()).strip("_")
+        return self._with_imports(f"def test_{name}() -> None:", "\n".join(["", *lines]))
+
+    def _expected_call(self, call: asserted.Call, recorded: Sequence[asserted.Call]) -> str:
+        """Return the source of a test's call, with ``ANY`` for each argument that differs from the history's."""
+        wanted = self._with_classes(call.name, reproduced_arguments(call, recorded))
+        args = (wanted.get(position, _Any()) for position in range(len(call.args)))
+        named = {key: wanted.get(key, _Any()) for key in call.kwargs}
+        return self._literals.call("Call", call.name, *args, **named)
+
+    def _with_classes(self, callee: str, arguments: Mapping[Any, Any]) -> dict[Any, Any]:
+        """Return the arguments of an activity or a workflow, by position or name, with their declared classes."""
+        if callee not in self._parameters:
+            calls = (
+                w.effect.call
+                for _, w in self._tree.mocked_steps.values()
+                if isinstance(w, ComputeWait)
+            )
+            function = next((each.function for each in calls if each.activity == callee), None)
+            if function is None and isinstance(code := self._code.sibling(callee, 0), PythonCode):
+                function = code.workflow.function
+            self._parameters[callee] = kinds = dict[Any, Any]()
+            with suppress(RaftoralError, TypeError, ValueError):  # Its types are unknown.
+                kinds |= hints_of(function)
+                kinds |= enumerate(map(kinds.get, signature(cast("Any", function)).parameters))
+        kinds = self._parameters[callee]
+        return {
+            key: self._literals.with_classes(value, kinds.get(key) or Any)
+            for key, value in arguments.items()
+        }
+
+    def _outcome(self, wait: Wait, outcome: Any) -> Any:
+        """Return an error as it is, and a result or a payload with its declared classes."""
+        if isinstance(outcome, WorkflowFailed):
+            return outcome
+        is_message = isinstance(wait, SignalWait | UpdateWait)
+        kind = cast("Any", wait).effect.kind if is_message else result_type(wait)
+        return self._literals.with_classes(outcome, kind)
+
+    def _mock(self, calls: list[Call]) -> Any:
+        """Return the mock of an activity or a stub."""
+        outcomes: list[Any] = []
+        for call in calls:
+            outcome = self._outcome(self._tree.mocked_steps[call.step].wait, call.outcome)
+            if duration := NEVER_MS if call.is_in_flight else call.duration:
+                outcome = Takes(format_duration(duration), outcome)
+            outcomes += [outcome] * call.times
+        last = self._literals.source(outcomes[-1])
+        while outcomes[1:] and self._literals.source(outcomes[-2]) == last:
+            outcomes.pop()  # The last outcome repeats.
+        return InTurn(*outcomes) if outcomes[1:] else outcomes[0]
+
+    def _options(
+        self, mocks: Mocks, events_to_send: list[TimedEvent], stop: int | None
+    ) -> dict[str, Any]:
+        started, start = self._tree.top.started, self._tree.start
+        is_continued = self._tree.has_continued and not self._tree.is_parked
+        options: dict[str, Any] = {
+            "input": self._with_classes(started.name, cast("Any", started.input) or {}),
+            "mocks": {
+                name: self._mock(calls)
+                for name, calls in mocks.items()
+                if not all(call.is_in_flight for call in calls)
+            },
+            "signals": [],
+            "updates": [],
+            "callbacks": {},
+            "verdicts": [],
+            "allow_held": self._tree.is_parked or bool(self._tree.held()),
+            "stop_after": stop is not None and format_duration(stop),
+            "generations": is_continued and len(self._tree.restarts()),
+            "children": self._children,
+            "runs": mock_runs(self._tree.runs, NEVER_MS),
+        }
+        for millis, event, run, _ in events_to_send:
+            after, trace, route = format_duration(millis), run.trace, self._tree.routes[run]
+            child = route[0] if len(route) == 1 else route
+            value: Any = (
+                outcome_of(event)
+                if isinstance(event, h.CallbackEnded)
+                else getattr(event, "value", None)
+            )
+            if path_of(event) in trace.steps:
+                value = self._outcome(trace.steps[path_of(event)][1], value)
+            if isinstance(event, h.SignalReceived):
+                options["signals"].append(Signal(trace.name_of(event.path), value, after, child))
+            elif isinstance(event, h.UpdateAnswered | h.UpdateAccepted):
+                options["updates"].append(Request(trace.name_of(event.path), value, after, child))
+            elif isinstance(event, h.CallbackEnded):
+                opened = run.spans()[event.path][0] - start
+                options["callbacks"][(*route, event.path) if route else event.path] = Takes(
+                    format_duration(max(0, millis - opened)), value
+                )
+            elif isinstance(event, h.StepResolved):
+                step, verdict = self._tree.name_of(run, event.path), cast("Any", event.verdict)
+                options["verdicts"].append(Resolve(step, verdict, value, after))
+            elif route:
+                raise UsageError(CANCELS_CHILD)
+            else:
+                options["cancel_after"] = after
+        has_time = any(isinstance(e, h.ClockDependent) for _, e in self._tree.settled)
+        if has_time and start != START_TIME:
+            options["clock"] = instant_of(start)
+        return options
+
+    def _with_imports(self, head: str, body: str) -> str:
+        """Return the test function, preceded by the imports and stubs that the file lacks."""
+        file = self._file or Path("test.py")
+        existing = read_source(str(file)).text if self._file and file.exists() else ""
+        if head in existing:
+            raise UsageError(f"{file} already has a test with this name; choose another title")
+        stubs = "".join(f"{s.source}\n\n" for s in self._stubs.values() if s.source not in existing)
+        text = f"{stubs}{head}{body}\n"
+        own = [*(each.function for each in self._imported), *self._literals.classes.values()]
+        missing = missing_imports(text, own, file, existing)
+        return ("\n\n" if existing and missing else "") + f"{missing}\n\n{text}"
+
+
+def _asserted(tested: Tested[Any]) -> object:
+    """Return all that a recorded test asserts."""
+    end: Any = tested.events[-1]
+    outcome = isinstance(end, h.RunEnded) and (
+        end.value if end.status == "completed" else as_error(end.value).name
+    )
+    calls = tested.activities, tested.children, tested.asks, tested.continued, tested.waits
+    return (
+        tested.status,
+        outcome,
+        tested.held,
+        tested.checkpoints,
+        comparable(tested.responses),
+        calls,
+    )
+
+
+def _with_outcome(call: Call) -> Call:
+    if not call.kind:
+        return call
+    return call._replace(outcome=stand_ins.with_outcome(call.outcome, call.kind))
+
+
+def _response_assertions(sent: list[TimedEvent], responses: Sequence[Any]) -> Iterator[str]:
+    """Yield an assertion for each update that has the same outcome in the test as in the history."""
+    updates = (each for each in sent if isinstance(each.event, h.UpdateAnswered | h.UpdateAccepted))
+    for number, (update, actual) in enumerate(zip(updates, responses, strict=True)):
+        for recorded in response_of(update):
+            if not isinstance(recorded, WorkflowFailed):
+                if result_as(recorded) == actual:
+                    yield f"assert tested.responses[{number}] == {Literals().source(actual)}"
+            elif isinstance(actual, WorkflowFailed) and actual.name == recorded.name:
+                yield f"assert tested.responses[{number}].name == {actual.name!r}"
+
+
+class _Any:
+    """Stands for `unittest.mock.ANY` in the source of a test."""
+
+    def __repr__(self) -> str:
+        return "ANY"
+
+
+class _Stub(NamedTuple):
+    """The function that replaces a child in a test. It has the types of the ``original``, if that is known."""
+
+    name: str
+    source: str
+    original: Workflow[Any, Any] | None
+
+    def define(self) -> Workflow[Any, Any]:
+        imported: dict[str, Any] = {"get_type_hints": get_type_hints}
+        if (original := self.original) is not None:
+            imported[original.function.__name__] = getattr(original, "activity", original)
+        return define_workflow(self.source, self.name, imported)
+
+
+def _stub_workflows(tree: Tree) -> Iterator[_Stub]:
+    """Yield a stub workflow for each child whose history the session lacks.
+
+    The stub of a mocked child returns the result of an activity of the same name. That of a detached child does
+    nothing.
+    """
+    known = {run.started.name for run in tree.runs}
+    for _, event in tree.settled:
+        if isinstance(event, h.ChildRequested) and event.detached and event.name not in known:
+            yield _stub(tree, event.name, event.version, event.input, "yield from ()")
+    for step in tree.mocked_steps.values():
+        if isinstance(step.wait, ChildWait):
+            body = f"return (yield from Compute('result', {step.name!r}))"
+            yield _stub(tree, step.name, step.wait.effect.version, step.wait.effect.given, body)
+
+
+def _stub(tree: Tree, workflow: str, version: int | None, arguments: Any, body: str) -> _Stub:
+    """Return a workflow that accepts ``arguments``, by name or by position."""
+    name = "mocked_" + re.sub(r"\W", "_", workflow)
+    names = (
+        arguments if isinstance(arguments, dict) else [f"input{n}" for n in range(len(arguments))]
+    )
+    code, hints, head = tree.top.trace.code.sibling(workflow, version or 0), {}, ""
+    original = code.workflow if isinstance(code, PythonCode) else None
+    with suppress(NameError):  # A type that only a type checker imports.
+        hints = get_type_hints(original.function) if original else {}
+    if original and hints:
+        names = [*original.signature.parameters]
+        head = f"{name}_types = get_type_hints({_expression_for(original)}.function)\n\n\n"
+    parameters = ", ".join(
+        f"{each}: {name}_types[{each!r}] | None = None" if each in hints else f"{each}=None"
+        for each in names
+        if each.isidentifier()
+    )
+    result = (
+        f" -> {name}_types['return']" if "return" in hints and body.startswith("return") else ""
+    )
+    head += f"@workflow({workflow!r}, version={version or 1})\ndef {name}({parameters}){result}:"
+    lines = (line for each in f"{head}\n    {body}\n".split("\n") for line in layout(each))
+    return _Stub(name, "\n".join(lines), original if hints else None)
+
+
+def _expression_for(workflow: Workflow[Any, Any]) -> str:
+    """Return how a test names a workflow that it has imported."""
+    name = workflow.function.__name__
+    return f"{name}.task" if isinstance(workflow.declared, Task) else name

@@ -1,0 +1,451 @@
+"""Writes a recorded run as a `test` block of `.rwf`, and runs that block."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, cast
+
+from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.lang.compile import Source, compile_source
+from raftoral.lang.definitions import ERRORS, RUN_ERRORS
+from raftoral.lang.diagnostics import Diagnostics
+from raftoral.lang.format import format_source
+from raftoral.lang.inspecting import Inspector, Typed
+from raftoral.lang.primitives import same
+from raftoral.registry.files import import_loader
+from raftoral.replay import history as h
+from raftoral.replay.display.text import visible
+from raftoral.replay.errors.failures import as_error
+from raftoral.replay.waits import (
+    ComputeWait,
+)
+from raftoral.testing import calls as asserted
+from raftoral.testing import run_trial
+from raftoral_repl.languages.rwf import RwfCode, read_source
+from raftoral_repl.recording import stand_ins
+from raftoral_repl.recording.rwf_asks import AskLines
+from raftoral_repl.recording.tree import (
+    CANCELS_CHILD,
+    NEVER_MS,
+    NO_BUG,
+    PARKED,
+    PINNED,
+    Call,
+    MockedStep,
+    Mocks,
+    SettledEvents,
+    TimedEvent,
+    Tree,
+    arguments_of,
+    comparable,
+    format_duration,
+    outcome_of,
+    reproduced_arguments,
+    response_of,
+)
+from raftoral_repl.trace import path_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from pathlib import Path
+
+    from raftoral.replay.waits import Wait
+    from raftoral.testing import Verdict
+    from raftoral_repl.history import History
+
+
+def _responses_in(settled: SettledEvents) -> list[list[Any]]:
+    """Return each response to an update as `comparable` does."""
+    found = []
+    for _, event in settled:
+        if isinstance(event, h.UpdateAnswered):
+            found.append([event.answer if event.ok else as_error(event.answer)])
+        elif isinstance(event, h.UpdateResponded):
+            found.append([outcome_of(event)])
+    return [*map(comparable, found)]
+
+
+class RwfWriter:
+    """Generates and runs a `test` block."""
+
+    def __init__(self, tree: Tree, code: RwfCode, file: Path | None) -> None:
+        self._tree, self._recorded, self._code = tree, code, code
+        if file is not None:
+            name, version = code.definition.name, code.definition.version
+            self._code = RwfCode(
+                Inspector(read_source(str(file)), import_loader(file), name, version)
+            )
+        self._inspector = self._code.inspector
+        self._asks = AskLines(tree.runs, self._inspector, NEVER_MS)
+        self._lines: list[str] = []
+        """The lines of the latest attempt, without the closing brace."""
+        self._calls: Sequence[tuple[str, Any]] = ()
+        self._stand_ins: dict[str, str] = {}
+        """The name of the built-in error that last stood for each recorded one."""
+
+    def child_selections(self) -> tuple[bool, ...]:
+        """Return the values of ``selects`` to try: whether events select their child by its arguments."""
+        events = self._tree.external_events(spread=False)
+        return (
+            (False, True)
+            if any(self._selector(each.run) for each in events if each.child)
+            else (False,)
+        )
+
+    def find_obstacle(self) -> str:
+        """Explain why no test passes: the target file has other code, or two children are indistinguishable."""
+        if difference := self._file_difference():
+            return difference
+        for event in self._tree.external_events(spread=False):
+            started = event.run.started
+            if event.child and any(
+                each.input == started.input for each in self._siblings(event.run)
+            ):
+                return (
+                    f"this run has several `{started.name}` children with the same arguments, and a test can "
+                    "signal only the oldest of them. Save the run with `export FILE.rhx`, and test that file with "
+                    "`raftoral replay`"
+                )
+        return ""
+
+    def _siblings(self, child: History) -> list[h.RunStarted]:
+        """Return the starts of the other children of the same workflow."""
+        return [
+            each.started
+            for each in self._tree.runs
+            if each.started.name == child.started.name
+            and each.trace.run_id not in (child.trace.run_id, self._tree.top.trace.run_id)
+        ]
+
+    def _selector(self, child: History) -> str:
+        """Return the arguments that tell a child from its siblings, in parentheses; empty if there are none."""
+        given: Any = child.started.input
+        others: list[Any] = [each.input for each in self._siblings(child)]
+        distinct = {
+            n: value for n, value in given.items() if any(o.get(n) != value for o in others)
+        }
+        return _argument_list(
+            child, _code_of(child).inspector.workflow.inputs, distinct, self._inspector
+        )
+
+    def _file_difference(self) -> str:
+        """Explain how the target file differs from the run's code; empty if it does not."""
+        recorded, in_file = self._recorded.definition, self._code.definition
+        if recorded.meaning_hash == in_file.meaning_hash:
+            return ""
+        other = (
+            f"version {in_file.version}"
+            if in_file.version != recorded.version
+            else "different code for that version"
+        )
+        return (
+            f"this is a run of {recorded}, but {self._code.file} has {other}, which behaves differently. "
+            f"`replay {self._code.file}` shows where; omit the file to print a test for version {recorded.version}"
+        )
+
+    def attempt(
+        self,
+        title: str,
+        mocks: Mocks,
+        events_to_send: list[TimedEvent],
+        stop: int | None,
+        *,
+        by_arguments: bool,
+        selects: bool,
+        omits: bool,
+        replaces_errors: bool,
+    ) -> tuple[str, SettledEvents]:
+        """Generate and run the test without its calls. Return why it fails, if it does, and the events of its runs.
+
+        With ``omits``, it does not assert the checkpoints and responses that have other values in a test. With
+        ``replaces_errors``, even the errors that the file declares get stand-ins.
+        """
+        self._stand_ins = {}
+        mocks = {
+            name: [self._with_stand_in(each, always=replaces_errors) for each in calls]
+            for name, calls in mocks.items()
+        }
+        unit, source = self._inspector.unit, self._inspector.source
+        units = compile_source(source, self._inspector.imported.get).units
+        is_newest = all(each.version <= unit.version for each in units if each.name == unit.name)
+        version = "" if is_newest else f" version {unit.version}"
+        self._lines = [
+            f"test {self._text(Typed(title))} for {unit.name}{version} {{",
+            self._given_line(),
+            *self._real_lines(),
+            *self._asks.mocks(self._outcome_clause),
+            *(
+                f"# `{new}` stands for {old}: it has the same effect on the step."
+                for old, new in self._stand_ins.items()
+            ),
+            *self._mock_lines(mocks, by_arguments=by_arguments),
+        ]
+        sends = [self._event_line(each, selects=selects) for each in events_to_send]
+        responses = [*map(self._response_clause, events_to_send)]
+        expects = [*self._expect_lines(stop)]
+        in_test = {}
+        if omits and not self._file_difference():
+            plain = self._run([*self._lines, *sends, *expects])[1]
+            in_test, seen = _checkpoints(plain.events), _responses_in(plain.settled)
+            responses = [
+                clause if comparable(response_of(each)) in seen else ""
+                for clause, each in zip(responses, events_to_send, strict=True)
+            ]
+        self._lines += map("".join, zip(sends, responses, strict=True))
+        self._lines += [*expects, *self._checkpoint_lines(in_test)]
+        verdict = self._run(self._lines)[1]
+        self._calls = verdict.calls
+        if self._tree.is_parked:
+            return "" if verdict.is_parked else NO_BUG, verdict.settled
+        return "" if verdict.passed else f"in a test, {verdict.wrong[0][1]}", verdict.settled
+
+    def finish(self) -> str:
+        """Return the source of the latest attempt, with expectations for its calls."""
+        if self._tree.is_parked:  # Corrected code may make more calls.
+            counts = (re.sub(r"== (\d+)$", r">= \1", each) for each in self._call_lines())
+            return self._run([self._lines[0], PARKED, *self._lines[1:], *counts])[0]
+        head, *body = *self._lines, *self._call_lines(), *self._asks.expectations(self._calls)
+        if (unpinned := re.sub(r" version \d+ \{$", " {", head)) != head:
+            with suppress(UsageError):
+                text, verdict = self._run([unpinned, *body])
+                if verdict.passed:
+                    return text
+            body.insert(0, PINNED)
+        text, verdict = self._run([head, *body])
+        if not verdict.passed:
+            raise UsageError(f"the test would not pass: {verdict.wrong[0][1]}")
+        return text
+
+    def _call_lines(self) -> Iterator[str]:
+        """Yield an expectation for each distinct call of the latest attempt, and for each total."""
+        recorded = self._tree.recorded_calls()
+        made: dict[str, list[asserted.Call]] = {}
+        for name, given in self._calls:
+            args, kwargs = ((), given) if isinstance(given, dict) else (given, {})
+            made.setdefault(name, []).append(asserted.Call(name, *args, **kwargs))
+        for plain, calls in made.items():
+            if (callee := self._callee(plain)) is None:
+                continue  # The stub of a mocked child, or a call that the history did not reach.
+            run, name, params = callee
+            names, lines = [*params], dict[str, None]()
+            for call in calls:
+                wanted = reproduced_arguments(call, recorded)
+                if wanted != arguments_of(call) and (difference := self._file_difference()):
+                    raise UsageError(difference)
+                by_name = {names[k] if isinstance(k, int) else k: v for k, v in wanted.items()}
+                count = sum(
+                    all(same(arguments_of(each)[key], value) for key, value in wanted.items())
+                    for each in calls
+                )
+                selector = _argument_list(run, params, by_name, self._inspector)
+                lines[f"expect calls({name}{selector}) == {count}"] = None
+            yield from lines | {f"expect calls({name}) == {len(calls)}": None}
+
+    def _callee(self, plain: str) -> tuple[History, str, Mapping[str, Any]] | None:
+        """Return a run that calls an activity or child, and its name and parameters in a test."""
+        for run in self._tree.runs:
+            workflow = _code_of(run).inspector.workflow
+            if (
+                any(run.trace.name_of(path) == plain for path in run.trace.steps)
+                and plain in workflow.activities
+            ):
+                name = self._inspector.qualified_name("activities", plain)
+                return run, name, workflow.activities[plain].params
+        top = self._tree.top
+        for (child, _), declared in _code_of(top).inspector.workflow.children.items():
+            if child == plain:
+                return top, self._inspector.qualified_name("children", plain), declared.params
+        return None
+
+    def _run(self, lines: list[str]) -> tuple[str, Verdict]:
+        """Format, compile and run a test. Return its source and its verdict."""
+        source, text = self._inspector.source, "\n".join([*lines, "}"])
+        text = "\n" + (format_source(Source("", text), Diagnostics()) or text)
+        compiled = compile_source(
+            Source(source.path, source.text + text), self._inspector.imported.get
+        )
+        for diagnostic in compiled.diagnostics:
+            if diagnostic.severity == "error":
+                raise UsageError(
+                    self._file_difference()
+                    or f"the test would not compile in {source.path}: {diagnostic.message}"
+                )
+        return text, run_trial(compiled.tests[-1], compiled, events_max=self._tree.events_max)
+
+    def _text(self, value: Typed) -> str:
+        return "".join(self._inspector.literal(value))
+
+    def _error(self, error: WorkflowFailed) -> WorkflowFailed:
+        """Return an error that a test block can name. A Python exception becomes `Failed`."""
+        is_known = (
+            error.name in ERRORS | RUN_ERRORS
+            or error.name in self._inspector.workflow.definitions.known.errors
+        )
+        return error if is_known else WorkflowFailed("Failed", str(error))
+
+    def _with_stand_in(self, call: Call, *, always: bool) -> Call:
+        """Replace the error of a failed attempt of edition 2, if a test block cannot name it or ``always``."""
+        error, wait = call.outcome, self._tree.mocked_steps[call.step].wait
+        if call.failure is None or (self._error(error) is error and not always):
+            return call
+        assert isinstance(wait, ComputeWait)
+        name = stand_ins.built_in_name(call.failure, wait, call.kind)
+        if name == error.name:
+            return call
+        self._stand_ins[visible(error.name)] = name
+        return call._replace(outcome=WorkflowFailed(name, str(error)))
+
+    def _outcome_clause(self, run: History, wait: Wait, outcome: Any) -> str:
+        if isinstance(outcome, WorkflowFailed):
+            return f"fails {self._text(Typed(self._error(outcome)))}"
+        return f"returns {_literal(run, Typed(outcome, _code_of(run).result_type(wait)), self._inspector)}"
+
+    def _real_lines(self) -> list[str]:
+        imported = {name for run in self._tree.runs for name in run.trace.code.importable()}
+        names = sorted(imported & {run.started.name for run in self._tree.runs})
+        return [f"mock {self._inspector.qualified_name('children', name)} real" for name in names]
+
+    def _response_clause(self, timed: TimedEvent) -> str:
+        """Return the clause that asserts the outcome of an update; empty for other events."""
+        match response_of(timed):
+            case [WorkflowFailed() as error] if self._error(error) is error:
+                return f" fails {self._text(Typed(WorkflowFailed(error.name, '', error.details)))}"
+            case [value] if not isinstance(value, WorkflowFailed):
+                name = timed.run.trace.name_of(path_of(timed.event))
+                kind = _code_of(timed.run).inspector.workflow.updates[name]
+                return f" returns {self._text(Typed(value, kind))}"
+            case _:
+                return ""
+
+    def _given_line(self) -> str:
+        values: Any = self._tree.top.started.input
+        inputs = [(n, f.type) for n, f in self._inspector.workflow.inputs.items() if n in values]
+        return f"given ({', '.join(f'{n}: {self._text(Typed(values[n], kind))}' for n, kind in inputs)})"
+
+    def _mock_lines(self, mocks: Mocks, *, by_arguments: bool) -> Iterator[str]:
+        mocked_steps, heads = self._tree.mocked_steps, dict[str, list[Call]]()
+        for plain, calls in mocks.items():
+            is_activity = isinstance(mocked_steps[calls[0].step].wait, ComputeWait)
+            name = self._inspector.qualified_name(
+                "activities" if is_activity else "children", plain
+            )
+            for call in calls:
+                heads.setdefault(
+                    name
+                    + (
+                        _arguments(mocked_steps[call.step], self._inspector) if by_arguments else ""
+                    ),
+                    [],
+                ).append(call)
+        for head, calls in heads.items():
+            ended = [call for call in calls if not call.is_in_flight]
+            clauses = [
+                (text, sum(call.times for call in same))
+                for text, same in groupby(
+                    ended, lambda c: self._outcome_clause(*mocked_steps[c.step], c.outcome)
+                )
+            ]
+            for number, (text, count) in enumerate(clauses, 1):
+                repeats = number == len(clauses) and len(ended) == len(calls)
+                yield f"mock {head} {text}" if repeats else f"mock {head} {text} times {count}"
+            if duration := min((call.duration for call in ended), default=NEVER_MS):
+                yield f"mock {head} takes {format_duration(duration)}"
+
+    def _event_line(self, timed: TimedEvent, *, selects: bool) -> str:
+        event, at, trace = timed.event, f"at {format_duration(timed.after)}", timed.run.trace
+        selector = self._selector(timed.run) if selects and timed.child else ""
+        workflow = self._inspector.qualified_name("children", trace.code.definition.name)
+        to = f"{workflow}{selector}." * timed.child
+        if isinstance(event, h.MailReceived):
+            kind: Any = _code_of(timed.run).result_type(trace.steps[event.path][1])
+            fields = _literal(timed.run, Typed(event.value, kind), self._inspector)
+            return f"{at} {kind.name.replace(' ', f' {to}')}{fields}"
+        if isinstance(event, h.CallbackEnded):
+            clause = self._outcome_clause(timed.run, trace.steps[event.path][1], outcome_of(event))
+            return f"{at} callback {to}{event.path.rpartition('/')[2]} {clause}"
+        if isinstance(event, h.StepResolved):
+            clause = {"again": "again", "fail": "fails"}.get(event.verdict) or self._outcome_clause(
+                timed.run, trace.steps[event.path][1], event.value
+            )
+            name = self._tree.name_of(timed.run, event.path)
+            return f"{at} resolve {self._text(Typed(name))} {clause}"
+        if timed.child:
+            raise UsageError(CANCELS_CHILD)
+        return f"{at} cancel"
+
+    def _expect_lines(self, stop: int | None) -> Iterator[str]:
+        tree, workflow = self._tree, self._inspector.workflow
+        last, at = tree.top.newest.trace.events[-1], f"at {format_duration(stop or 0)}"
+        if tree.may_go_further:
+            yield f"{at} expect not parked"
+            return
+        if held := tree.held():
+            yield f"expect held == {self._text(Typed(held))}"
+        if stop is not None:
+            waits = tree.top.newest.trace.waits.values()
+            paths = sorted(each.path for each in waits if not getattr(each, "abandoned", False))
+            yield f"{at} expect waiting == {self._text(Typed(paths))}"
+        for each in tree.restarts() if tree.has_continued else ():
+            given = _argument_list(
+                tree.top, workflow.inputs, cast("Any", each.input), self._inspector
+            )
+            yield f"expect continued{given or '()'}"
+        if not isinstance(last, h.RunEnded):
+            return
+        if last.status != "completed":
+            error = self._error(as_error(last.value))
+            if name := self._stand_ins.get(as_error(last.value).name):
+                error = WorkflowFailed(name)
+            fields = self._text(Typed(WorkflowFailed(error.name, "", error.details)))
+            yield f"expect failure {fields.removesuffix('()')}"
+        elif last.value is not None:
+            yield f"expect result == {self._text(Typed(last.value, workflow.output))}"
+
+    def _checkpoint_lines(self, in_test: Mapping[str, Any]) -> Iterator[str]:
+        is_over = self._tree.is_parked or self._tree.has_continued
+        recorded = {} if is_over else _checkpoints(self._tree.top.newest.trace.events)
+        for name, checkpoint in self._inspector.workflow.cells.items():
+            if (value := recorded.get(name)) is None or name in ("result", "failure", "elapsed"):
+                continue
+            if in_test.get(name, value) == value:
+                yield f"expect {name} == {self._text(Typed(value, checkpoint.type))}"
+            else:
+                yield f"# `{name}` is not checked: it differs in a test, which has its own clock and run id."
+
+
+def _checkpoints(events: Iterable[h.Event]) -> dict[str, Any]:
+    return {each.path: each.value for each in events if isinstance(each, h.CellSet)}
+
+
+def _code_of(run: History) -> RwfCode:
+    if not isinstance(run.trace.code, RwfCode):
+        raise UsageError("a `test` block cannot run a child in Python; `export` this run")
+    return run.trace.code
+
+
+def _literal(run: History, value: Typed, file: Inspector) -> str:
+    return "".join(_code_of(run).inspector.with_names_of(file).literal(value))
+
+
+def _arguments(step: MockedStep, file: Inspector) -> str:
+    """Format the arguments of a call as the selector of a mock."""
+    workflow, wait = _code_of(step.run).inspector.workflow, step.wait
+    if isinstance(wait, ComputeWait):
+        params = workflow.activities[step.name].params
+        arguments = dict(zip(params, wait.effect.call.args, strict=False)) | dict(
+            wait.effect.call.kwargs
+        )
+    else:
+        params, values = workflow.children[step.name, wait.effect.version].params, wait.effect.given
+        arguments = values if isinstance(values, dict) else dict(zip(params, values, strict=False))
+    return _argument_list(step.run, params, arguments, file)
+
+
+def _argument_list(
+    run: History, params: Mapping[str, Any], arguments: Mapping[str, Any], file: Inspector
+) -> str:
+    """Format named arguments in parentheses; empty if there are none."""
+    pairs = (f"{n}: {_literal(run, Typed(v, params[n].type), file)}" for n, v in arguments.items())
+    return f"({', '.join(pairs)})" if arguments else ""

@@ -1,0 +1,380 @@
+"""Reads from a tree of recorded runs the calls and messages that a test must repeat, for both writers."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
+
+from raftoral.errors import WorkflowFailed
+from raftoral.replay import history as h
+from raftoral.replay.errors.failures import as_error, outcome_unknown
+from raftoral.replay.waits import (
+    AskWait,
+    ChildWait,
+    ComputeWait,
+    TokenWait,
+    ValueWait,
+)
+from raftoral.testing import calls as asserted
+from raftoral.values import format_span, millis_of, span_of
+from raftoral_repl.history import CANCEL_REASON, strip_restarts
+from raftoral_repl.recording import stand_ins
+from raftoral_repl.recording.retiming import find_outages
+from raftoral_repl.trace import path_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from raftoral_repl.history import History, Route
+
+
+NEVER_MS: Final = 365 * 86_400_000
+"""The duration given to a call that never completed."""
+PINNED: Final = "# Pinned: the newest version behaves differently, so this test does not guard it."
+PARKED: Final = "# A bug has parked this run. The test fails until the code gets past it."
+NO_BUG: Final = "a test does not reach its bug"
+CANCELS_CHILD: Final = "a test cannot cancel a child; save this run with `export FILE.rhx`"
+Step: TypeAlias = tuple[str, int, str]
+"""A run's id relative to the top-level run, its generation, and the path of a step."""
+
+
+class Call(NamedTuple):
+    """One attempt of a step, with its result or error and its duration in milliseconds.
+
+    In edition 2, an attempt that was retried or held has its ``failure``, and the ``kind`` of its `stand_ins`.
+    ``attempt`` counts only the stored attempts, and ``number`` all. A mock repeats the call that many ``times``.
+    """
+
+    step: Step
+    attempt: int
+    outcome: Any
+    duration: int = 0
+    failure: h.AttemptFailed | None = None
+    kind: str = ""
+    is_retried: bool = False
+    number: int = 0
+    times: int = 1
+    is_in_flight: bool = False
+
+
+class MockedStep(NamedTuple):
+    """A step that the test must mock."""
+
+    run: History
+    wait: ComputeWait | ChildWait
+
+    @property
+    def name(self) -> str:
+        """The name of the step's activity or workflow."""
+        return self.run.trace.name_of(self.wait.path)
+
+
+class TimedEvent(NamedTuple):
+    """An event, ``after`` milliseconds into the top-level run. ``child``: it belongs to a child run."""
+
+    after: int
+    event: h.Event
+    run: History
+    child: bool
+
+
+Mocks: TypeAlias = "dict[str, list[Call]]"
+SettledEvents: TypeAlias = "Sequence[tuple[str, h.Event]]"
+"""The events of a tree of runs, each with the id of its run."""
+
+
+def has_bug(top: History) -> bool:
+    """Return whether a bug has ever parked a run of the tree. Its test then ends there, and fails."""
+    return any(each.trace.first_bug for _, each in top.tree())
+
+
+class Tree:
+    """A run and its descendants, flattened into one list of events."""
+
+    def __init__(self, top: History) -> None:
+        self.top = top
+        self.start = top.controls.delayed_until or top.times[0]
+        """The time at which the test starts, since it has no delay."""
+        self.mocked_steps: dict[Step, MockedStep] = {}
+        self.runs: list[History] = []
+        self.routes: dict[History, Route] = {}
+        ordered = []
+        for route, each in top.tree():
+            self.runs.append(each)
+            self.routes[each] = strip_restarts(route)
+            for path, (_, wait) in each.trace.steps.items():
+                if isinstance(wait, ComputeWait | ChildWait) and path not in each.children:
+                    self.mocked_steps[self._step(each, path)] = MockedStep(each, wait)
+            sequence = [*each.sequence] or [0] * len(each.times)
+            # Just before its second event.
+            sequence[0] = sequence[1] - 1 if route and each.sequence[1:] else 0
+            for time, number, event in zip(each.times, sequence, each.trace.events, strict=True):
+                timed_event = TimedEvent(
+                    max(0, time - self.start), event, each, bool(strip_restarts(route))
+                )
+                ordered.append((number, timed_event))
+        self._in_order = [
+            each for _, each in sorted(ordered, key=lambda item: (item[1].after, item[0]))
+        ]
+        self.is_parked, self.has_continued = has_bug(top), top.newest.has_continued
+        ends = {id(e.trace.events[e.trace.first_bug - 1]) for e in self.runs if e.trace.first_bug}
+        if self.has_continued:
+            ends.add(id(top.newest.trace.events[-1]))
+        last = next((n for n, each in enumerate(self._in_order) if id(each.event) in ends), None)
+        if last is not None:
+            del self._in_order[last + 1 :]
+        self.pending = [
+            self._step(run, path)
+            for run in (() if self.is_parked or top.newest.has_ended else self.runs)
+            for path, wait in run.trace.waits.items()
+            if not (run.has_ended or isinstance(wait, ValueWait | TokenWait))
+        ]
+        """The steps that must still be pending when a test stops."""
+        self.may_go_further = self.is_parked or not (self.pending or top.newest.has_ended)
+        """Whether the code does more than the history has, without any input."""
+        self.has_pause = any(isinstance(each.event, h.Paused) for each in self._in_order)
+        self.settled = [(each.run.trace.run_id, each.event) for each in self._in_order]
+        with_deadline = {
+            step
+            for step, (_, wait) in self.mocked_steps.items()
+            if isinstance(wait, ComputeWait) and wait.effect.options.deadline is not None
+        }
+        self.outages = find_outages(self.calls(self.settled), with_deadline)
+        attempts = sum(each.attempts for each in self.outages.values())
+        self.events_max = 10 * len(self.settled) + 2 * attempts + 100
+        """A test with more events has taken another path, such as a day of retries, and is stopped."""
+
+    def stop_times(self) -> list[int | None]:
+        """Return the times to try as the end of the test. None lets it run until nothing is left to do."""
+        last = self._in_order[-1].after
+        later = 2 * last + 1_000 - 2 * last % 1_000  # Its retries may take longer.
+        if self.is_parked:
+            return [later]
+        if self.top.newest.has_ended:
+            return [None]
+        ends = (max(last, at - self.start) for at in (max(self.top.now, self.top.clock), 0))
+        times: list[int | None] = [*dict.fromkeys(ends)]
+        if any(call.is_retried for call in self.calls(self.settled)):
+            times.append(later)
+        return [None, *times] if self.held() else times
+
+    def restarts(self) -> list[h.ContinuedAsNew]:
+        """Return the events with which the top-level run has continued as new."""
+        events = (each.event for each in self._in_order if not each.child)
+        return [each for each in events if isinstance(each, h.ContinuedAsNew)]
+
+    def _step(self, run: History, path: str) -> Step:
+        return self._relative(run.trace.run_id, self.top.trace.run_id), run.started.generation, path
+
+    def _relative(self, run_id: str, top: str) -> str:
+        """Return the rest of a descendant's id as in a test, which starts with generation 0."""
+        rest = run_id.removeprefix(top)
+        return re.sub(r"^/\d+", "/0", rest) if self.top.started.generation else rest
+
+    def with_steps(self, settled: SettledEvents) -> Iterator[tuple[Step, h.Event]]:
+        """Yield each event of this tree or of a test run, after its step."""
+        generations = dict[str, int]()
+        for run_id, event in settled:
+            if isinstance(event, h.RunStarted):
+                first = self.top.started.generation * (run_id == settled[0][0])
+                generations[run_id] = generations.get(run_id, first - 1) + 1
+            run = self._relative(run_id, settled[0][0])
+            yield (run, generations.get(run_id, 0), path_of(event)), event
+
+    def early_timeout(self, settled: SettledEvents) -> int | None:
+        """Return how long after its start a test has fired the first timer that the history has not."""
+        fired = {step for step, e in self.with_steps(self.settled) if isinstance(e, h.TimerFired)}
+        due = {step: e.due for step, e in self.with_steps(settled) if isinstance(e, h.TimerStarted)}
+        for step, event in self.with_steps(settled):
+            if isinstance(event, h.TimerFired) and step not in fired:
+                return due[step] - cast("h.RunStarted", settled[0][1]).at
+        return None
+
+    def calls(self, settled: SettledEvents) -> list[Call]:
+        """Return the attempts of mocked steps in ``settled``, the events of this tree or of a test run."""
+        attempts, calls = Counter[Step](), []
+        ended_by_verdict, in_doubt = set[Step](), set[Step]()
+        for step, event in self.with_steps(settled):
+            if step not in self.mocked_steps or step in ended_by_verdict:
+                continue
+            if isinstance(event, h.StepResolved) and event.verdict != "again":
+                ended_by_verdict.add(step)
+            elif isinstance(event, h.MockedOutcome):
+                attempts[step] += 1
+                call = Call(
+                    step, attempts[step], outcome_of(event), number=getattr(event, "attempts", 1)
+                )
+                if isinstance(event, h.AttemptFailed):
+                    call = call._replace(number=event.attempt, is_retried=not event.held)
+                if isinstance(event, h.AttemptFailed) and event.failing_since:
+                    kind = stand_ins.outcome_to_mock(event, was_in_doubt=step in in_doubt)
+                    call = call._replace(failure=event, kind=kind)
+                    if outcome_unknown(event.error):
+                        in_doubt.add(step)
+                calls.append(call)
+        return calls
+
+    def held(self) -> list[str]:
+        """Return the sorted names of the steps that are held at the end."""
+        return sorted(
+            self.name_of(run, path)
+            for run in self.runs
+            for path, wait in run.trace.waits.items()
+            if isinstance(wait, ComputeWait) and wait.is_held and not run.has_ended
+        )
+
+    def name_of(self, run: History, path: str) -> str:
+        """Return the name by which a test resolves a step."""
+        return "/".join((*self.routes[run], path))
+
+    def recorded_calls(self) -> list[asserted.Call]:
+        """Return the activity calls, children, steps on other runs and restarts in the history."""
+        waits = [wait for run in self.runs for _, wait in run.trace.steps.values()]
+        asks: list[Any] = [h.decode(w.request) for w in waits if isinstance(w, AskWait)]
+        events = (event for _, event in self.settled)
+        return [
+            *map(asserted.Call.of_ask, asks),
+            *(asserted.Call.of_input(self.top.started.name, e.input) for e in self.restarts()),
+            *(
+                asserted.Call.of_activity(w.effect.call)
+                for w in waits
+                if isinstance(w, ComputeWait)
+            ),
+            *(
+                asserted.Call.of_child(each)
+                for each in events
+                if isinstance(each, h.ChildRequested)
+            ),
+        ]
+
+    def calls_to_mock(self, *, timed: bool, stops: bool) -> list[Call]:
+        """Return the calls: if ``timed``, in start order and with durations; if it ``stops``, also those in flight."""
+        calls = self.calls(self.settled)
+        counts, pending = Counter(call.step for call in calls), {*self.pending} - {*self.outages}
+        for step, (_, wait) in self.mocked_steps.items():
+            if (
+                stops
+                and not getattr(wait, "is_held", False)
+                and (step in pending or not counts[step])
+            ):
+                calls.append(Call(step, counts[step] + 1, None, is_in_flight=True))
+            elif timed and not counts[step]:
+                calls.append(Call(step, 1, WorkflowFailed("Cancelled")))
+        return self._with_durations(calls, counts) if timed else calls
+
+    def by_name(self, calls: Iterable[Call]) -> Mocks:
+        """Return the calls of each mock, in the code's order. After a bug, all further calls stay in flight."""
+        mocks: Mocks = {each.name: [] for each in self.mocked_steps.values()}
+        for call in calls:
+            mocks[self.mocked_steps[call.step].name].append(call)
+        for each in filter(None, mocks.values()) if self.is_parked else ():
+            each.append(Call(each[-1].step, 0, None, is_in_flight=True))
+        return {name: its_calls for name, its_calls in mocks.items() if its_calls}
+
+    def _with_durations(self, calls: list[Call], counts: Mapping[Step, int]) -> list[Call]:
+        spans, timed = {run: run.spans() for run in self.runs}, []
+        for call in calls:
+            start, end = spans[self.mocked_steps[call.step].run][call.step[2]]
+            start = max(start, min(end, self.start))
+            duration = end - start if counts[call.step] == 1 else 0
+            if getattr(call.outcome, "name", "") == "Cancelled" or _is_late(call.outcome):
+                duration = NEVER_MS
+            elif call.failure is not None and duration:  # The step's span includes its hold.
+                run = self.mocked_steps[call.step].run
+                duration = run.times[run.trace.events.index(call.failure)] - start
+            timed.append(call._replace(duration=duration))
+        order = {step: at for at, step in enumerate(self.mocked_steps)}
+        return sorted(timed, key=lambda call: order[call.step])
+
+    def external_events(self, *, spread: bool) -> list[TimedEvent]:
+        """Return the signals, updates, callbacks and cancellations that the test must send.
+
+        With ``spread``, each is sent one millisecond after everything that preceded it.
+        """
+        events: list[TimedEvent] = []
+        derived = {id(run.trace.events[position]) for run in self.runs for position in run.derived}
+        for each in self._in_order:
+            event = each.event
+            if id(event) in derived:
+                continue
+            is_timeout = isinstance(event, h.CallbackEnded) and getattr(
+                outcome_of(event), "name", ""
+            ) in ("Timeout", "HeartbeatTimeout")
+            is_cancel = isinstance(event, h.CancelRequested) and (
+                not each.child or event.reason == CANCEL_REASON
+            )
+            is_message = isinstance(event, h.MailReceived | h.CallbackEnded | h.StepResolved)
+            if is_cancel or (is_message and not is_timeout):
+                after = max(each.after, events[-1].after if events else 0) + 1
+                after = after if spread else each.after
+                if is_cancel:
+                    after = min([after, *self._heartbeat_limits(each.after)])
+                events.append(each._replace(after=after))
+        return events
+
+    def _heartbeat_limits(self, at: int) -> Iterator[int]:
+        """Yield the last millisecond that a mock, which sends no heartbeats, survives for each step open ``at``."""
+        spans, zero = {run: run.spans() for run in self.runs}, self.start
+        for run, wait in self.mocked_steps.values():
+            if isinstance(wait, ComputeWait) and (limit := wait.effect.options.heartbeat):
+                start, end = spans[run][wait.path]
+                failures = (e for e in run.trace.events if isinstance(e, h.AttemptFailed))
+                was_silent = any(e.path == wait.path and _is_late(outcome_of(e)) for e in failures)
+                if start <= zero + at <= end and not was_silent:
+                    yield start - zero + millis_of(limit) - 1
+
+
+def outcome_of(event: Any) -> Any:
+    """Return the value or the error with which an event ends a step or an attempt."""
+    if isinstance(event, h.AttemptFailed):
+        return as_error(event.error)
+    return event.value if event.ok else as_error(event.value)
+
+
+def _is_late(outcome: Any) -> bool:
+    """Return whether an attempt was ended by a time limit of its step."""
+    limits = "no result within ", "no heartbeat within "
+    return isinstance(outcome, WorkflowFailed) and outcome.message.startswith(limits)
+
+
+def response_of(update: TimedEvent) -> list[Any]:
+    """Return the response or the refusal of a received update as the only item; empty if there is none."""
+    event = update.event
+    if isinstance(event, h.UpdateAnswered):
+        return [event.answer if event.ok else as_error(event.answer)]
+    later = update.run.trace.events if isinstance(event, h.UpdateAccepted) else ()
+    return [
+        outcome_of(e)
+        for e in later
+        if isinstance(e, h.UpdateResponded) and e.accepted == path_of(event)
+    ]
+
+
+def reproduced_arguments(
+    call: asserted.Call, recorded: Sequence[asserted.Call]
+) -> dict[int | str, Any]:
+    """Return the arguments of a test's call, by position or name, that the most similar recorded call has too."""
+    made = arguments_of(call)
+    if call in recorded:
+        return made
+    shared = (
+        {key: value for key, value in made.items() if key in other and other[key] == value}
+        for other in (arguments_of(each) for each in recorded if each.name == call.name)
+    )
+    return max(shared, key=len, default={})
+
+
+def arguments_of(call: asserted.Call) -> dict[int | str, Any]:
+    """Return a call's arguments by position or name."""
+    return {**dict(enumerate(call.args)), **call.kwargs}  # type: ignore[dict-item]
+
+
+def comparable(outcomes: list[Any]) -> list[Any]:
+    """Replace each error by its name and details, since exceptions compare by identity."""
+    return [(e.name, e.details) if isinstance(e, WorkflowFailed) else e for e in outcomes]
+
+
+def format_duration(millis: int) -> str:
+    """Format milliseconds as a duration literal."""
+    return format_span(span_of(millis))

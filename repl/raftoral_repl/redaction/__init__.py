@@ -1,0 +1,1 @@
+"""Removes secret values from a history, such that it still replays."""
