@@ -32,7 +32,7 @@ from raftoral.replay.interpreter import Replay
 from raftoral.testing.histories import begin_of
 
 try:
-    from raftoral.machines.cluster.management import Management
+    from raftoral.machines.cluster.machine import Management
 except ImportError:  # Release 0.5.0
     from raftoral.machines.management import Management
 

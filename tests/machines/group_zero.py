@@ -9,9 +9,7 @@ from raftoral.ids import GroupId, Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands
 from raftoral.machines.cluster import management
-from raftoral.machines.cluster.management import (
-    Management,
-)
+from raftoral.machines.cluster.machine import Management
 from raftoral.registry.definition import Definition
 
 if TYPE_CHECKING:

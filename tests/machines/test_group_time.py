@@ -4,7 +4,7 @@ from raftoral.codec import pack
 from raftoral.ids import Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, group_time
-from raftoral.machines.cluster.management import Management
+from raftoral.machines.cluster.machine import Management
 from raftoral.machines.context import CommandContext
 from raftoral.machines.rebootstrap import reset_topology
 from raftoral.machines.runs import owners, retention

@@ -15,7 +15,7 @@ import pytest
 from raftoral.codec import pack_record
 from raftoral.ids import Index, Millis
 from raftoral.kv import MemoryKeyValue
-from raftoral.machines.cluster.management import Management
+from raftoral.machines.cluster.machine import Management
 from raftoral.machines.execution import Execution
 from raftoral.registry.definition import Definition
 from tests.machines.checks import check_indexes

@@ -10,9 +10,9 @@ from raftoral.ids import SLOTS, GroupId, Index, Millis, NodeId, RunId
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands
 from raftoral.machines.cluster import management, zones
+from raftoral.machines.cluster.machine import Management
 from raftoral.machines.cluster.management import (
     Deployed,
-    Management,
     NodeForgotten,
     TopologyChanged,
 )

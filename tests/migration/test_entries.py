@@ -10,7 +10,7 @@ import pytest
 
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import commands, keyspace
-from raftoral.machines.cluster.management import Management
+from raftoral.machines.cluster.machine import Management
 from raftoral.machines.execution import Execution
 from raftoral.machines.legacy import entries, state
 from raftoral.machines.records import runs

@@ -18,7 +18,7 @@ from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, RunId, Term, Version
 from raftoral.machines.cluster import management
-from raftoral.machines.cluster.management import Management
+from raftoral.machines.cluster.machine import Management
 from raftoral.machines.commands import AddNode, FormCluster, RemoveNode, StartRun, TakeOver
 from raftoral.machines.execution import Execution
 from raftoral.machines.placement import slot_of

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, cast
 
 from raftoral.ids import MANAGEMENT, Index, Millis, NodeId
 from raftoral.kv import MemoryKeyValue, Overlay
-from raftoral.machines.cluster.management import Management
+from raftoral.machines.cluster.machine import Management
 from raftoral.machines.commands import AddNode
 from raftoral.runtime.cluster.names import Names
 from tests.security.authorities import Authority

@@ -18,7 +18,7 @@ from raftoral.formats import NEWEST, RELEASES, first_format
 from raftoral.groups.host import QUORUM_LOSS_TIMEOUTS
 from raftoral.ids import MANAGEMENT, GroupId
 from raftoral.machines import commands, events
-from raftoral.machines.cluster import management, planner
+from raftoral.machines.cluster import management, membership, planner
 from raftoral.machines.records import runs
 from raftoral.machines.runs import owners
 from raftoral.raft.messages import ConfOp
@@ -396,7 +396,7 @@ def _leave_unrecorded(right):
     def change_seat(txn, seat):
         outcome = right(txn, seat)
         if outcome[0] == ["ok"]:
-            management._drop_members(txn, b"o/", seat.group, [seat.node])
+            membership._drop_members(txn, b"o/", seat.group, [seat.node])
         return outcome
 
     return change_seat
@@ -433,9 +433,9 @@ SEAT_MUTANTS: Final = {
     Mutant("report a seat as a voter", management, "reported_voters", _report_all_members): NO_VOTE,
     Mutant("count a seat in the status", health, "_spare", _spare_with_learners): SURVIVES,
     Mutant("count a seat in a recovery", recovery, "_count_voters", _count_all_copies): RECOVERS,
-    Mutant("keep the seat of a new voter", management, "_put_groups", _keep_the_seat): ONE_ROLE,
+    Mutant("keep the seat of a new voter", membership, "_put_groups", _keep_the_seat): ONE_ROLE,
     Mutant(
-        "forget who gave up a seat", management, "_change_seat", _leave_unrecorded
+        "forget who gave up a seat", membership, "change_seat", _leave_unrecorded
     ): DELETES_FIRST,
     Mutant(
         "remove a seat that owns runs", Members, "_removal_op", _remove_seats_at_once

@@ -1,0 +1,117 @@
+"""Applies the commands that deploy, amend and retire the versions of workflows, by the rules of `registry.catalog`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from raftoral.errors import CorruptionError, UsageError
+from raftoral.formats import supports
+from raftoral.machines.cluster import management
+from raftoral.machines.cluster.management import (
+    Amended,
+    Deployed,
+    Event,
+    Result,
+)
+from raftoral.registry import accepted, catalog
+from raftoral.registry.definition import Definition
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.ids import Index, Millis
+    from raftoral.kv import Transaction
+    from raftoral.machines import commands
+
+
+def accept_code(txn: Transaction, code: commands.AcceptCode) -> tuple[Result, Sequence[Event]]:
+    """Record that a node has accepted edited code, unless the node has left."""
+    present = [each.id for each in management.nodes(txn)]
+    if code.node in present:
+        record = accepted.Accepted(code.is_forced, max(present), code.is_added)
+        accepted.add(txn, code.name, code.digest, code.node, record)
+        source = accepted.Source(code.since, code.version, code.source, code.helpers)
+        accepted.put_source(txn, code.name, source)
+    return ["ok"], ()
+
+
+def amend(
+    txn: Transaction, index: Index, data: bytes, instead_of: str
+) -> tuple[Result, Sequence[Event]]:
+    """Replace a deployed version's code with the definition in ``data``, if its code hash is ``instead_of``."""
+    definition = _definition(data)
+    keep = supports(management.cluster_format(txn), "revisions")
+    changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
+    if refusal:
+        return ["refused", "definition_refused", refusal], ()
+    return ["ok", changed, index], (Amended(definition),) if changed else ()
+
+
+def _definition(data: bytes) -> Definition:
+    try:
+        return Definition.decode(data)
+    except CorruptionError as error:
+        raise UsageError(str(error)) from None
+
+
+def deploy(
+    txn: Transaction, index: Index, now: Millis, data: bytes
+) -> tuple[Result, Sequence[Event]]:
+    """Add a definition on behalf of a node that has its code.
+
+    New runs keep using the previous version until other nodes have the code too. Otherwise, if this node died, no
+    node could continue a run of the new version.
+    """
+    definition = _definition(data)
+    standing = catalog.Standing()
+    if supports(management.cluster_format(txn), "standing"):
+        before = catalog.for_new_runs(txn, definition.name)
+        is_draft = (
+            definition.kind == "python"
+            and before is not None
+            and before.version < definition.version
+            and len(management.staying_nodes(txn)) > 1
+        )
+        standing = catalog.Standing(catalog.DRAFT if is_draft else catalog.ACTIVE, now)
+    added, refusal = catalog.add(txn, definition, standing)
+    if refusal:
+        return ["refused", "definition_refused", refusal], ()
+    if standing.state == catalog.ACTIVE:
+        # It may have been deployed earlier as a draft, without code.
+        catalog.enact(txn, definition.name, definition.version, now)
+    return ["ok", added, index], (Deployed(definition),) if added else ()
+
+
+def deploy_all(
+    txn: Transaction, index: Index, now: Millis, command: commands.DeployAll
+) -> tuple[Result, Sequence[Event]]:
+    """Add all definitions of one deploy, or none."""
+    if command.checked_against and len(command.definitions) != len(command.checked_against):
+        raise UsageError("either all definitions were checked against what is deployed, or none")
+    standing = catalog.Standing(
+        at=now, by=command.by, note=command.note, percent=command.percent, limit=command.limit or ()
+    )
+    added, refusal = catalog.add_all(
+        txn,
+        [*map(_definition, command.definitions)],
+        command.checked_against,
+        standing,
+        command.checks,
+    )
+    if refusal:
+        return ["refused", "definition_refused", refusal], ()
+    return ["ok", [[each.name, each.version] for each in added], index], [*map(Deployed, added)]
+
+
+def set_standing(
+    txn: Transaction, now: Millis, command: commands.SetStanding
+) -> tuple[Result, Sequence[Event]]:
+    """Set a version's state (draft, active, retiring or removed), and its share of the new runs."""
+    if command.state not in catalog.STATES:
+        raise UsageError(f"a version is {', '.join(catalog.STATES)}, not {command.state!r:.20}")
+    state = cast("catalog.State", command.state)
+    new = catalog.Standing(
+        state, now, command.by, command.note, command.percent, limit=command.limit or ()
+    )
+    refusal = catalog.set_state(txn, command.name, command.version, new)
+    return (["refused", "definition_refused", refusal] if refusal else ["ok"]), ()

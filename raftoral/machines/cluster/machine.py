@@ -1,0 +1,220 @@
+"""The state machine of group 0: it applies each committed command, or passes it to the module of its subject.
+
+`apply` accepts any input: an invalid command produces a refusal. `management` describes the state.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack_record
+from raftoral.errors import ReleaseTooOld, UsageError
+from raftoral.formats import NEWEST
+from raftoral.machines import commands, group_time
+from raftoral.machines.base import Unreadable
+from raftoral.machines.cluster import (
+    added_groups,
+    deploys,
+    dev_clock,
+    encryption_keys,
+    management,
+    membership,
+    offers,
+    tokens,
+    worker_outboxes,
+)
+from raftoral.machines.cluster.management import (
+    ABSENT,
+    CLUSTER,
+    CODEC,
+    FORMAT,
+    GROUPS_MAX,
+    REPLICAS,
+    ClockAdvanced,
+    Event,
+    Result,
+    TopologyChanged,
+)
+from raftoral.registry import catalog, names
+from raftoral.registry.canary import Outcomes
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.ids import Index, Millis
+    from raftoral.kv import Reader, Transaction
+
+
+class Management:
+    """The `raftoral.machines.base.StateMachine` of group 0. All its state is in the transaction."""
+
+    def apply(
+        self, index: Index, at: Millis, command: bytes, txn: Transaction
+    ) -> tuple[Result, Sequence[Event]]:
+        """Apply one committed command; see `raftoral.machines.execution.Execution.apply`."""
+        now, _ = group_time.advance(txn, at)
+        try:
+            match commands.decode(command):
+                case commands.FormCluster() as form:
+                    return _form_cluster(txn, form)
+                case commands.SetReplicas(count):
+                    _put_replicas(txn, count)
+                    return ["ok"], (TopologyChanged(),)
+                case commands.AddGroups(count):
+                    return membership.add_groups(txn, count)
+                case commands.KnowsGroups(node_id, count):
+                    added_groups.add_aware(txn, node_id, count)
+                    return ["ok"], ()
+                case commands.Sealed(count):
+                    added_groups.finish(txn, count)
+                    return ["ok"], ()
+                case commands.Promoted(group, node_id):
+                    if management.incoming_node(txn, group) == node_id:
+                        txn.delete(b"i/" + group.to_bytes(4, "big"))
+                    return ["ok"], ()
+                case commands.SetTimeBack(to):
+                    if by := group_time.set_back(txn, to):
+                        tokens.set_back(txn, to - dev_clock.offset(txn), by)
+                        catalog.set_back(txn, to, by)
+                    return ["ok", by], ()
+                case commands.AdvanceClock() as advance:
+                    dev_clock.advance(txn, advance, len([*management.nodes(txn)]))
+                    return ["ok"], (ClockAdvanced(),)
+                case commands.UseFormat() as use:
+                    return _use_format(txn, use)
+                case commands.AddNode() as add:
+                    return membership.add_node(txn, add)
+                case commands.MoveNode() as move:
+                    return membership.move_node(txn, move)
+                case commands.RemoveNode() as remove:
+                    return membership.remove_node(txn, remove)
+                case commands.FillGroups(living):
+                    return membership.fill_groups(txn, living)
+                case commands.Placed() as placement:
+                    return membership.record_placement(txn, placement)
+                case commands.MoveMember() as swap:
+                    return membership.move_member(txn, swap)
+                case commands.Seat() as seat:
+                    return membership.change_seat(txn, seat)
+                case commands.Closed() as closed:
+                    return membership.record_closed(txn, closed)
+                case commands.SetZone(node_id, zone):
+                    return membership.set_zone(txn, node_id, zone)
+                case commands.SetAbsent(absent):
+                    txn.put(
+                        ABSENT,
+                        pack_record(sorted({*absent}.intersection(management.may_vote(txn)))),
+                    )
+                    return ["ok"], (TopologyChanged(),)
+                case commands.ForgetNode(node_id):
+                    return membership.forget_node(txn, node_id)
+                case commands.DeployVersion(definition):
+                    return deploys.deploy(txn, index, now, definition)
+                case commands.AmendVersion(definition, instead_of):
+                    return deploys.amend(txn, index, definition, instead_of)
+                case commands.DeployAll() as deploy:
+                    return deploys.deploy_all(txn, index, now, deploy)
+                case commands.SetStanding() as new:
+                    return deploys.set_standing(txn, now, new)
+                case commands.RollBack(name, version, since, bad, total):
+                    seen = Outcomes(bad, total)
+                    return ["ok", catalog.roll_back(txn, name, version, since, seen, now)], ()
+                case commands.Enact(name, version):
+                    catalog.enact(txn, name, version, now)
+                    return ["ok"], ()
+                case commands.AcceptCode() as accept:
+                    return deploys.accept_code(txn, accept)
+                case commands.RecordNames(groups, workflows, enums):
+                    names.record(txn, groups, dict(zip(workflows, enums, strict=False)))
+                    return ["ok"], (TopologyChanged(),)
+                case commands.SetOffers() as offered:
+                    if management.node(txn, offered.node) is not None:
+                        offers.set_for_node(txn, offered)
+                    return ["ok"], (TopologyChanged(),)
+                case commands.AddOffers() as added:
+                    offers.add_for_workers(txn, added)
+                    return ["ok"], (TopologyChanged(),)
+                case commands.ForgetOffers(name):
+                    offers.forget_for_workers(txn, name)
+                    return ["ok"], (TopologyChanged(),)
+                case commands.MarkOutboxes() as marked:
+                    worker_outboxes.mark(txn, marked)
+                    return ["ok"], ()
+                case commands.AddToken() as token:
+                    tokens.add(txn, now - dev_clock.offset(txn), token)
+                    return ["ok"], ()
+                case commands.UseCodec(mark):
+                    if management.codec_mark(txn) not in (b"", mark):
+                        why = "this cluster uses different encryption keys; start the node with its key file"
+                        return ["refused", "codec_failed", why], ()
+                    txn.put(CODEC, mark)
+                    return ["ok"], ()
+                case commands.ReportKeys() as report:
+                    encryption_keys.report(txn, report, management.node_ids(txn, b"n/"))
+                    return ["ok"], ()
+                case commands.Revoke() as revoked:
+                    tokens.revoke(txn, revoked)
+                    return ["ok"], ()
+                case commands.Legacy(inner) if stored := txn.get(FORMAT):
+                    # A migrated entry must apply as in release 0.1.0, which matches the first format.
+                    txn.delete(FORMAT)
+                    outcome = self.apply(index, at, inner, txn)
+                    txn.put(FORMAT, stored)
+                    return outcome
+                case other:
+                    return ["refused", "usage", f"group 0 knows no `{other.tag}`"], ()
+        except UsageError as error:
+            return ["refused", error.code, str(error)], ()
+        except ReleaseTooOld as error:
+            return ["refused", error.code, str(error)], (Unreadable(str(error)),)
+
+    def clock(self, reader: Reader) -> Millis:
+        """Return the timestamp of the last applied entry."""
+        return group_time.log_time(reader)
+
+
+def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:
+    name, count = form.cluster, form.groups
+    formed = management.cluster(txn)
+    if formed is not None:
+        if count in management.group_counts(txn):
+            return ["ok", formed[0]], ()
+        raise UsageError(
+            f"this cluster has {len(management.groups(txn))} execution groups, and --groups cannot change that to "
+            f"{count}; omit it. `raftoral groups --grow-to N` adds groups"
+        )
+    if not 1 <= count <= GROUPS_MAX:
+        raise UsageError(f"a cluster has 1 to {GROUPS_MAX} execution groups, not {count}")
+    management.check_replicas(form.replicas)
+    _put_format(txn, form.format)
+    _put_replicas(txn, form.replicas)
+    txn.put(CLUSTER, pack_record([name, count]))
+    for group in range(1, count + 1):
+        txn.put(b"g/" + group.to_bytes(4, "big"), pack_record([]))
+    return ["ok", name], (TopologyChanged(),)
+
+
+def _put_replicas(txn: Transaction, count: int) -> None:
+    management.check_replicas(count)
+    if count != commands.REPLICAS:
+        txn.put(REPLICAS, bytes([count]))
+    elif txn.get(REPLICAS):
+        txn.delete(REPLICAS)
+
+
+def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, Sequence[Event]]:
+    """Raise the cluster's format, provided that every node has confirmed that it can read it."""
+    if command.format > NEWEST:
+        raise ReleaseTooOld(f"a switch to the format of release {command.release}")
+    if not {each.id for each in management.nodes(txn)} <= {*command.nodes}:
+        return ["refused", "stale", "another node has joined in the meantime; try again"], ()
+    _put_format(txn, command.format)
+    return ["ok"], (TopologyChanged(),)
+
+
+def _put_format(txn: Transaction, number: int) -> None:
+    """Store the format if it is newer; raise `ReleaseTooOld` if this release cannot read it."""
+    if number > NEWEST:
+        raise ReleaseTooOld(f"format {number} of the cluster")
+    if number > management.cluster_format(txn):
+        txn.put(FORMAT, bytes([number]))

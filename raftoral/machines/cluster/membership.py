@@ -1,0 +1,371 @@
+"""Applies the commands that change which nodes are in the cluster, and in which groups.
+
+A node leaves in three steps, so that any leader can continue the removal at any point:
+
+1. The node is marked as leaving (`RemoveNode`).
+2. The groups change their members and report them (`Placed`).
+3. Once it is in no execution group, the node is removed (`ForgetNode`). Its id is never reused.
+
+A node can also be moved out of a single group for balance (`MoveMember`). Once the group has reported members
+without it, the node deletes its data and reports that (`Closed`). Until then it cannot rejoin the group. The same
+moves take the groups to a new number of replicas (`SetReplicas`), one member at a time. A node that gives up a seat
+leaves its group in the same way.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftoral.codec import pack_record
+from raftoral.errors import UsageError
+from raftoral.formats import supports
+from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId
+from raftoral.machines.cluster import (
+    added_groups,
+    dev_clock,
+    management,
+    offers,
+)
+from raftoral.machines.cluster.management import (
+    NAME_LENGTH_MAX,
+    Event,
+    Node,
+    NodeForgotten,
+    Result,
+    TopologyChanged,
+)
+from raftoral.registry import accepted
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from raftoral.kv import Transaction
+    from raftoral.machines import commands
+
+
+def add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
+    """Add groups up to ``count``, and choose their members as for any vacancy."""
+    management.check_growth(txn, count)
+    targets = management.groups(txn)
+    if not (added := [*map(GroupId, range(len(targets) + 1, count + 1))]):
+        return ["ok"], ()
+    empty: dict[GroupId, list[NodeId]] = {group: [] for group in added}
+    filled = management.fill_vacancies(
+        txn, empty | targets, management.may_vote(txn), management.replicas(txn)
+    )
+    voters = {group: filled[group] for group in added}
+    _put_groups(txn, voters)
+    added_groups.add(txn, voters)
+    for node_id in sorted({*management.staying_nodes(txn)}.difference(management.may_vote(txn))):
+        _assign_learner_groups(txn, node_id, added)
+    return ["ok"], (TopologyChanged(),)
+
+
+def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequence[Event]]:
+    """Assign the next node id, and add the node to every group with a vacancy, or to some as a learner."""
+    if not command.nonce:
+        raise UsageError("a joining node must send a nonce, so that its request can be repeated")
+    joined = txn.get(b"j/" + command.nonce.encode())
+    if joined is not None:
+        node_id = NodeId(int.from_bytes(joined, "big"))
+        if management.is_gone(txn, node_id):
+            raise UsageError(
+                f"the node of this data folder, {node_id}, was removed from the cluster; start with "
+                "an empty --data folder to join as a new node"
+            )
+        return ["ok", node_id], ()
+    if len(command.name) > NAME_LENGTH_MAX or len(command.address) > NAME_LENGTH_MAX:
+        raise UsageError(f"a node's name and address have at most {NAME_LENGTH_MAX} characters")
+    present = list(management.nodes(txn))
+    if present and dev_clock.offset(txn):
+        raise UsageError(
+            "no node can join a development node whose clock was advanced; start the cluster with empty data folders"
+        )
+    new_id = NodeId(
+        max((*(each.id for each in present), *management.departed_nodes(txn)), default=0) + 1
+    )
+    remaining = management.staying_nodes(txn)
+    former = management.node(txn, command.replaces) if command.replaces in remaining else None
+    name = command.name or (former.name if former is not None else f"node-{new_id}")
+    # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
+    named = [
+        each
+        for each in present
+        if each.id in remaining or not supports(management.cluster_format(txn), "former_names")
+    ]
+    if any(each.name == name and each != former for each in named):
+        raise UsageError(
+            f"a node called {name!r} is in the cluster already; start this one with another --name"
+        )
+    is_learner = command.in_memory and _is_learner(
+        former, [each for each in present if each.id in remaining]
+    )
+    txn.put(b"j/" + command.nonce.encode(), new_id.to_bytes(4, "big"))
+    _put_node(
+        txn,
+        Node(
+            new_id,
+            name,
+            command.address,
+            command.http,
+            in_memory=command.in_memory,
+            learns=is_learner,
+        ),
+    )
+    if former is not None:
+        _mark_as_leaving(txn, former.id)
+        _put_groups(
+            txn,
+            {
+                group: [new_id if each == former.id else each for each in members]
+                for group, members in management.groups(txn).items()
+            },
+        )
+    if is_learner:
+        _assign_learner_groups(txn, new_id, management.groups(txn))
+    else:
+        _put_groups(
+            txn,
+            management.fill_vacancies(
+                txn, management.groups(txn), [new_id], management.replicas(txn)
+            ),
+        )
+    return ["ok", new_id], (TopologyChanged(),)
+
+
+def _is_learner(former: Node | None, remaining: list[Node]) -> bool:
+    """Return whether a joining in-memory node is a learner. It may not replace a node that has a disk.
+
+    ``former`` is the node that it replaces, if any. ``remaining`` are the nodes that are not leaving.
+    """
+    if former is None:
+        return any(not each.in_memory for each in remaining)
+    if not former.in_memory:
+        raise UsageError(
+            f"this node would replace node {former.id} ({former.name}), which has a data "
+            f"folder; start it with --data, or run `raftoral nodes remove {former.id}` first"
+        )
+    return former.learns
+
+
+def _assign_learner_groups(txn: Transaction, node_id: NodeId, among: Collection[GroupId]) -> None:
+    """Assign an in-memory node permanently to the groups with the fewest learners.
+
+    It joins as many groups as it would if replicas were spread evenly over all nodes.
+    """
+    by_group = {group: management.learners(txn).get(group, []) for group in among}
+    share = -(-management.replicas(txn) * len(by_group) // len(management.staying_nodes(txn)))
+    for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
+        txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
+
+
+def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
+    """Mark a node as leaving, and remove it from the target learners of all groups."""
+    for group, seated in management.seats(txn):
+        if seated == node_id:
+            _end_seat(txn, group, node_id)
+    txn.put(b"q/" + node_id.to_bytes(4, "big"), b"")
+    for group, members in management.learners(txn).items():
+        if node_id in members:
+            _drop_members(txn, b"l/", group, [node_id])
+
+
+def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
+    """Store target voters, and drop the seats and the moved-out and incoming entries that they make obsolete."""
+    for group, members in targets.items():
+        txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
+        for prefix in (b"l/", b"w/", b"o/"):
+            _drop_members(txn, prefix, group, members)
+        if management.incoming_node(txn, group) not in (
+            NO_NODE,
+            *members,
+            *management.members_of(txn, b"l/", group),
+        ):
+            txn.delete(b"i/" + group.to_bytes(4, "big"))
+
+
+def _add_member(txn: Transaction, prefix: bytes, group: GroupId, node_id: NodeId) -> None:
+    """Append a node to one group's entry of `_members`."""
+    members = [*management.members_of(txn, prefix, group), node_id]
+    txn.put(prefix + group.to_bytes(4, "big"), pack_record(members))
+
+
+def _drop_members(
+    txn: Transaction, prefix: bytes, group: GroupId, dropped: Collection[NodeId]
+) -> None:
+    """Remove nodes from one group's entry of `_members`, and delete the entry if it becomes empty."""
+    members = management.members_of(txn, prefix, group)
+    if rest := [each for each in members if each not in dropped]:
+        txn.put(prefix + group.to_bytes(4, "big"), pack_record(rest))
+    elif members:
+        txn.delete(prefix + group.to_bytes(4, "big"))
+
+
+def _put_node(txn: Transaction, new: Node) -> None:
+    # Omit trailing defaults, so that the states of two releases are equal.
+    record = [new.name, new.address, new.http, new.zone, new.in_memory, new.learns]
+    while not record[-1] and len(record) > 3:
+        record.pop()
+    txn.put(b"n/" + new.id.to_bytes(4, "big"), pack_record(record))
+
+
+def move_node(txn: Transaction, command: commands.MoveNode) -> tuple[Result, Sequence[Event]]:
+    """Change the addresses of a node."""
+    existing = management.node(txn, command.node)
+    if existing is None:
+        raise UsageError(f"no node {command.node} is in the cluster")
+    _put_node(txn, replace(existing, address=command.address, http=command.http))
+    return ["ok"], (TopologyChanged(),)
+
+
+def set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequence[Event]]:
+    """Change the zone of a node."""
+    existing = management.node(txn, node_id)
+    if existing is None:
+        raise UsageError(f"no node {node_id} is in the cluster")
+    if len(zone) > NAME_LENGTH_MAX:
+        raise UsageError(f"a zone's name has at most {NAME_LENGTH_MAX} characters")
+    _put_node(txn, replace(existing, zone=zone))
+    return ["ok"], (TopologyChanged(),)
+
+
+def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Sequence[Event]]:
+    """Change a group's target voters. The group must be stable, unless this move reverts an earlier one."""
+    members = management.members_of(txn, b"g/", move.group)
+    free = (
+        move.into in management.may_vote(txn)
+        and move.into not in members
+        and management.may_enter(txn, move.group, move.into)
+    )
+    is_changing = move.group not in management.stable_groups(
+        txn
+    ) and move.into not in management.moved_out_nodes(txn, move.group)
+    may_leave = move.out in members if move.out else management.may_grow(txn, members)
+    may_join = free if move.into else management.may_shrink(txn, members)
+    if not may_leave or not may_join or is_changing:
+        return ["refused", "stale", f"group {move.group} has changed, or is changing"], ()
+    after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]
+    _put_groups(txn, {move.group: after})
+    if move.out:
+        _add_member(txn, b"o/", move.group, move.out)
+    else:
+        txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
+    return ["ok"], (TopologyChanged(),)
+
+
+def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence[Event]]:
+    """Add or remove a seat in a stable group."""
+    group, node_id = seat.group, seat.node
+    if group not in management.stable_groups(txn):
+        is_allowed = False
+    elif seat.takes:
+        taken = (*management.target_members(txn)[group], *management.moved_out_nodes(txn, group))
+        is_allowed = node_id in management.may_vote(txn) and node_id not in taken
+    else:
+        is_allowed = (group, node_id) in management.seats(txn)
+    if not is_allowed:
+        return ["refused", "stale", f"group {group} has changed, or is changing"], ()
+    if seat.takes:
+        _add_member(txn, b"l/", group, node_id)
+        txn.put(b"i/" + group.to_bytes(4, "big"), pack_record([node_id]))
+    else:
+        _end_seat(txn, group, node_id)
+        _add_member(txn, b"o/", group, node_id)
+    return ["ok"], (TopologyChanged(),)
+
+
+def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
+    """Remove a seat from the target learners, but remember that this member has no vote."""
+    _drop_members(txn, b"l/", group, [node_id])
+    _drop_members(txn, b"i/", group, [node_id])
+    _add_member(txn, b"w/", group, node_id)
+
+
+def record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
+    """Record that a moved-out node has deleted its data of a group, so that it may rejoin."""
+    reported = management.last_placement(txn, command.group)
+    if reported is None or reported.log_index != command.index or command.node in reported.members:
+        return [
+            "refused",
+            "stale",
+            f"group {command.group} has since reported different members",
+        ], ()
+    if command.node in management.moved_out_nodes(txn, command.group):
+        _forget_member(txn, command.group, command.node)
+    return ["ok"], ()
+
+
+def _forget_member(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
+    """Drop what is recorded about a former member of a group."""
+    for prefix in (b"o/", b"w/"):
+        _drop_members(txn, prefix, group, [node_id])
+
+
+def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result, Sequence[Event]]:
+    """Mark a node as leaving, and assign its replicas to other nodes."""
+    if management.is_gone(txn, command.node):
+        return ["ok", "gone"], ()
+    if management.node(txn, command.node) is None:
+        raise UsageError(f"no node {command.node} is in the cluster; `raftoral nodes` lists them")
+    if command.node in management.leaving_nodes(txn):
+        _set_grace(txn, command)
+        return ["ok", "leaving"], ()
+    if management.may_vote(txn) == [command.node]:
+        last = "that stays" if management.staying_nodes(txn) == [command.node] else "that votes"
+        raise UsageError(
+            f"node {command.node} is the last one {last}, and a cluster needs one; to "
+            "discard the cluster, stop the node and delete its data folder"
+        )
+    after = management.voters_after_removal(txn, command.node, command.living)
+    del after[MANAGEMENT]
+    _put_groups(txn, after)
+    _mark_as_leaving(txn, command.node)
+    _set_grace(txn, command)
+    return ["ok", "leaving"], (TopologyChanged(),)
+
+
+def _set_grace(txn: Transaction, command: commands.RemoveNode) -> None:
+    if command.grace:
+        txn.put(b"q/" + command.node.to_bytes(4, "big"), pack_record([command.grace]))
+
+
+def fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequence[Event]]:
+    """Fill the vacancies of all groups from the ``living`` nodes."""
+    before, after = management.groups(txn), management.voters_after_refill(txn, living)
+    _put_groups(txn, after)
+    return ["ok"], (TopologyChanged(),) if after != before else ()
+
+
+def record_placement(txn: Transaction, command: commands.Placed) -> tuple[Result, Sequence[Event]]:
+    """Store a group's reported members, unless a newer report is stored."""
+    if command.group not in management.groups(txn):
+        raise UsageError(f"no execution group {command.group} is in the cluster")
+    reported = management.last_placement(txn, command.group)
+    if reported is not None and command.index <= reported.log_index:
+        return ["refused", "stale", "a newer report of the members is stored"], ()
+    record = pack_record([command.index, sorted(set(command.members))])
+    txn.put(b"a/" + command.group.to_bytes(4, "big"), record)
+    return ["ok"], ()
+
+
+def forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Event]]:
+    """Move a leaving node to the departed nodes, once no execution group has it as a member."""
+    if management.is_gone(txn, node_id):
+        return ["ok"], ()
+    key = node_id.to_bytes(4, "big")
+    record = txn.get(b"n/" + key)
+    if (
+        record is None
+        or node_id not in management.leaving_nodes(txn)
+        or management.is_placed(txn, node_id)
+    ):
+        return ["refused", "stale", f"node {node_id} is still in a group, or is not leaving"], ()
+    txn.put(b"x/" + key, record)
+    txn.delete(b"n/" + key)
+    txn.delete(b"q/" + key)
+    for group in management.groups(txn):
+        _forget_member(txn, group, node_id)
+    accepted.forget_node(txn, node_id)
+    offers.forget_node(txn, node_id)
+    return ["ok"], (TopologyChanged(), NodeForgotten(node_id))
