@@ -129,7 +129,7 @@ PHRASES = [
         " cannot be stored",
         "owner/decisions.py",
         "replay/calls/packing.py",
-        "runtime/explanations.py",
+        "interface/explanations.py",
     ),
     ("def task(", "replay/effects/tasks.py"),
     # A conversion's error, which workflow code can read and a history can store.

@@ -1,0 +1,58 @@
+"""Modules may move, but an application's pickles and its settings for logging name them."""
+
+import ast
+import json
+import pickle
+from decimal import Decimal
+from pathlib import Path
+
+import pytest
+
+from raftoral import Money
+from raftoral.types import Page, RunView, WorkersView
+from tests.golden import public
+from tests.golden.pickles import FOLDER
+
+ROOT = Path(__file__).parents[2]
+each_record = pytest.mark.parametrize("file", sorted(FOLDER.glob("*.json")), ids=lambda f: f.stem)
+
+
+@each_record
+@pytest.mark.filterwarnings("ignore:.* is deprecated")
+def test_a_pickle_of_each_public_class_loads(file):
+    """It gives the class that the public name has today."""
+    classes = json.loads(file.read_text())["classes"]
+    assert len(classes) > 130
+    for path, data in classes.items():
+        assert pickle.loads(data.encode()) is public.found(path), path
+
+
+@each_record
+def test_pickled_views_load_with_their_values(file):
+    """A result keeps its type tags, whose classes are not public."""
+    stored = json.loads(file.read_text())["views"]
+    views = {name: pickle.loads(bytes.fromhex(data)) for name, data in stored.items()}
+    assert [type(views[name]) for name in ("show", "list", "workers")] == [
+        RunView,
+        Page,
+        WorkersView,
+    ]
+    assert views["show"].result["lines"] == [Money(Decimal("1.50"), "EUR")]
+    assert views["show"].result["at"].microsecond == 678_901
+
+
+def logger_names(root):
+    """Return the name of each logger that the source in a checkout asks for."""
+    names = set()
+    for path in (root / "raftoral").rglob("*.py"):
+        for line in path.read_text(encoding="utf-8").splitlines():
+            if "getLogger(__name__)" in line:
+                names.add(".".join(path.relative_to(root).with_suffix("").parts))
+            elif 'getLogger("raftoral' in line:
+                names.add(ast.literal_eval(line.split("getLogger(")[1].split(")")[0]))
+    return names
+
+
+def test_no_logger_changes_its_name():
+    """Add a new logger to the list; remove none."""
+    assert logger_names(ROOT) == {*(ROOT / "tests/golden/loggers.txt").read_text().split()}
