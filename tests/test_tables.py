@@ -11,6 +11,13 @@ PACKAGE = ROOT / "raftoral"
 ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
 _DOTTED = re.compile(r"`(?:raftoral\.)?([a-z_]+(?:\.[A-Za-z_]+)+)`")
 
+_INTERNALS = re.compile(
+    r"^\s*(import|from) (dis|opcode)\b|\.(co_code|co_exceptiontable|f_lasti|__basicsize__)\b"
+    r"|\bgc\.get_refer|\bsys\.getrefcount|\bpythonapi\b|\bimportlib\._|\batexit\._|\bthreading(\.|, \")_"
+    r"|\bsys\.monitoring|getattr\(origin, \"_[a-z]",
+    re.MULTILINE,
+)
+
 
 @pytest.mark.long
 def test_every_dotted_name_in_the_architecture_exists() -> None:
@@ -23,24 +30,39 @@ def test_every_dotted_name_in_the_architecture_exists() -> None:
         resolve_name(f"raftoral.{name}")
 
 
-@pytest.mark.parametrize("package", ["", "machines", "runtime"])
+@pytest.mark.parametrize("package", ["", "interface", "machines", "replay", "runtime"])
 def test_the_map_lists_every_package_and_module(package) -> None:
-    """The table of packages, and the list in a package's docstring, have exactly what is in the folder."""
+    """The tree, and the list in a package's docstring, have exactly what is in the folder."""
     folder = PACKAGE / package
     if package:
         rows = re.findall(r"^- (`.*?):", resolve_name(f"raftoral.{package}").__doc__, re.MULTILINE)
+        listed = {*re.findall(r"`(\w+/?)`", " ".join(rows))}
     else:
-        table = ARCHITECTURE.split("## Packages\n")[1].split("\n## ")[0]
-        rows = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
-    cells = " ".join(rows)
+        tree = ARCHITECTURE.split("\nraftoral/\n")[1].split("\nrepl/")[0]
+        rows = re.findall(r"^    (\S.*?)  ", tree, re.MULTILINE)
+        listed = {name.removesuffix(".py") for name in " ".join(rows).split()} - {"*"}
     modules = {path.stem for path in folder.glob("*.py") if not path.name.startswith("__")}
     packages = {f"{path.parent.name}/" for path in folder.glob("*/__init__.py")}
-    assert {*re.findall(r"`(\w+/?)`", cells)} == modules | packages
+    assert listed == modules | packages
+
+
+def test_the_page_on_cpython_names_every_module_that_uses_its_internals() -> None:
+    """It names no other module, and each of its tests exists."""
+    page = (ROOT / "docs" / "design" / "cpython.md").read_text(encoding="utf-8")
+    cells = " ".join(re.findall(r"^\| (`.*?) \|", page, re.MULTILINE))
+    using = {
+        ".".join(path.relative_to(folder).with_suffix("").parts)
+        for folder in (PACKAGE, ROOT / "repl")
+        for path in folder.rglob("*.py")
+        if _INTERNALS.search(path.read_text(encoding="utf-8"))
+    }
+    assert {*re.findall(r"`([\w.]+)`", cells)} == using
+    assert all((ROOT / path).exists() for path in re.findall(r"`(tests/.*?)`", page))
 
 
 def test_every_path_in_the_recipes_exists() -> None:
     """A path is below the package, its `lang`, or the repository."""
-    recipes = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## Typical changes")[1]
+    recipes = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## What depends")[1]
     paths = re.findall(r"`([\w/]+(?:/|\.py|\.lark|\.proto))`", recipes)
     assert len(paths) > 20
     for path in paths:

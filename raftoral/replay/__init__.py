@@ -4,14 +4,21 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
 *wait*, which is work for the owner.
 
 - `effects/`, `history`, `waits`, `rules`: those three kinds of data; the semantics that a run started with.
-- `interpreter`, `scheduler`, `pending_events`, `joins`: feeding events; advancing generators; matching; groups of
-  branches.
-- `calls/`, `recorded_calls`: copying, encoding and comparing a step's values.
-- `errors/`, `stored_failures`, `bugs`, `origins`: classifying and storing errors; bugs in workflow code; which step
-  caused a run's failure.
+- `interpreter`, `scheduler`, `pending_events`, `packed_start`: feeding events; advancing generators; matching; reading
+  a large input.
+- `joins`, `group_limits`, `progress`: groups of branches: when they finish, their recorded limits, their counts.
+- `calls/`, `recorded_calls`, `removed_timeouts`: copying, encoding and comparing a step's values; replays on edited
+  code.
+- `messages`, `handlers`, `held_updates`: the messages that a branch reacts to; what update handlers change; updates
+  that await a response.
+- `asks`, `child_ids`, `transactional`: steps on other runs; the ids of children; steps that commit in a database.
+- `errors/`, `stored_failures`, `attempt_outcomes`: classifying and storing errors; whether an attempt did its work.
+- `bugs`, `origins`: bugs in workflow code; which step caused a run's failure.
 - `checking/`: whether a history fits other code, and where it diverges.
 - `activity/`: what an attempt uses: its context, parts and stream.
+- `current`, `muting`: which of the application's code is running; muting its log lines in a replay.
 - `slips/`: warnings about handles that are used as values, and effects that are never yielded.
-- `display/`: events and values as text.
+- `display/`, `waiting`: events, values and waits as text.
 - `bytecode/`: whether a suspended generator is cleaning up.
+- `legacy`: the events of release 0.1.0.
 """
