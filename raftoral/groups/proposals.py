@@ -14,6 +14,7 @@ An entry is identified by (index, term). If another term commits at that index, 
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftoral.codec import pack_record, unpack_record
@@ -164,6 +165,17 @@ class Waiters:
 
 
 # ------------------------------------------------------------------ proposals forwarded to a peer
+class _Wants(IntEnum):
+    """What the sender of a PROPOSE frame needs once its entries have committed."""
+
+    ANNOUNCEMENT = 0
+    """All members are sent the commit index."""
+    RESULTS = 1
+    """The sender is no member, so it is also sent the results."""
+    OWN_COMMIT = 2
+    """The entries are quiet. A leader of 0.11.0 reads this as `RESULTS`, which a member ignores."""
+
+
 class _Sent(NamedTuple):
     """A proposal that was forwarded to another node."""
 
@@ -199,12 +211,13 @@ class Forwarded:
         for batch in _batches(proposals):
             first = self._last_id + 1
             self._last_id += len(batch)
-            body = [
-                int(batch[0].kind),
-                int(wants_result),
-                first,
-                [proposal.payload for proposal in batch],
-            ]
+            if wants_result:
+                wants = _Wants.RESULTS
+            elif all(proposal.quiet for proposal in batch):
+                wants = _Wants.OWN_COMMIT
+            else:
+                wants = _Wants.ANNOUNCEMENT
+            body = [int(batch[0].kind), int(wants), first, [each.payload for each in batch]]
             for number, proposal in enumerate(batch):
                 self._sent[first + number] = _Sent(proposal, group, node, wants_result)
             yield Frame(Kind.PROPOSE, group, body)
@@ -311,23 +324,25 @@ class PeerRequest(NamedTuple):
     """The contents of a PROPOSE frame.
 
     ``first`` is the id of the first proposal; the others follow consecutively. ``wants_result`` asks the leader to
-    send the results back in APPLIED frames.
+    send the results back in APPLIED frames. If the entries are ``quiet``, only the sender waits for their commit.
     """
 
     kind: EntryKind
     wants_result: bool
+    quiet: bool
     first: int
     payloads: list[bytes]
 
 
 def request_of(frame: Frame) -> PeerRequest:
     """Decode a PROPOSE frame. Raises `PeerError` if it is malformed."""
-    kind, wants_result, first, payloads = fields_of(frame, int, int, int, list)
+    kind, wants, first, payloads = fields_of(frame, int, int, int, list)
     if kind not in (EntryKind.NORMAL, EntryKind.CONF) or any(
         type(payload) is not bytes for payload in payloads
     ):
         raise PeerError("the peer sent a malformed PROPOSE frame")
-    return PeerRequest(EntryKind(kind), bool(wants_result), first, payloads)
+    wants_result, quiet = wants == _Wants.RESULTS, wants == _Wants.OWN_COMMIT
+    return PeerRequest(EntryKind(kind), wants_result, quiet, first, payloads)
 
 
 def proposed_frame(

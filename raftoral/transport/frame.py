@@ -37,7 +37,7 @@ class Kind(IntEnum):
     REFUSED = 1  # reason
     BEAT = 2  # wall clock in ms
     RAFT = 3  # (group, message), (group, message), ...
-    PROPOSE = 4  # entry kind, wants result, first proposal id, [command, ...]
+    PROPOSE = 4  # entry kind, what the sender wants, first proposal id, [command, ...]
     PROPOSED = (
         5  # first proposal id, appended, rejected, first index, term, error code, leader, reason
     )

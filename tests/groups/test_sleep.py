@@ -170,6 +170,29 @@ def test_the_commit_of_a_quiet_entry_needs_no_message_of_its_own():
     run(test)
 
 
+def test_only_the_follower_that_proposed_a_quiet_entry_is_sent_its_commit():
+    """It waits for no heartbeat. The commit of any other entry goes to all."""
+
+    async def test(cluster):
+        leader, one, two = await asleep(cluster, G1)
+        notified = []
+
+        def note(sender, to, frame):
+            if frame.kind is Kind.RAFT and sender == leader.id:
+                appends = (each for _, each in frame.body if each.type.name == "APPEND")
+                notified.extend(to for each in appends if not each.entries)
+
+        cluster.network.loses = note
+        await asyncio.wait_for(quietly(one, b"c"), BEAT_S / 10)
+        await asyncio.sleep(BEAT_S / 10)
+        assert notified == [one.id]
+        await one.host.propose(G1, b"d", 5)
+        await asyncio.sleep(BEAT_S / 10)
+        assert sorted(notified[1:]) == sorted([one.id, two.id])
+
+    run(test)
+
+
 def test_a_read_at_a_follower_sees_a_quiet_entry_at_once():
     """It does not wait for a heartbeat."""
 
