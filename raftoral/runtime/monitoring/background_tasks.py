@@ -72,6 +72,6 @@ def _failure_warning(node: NodeId, report: TaskReport) -> WarningView:
         "outbox_failing" if report.task == background.OUTBOX else "background_failing",
         "warning",
         f"node {node} cannot {job} {report.target} ({report.error}); {last}",
-        "Check that node's log, and that it can reach that system. It needs no restart",
+        "Check that node's log, and that it can reach that system. Only a changed setting needs a restart",
         node=node,
     )
