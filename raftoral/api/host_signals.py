@@ -1,7 +1,8 @@
 """Ends a node's start in an ASGI server's start-up hook when that server gets a stop signal.
 
 Such a server only notes the signal, and acts on it after the hook has returned. A start that waits for a majority
-may never return.
+may never return. Gunicorn is left alone: it kills such a worker by itself, and it takes a failed start-up for a reason
+to end the whole server, even if the signal came from a reload.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import threading
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final
 
+from raftoral.api import gunicorn
 from raftoral.errors import NodeStopped
 
 if TYPE_CHECKING:
@@ -38,7 +40,8 @@ async def cancelled_after_signal() -> AsyncIterator[None]:
     try:
         async with limit:
             with ExitStack() as handlers:
-                if threading.current_thread() is threading.main_thread():
+                is_main = threading.current_thread() is threading.main_thread()
+                if is_main and gunicorn.current_worker() is None:
                     for number in (signal.SIGTERM, signal.SIGINT):
                         handlers.enter_context(_chained(number, on_signal))
                 yield

@@ -110,3 +110,16 @@ def test_a_lifespan_that_waits_for_its_cluster_ends_and_frees_its_folder(
 
     asyncio.run(main())
     assert received == [signal.SIGTERM]
+
+
+def test_under_gunicorn_a_signal_cancels_no_start(received, monkeypatch):
+    """A reload sends SIGTERM to the old worker, whose failed start-up would end the whole server."""
+    monkeypatch.setattr(host_signals.gunicorn, "current_worker", object)
+
+    async def main():
+        async with cancelled_after_signal():
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.sleep(10 * AFTER_SIGNAL_S)
+
+    virtual.run(main())
+    assert received == [signal.SIGTERM]
