@@ -205,6 +205,27 @@ def test_no_fork_is_offered_that_would_repeat_other_work(bank):
     assert "fork" not in reason
 
 
+def test_doctor_offers_a_fork_only_for_an_ended_run_that_it_repairs(bank):
+    """It would send the mail again, cannot start at a compensation, and would run beside a live run."""
+    bank.workflows.append(mailed)
+    with bank.running() as node:
+        bank.debit("it's")
+        bank.debit("refunded")
+        restore = bank.dump()
+        bank.decide("it's")
+        bank.decide("refunded", False)
+        node.start_run("mailed", id="mailed")
+        bank.decide("mailed")
+        bank.debit("live")
+        restore()
+        until(lambda: bank.named() == {"it's", "refunded", "mailed", "live"})
+        (warning,) = bank.warnings()
+        assert warning.remedy.count("raftoral fork") == 1
+        bank.follow(warning.remedy, "fork")
+        until(lambda: "it's credit" in bank.ledger())
+    assert bank.ledger() == ["it's credit", "it's debit", "refunded debit"]
+
+
 @pytest.mark.usefixtures("no_report")
 @pytest.mark.parametrize("lost", [1, 39])
 def test_the_loss_of_the_newest_commits_of_a_wide_fan_out_is_found(bank, lost):

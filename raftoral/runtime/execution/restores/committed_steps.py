@@ -125,9 +125,15 @@ def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
     return steps, b""
 
 
-def has_later_work(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
-    """Return whether anything but the ``lost`` steps may have taken effect after the first of them."""
+def may_fork(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
+    """Return whether a fork at the first ``lost`` step repeats only lost work.
+
+    It repeats all later work under new keys. It cannot start within a saga's compensation, and no parent waits for the
+    fork of a child.
+    """
+    if "/" in run.id or lost[0].path.startswith(UNDO):
+        return False
     later = [*map(decode, runs.history(reader, run.id, lost[0].position))]
     effects = {path for path, each in step_outcomes(later).items() if each.may_have_effect}
     has_child = any(isinstance(each, ChildRequested) for each in later)
-    return has_child or not effects <= {each.path for each in lost}
+    return not has_child and effects <= {each.path for each in lost}

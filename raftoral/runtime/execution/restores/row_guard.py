@@ -207,8 +207,7 @@ def _reason(reader: Reader, run: Run, path: str, loss: Loss) -> str:
     """Return why the step at ``path`` is not attempted, with the operator's choices as commands."""
     first, run_id = loss.steps[0], shlex.quote(run.id)
     choices = [f"To drop the run, use `raftoral terminate {run_id}`, which compensates nothing."]
-    # A fork would repeat the later work under new keys, and no parent waits for the fork of a child.
-    if "/" not in run.id and not committed_steps.has_later_work(reader, run, loss.steps):
+    if committed_steps.may_fork(reader, run, loss.steps):
         choices.append(
             f"To do the lost steps again, follow that with `raftoral fork {run_id} --at {first.position}`, and send "
             "the run's later signals to the fork."
