@@ -30,7 +30,7 @@ KEPT: Final = 7
 """So many of the newest backups stay, and the last one of as many hours and days."""
 
 FUTURE_S: Final = 300.0
-"""A file that is dated further ahead neither delays the next backup nor displaces an older one."""
+"""A file that is dated further ahead neither delays the next backup nor displaces an older one, and its date is ignored."""
 
 _TIME: Final = "%Y%m%d-%H%M%S"
 _NAME: Final = re.compile(r"auto-(\d{8}-\d{6})-\d+\..+")
@@ -40,18 +40,25 @@ def newest_backups(folder: Place) -> dict[str, Place]:
     """Return the newest backup of each cluster in a folder, from any node. The newest of all comes first."""
     files = files_in(folder, ".backup")
     newest: dict[str, Place] = {}
-    for file in sorted(files, key=lambda each: -(time_of(each) or files[each].st_mtime)):
-        newest.setdefault(_cluster_of(file), file)
+    origins = {file: _origin_of(file) for file in files}
+
+    def taken_at(file: Place) -> float:
+        _, at = origins[file]
+        return at if 0 < at < time.time() + FUTURE_S else files[file].st_mtime
+
+    for file in sorted(files, key=taken_at, reverse=True):
+        newest.setdefault(origins[file][0], file)
     return newest
 
 
-def _cluster_of(backup: Place) -> str:
-    """Return the cluster of a backup; empty if that cannot be read."""
-    if time_of(backup):
-        return backup.name.split(".")[1]
+def _origin_of(backup: Place) -> tuple[str, float]:
+    """Return the cluster of a backup and when it was taken, by its name or its header; empty and 0 if neither says."""
+    if at := time_of(backup):
+        return backup.name.split(".")[1], at
     with suppress(OSError, RaftoralError), backup.open("rb") as file:
-        return BackupReader(file, str(backup)).head.cluster
-    return ""
+        head = BackupReader(file, str(backup)).head
+        return head.cluster, head.at / 1000
+    return "", 0
 
 
 def has_regular_backup(folder: Place) -> bool:

@@ -18,6 +18,7 @@ from raftoral import BlockingNode, RaftoralError, UsageError, cli, settings
 from raftoral.runtime.backup import backup_folder, regular
 from raftoral.runtime.backup.backup_folder import BackupFolder
 from raftoral.runtime.backup.series import newest_backups, outdated
+from raftoral.storage.backup import BackupWriter, Head
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.security.keys import create_ring
 from tests.ports import next_port
@@ -111,6 +112,17 @@ def test_only_abandoned_partial_files_are_deleted(backups):
     folder.start()
     folder.discard()
     assert {*backups.iterdir()} == {foreign, growing}
+
+
+def test_the_newest_backup_is_the_one_that_was_taken_last(backups):
+    """Neither a date in the future nor a late copy of an old backup makes it the newest."""
+    _, last = old_files(backups, 2)
+    early = backups / "auto-29990101-000000-1.own.backup"
+    early.touch()
+    os.utime(early, (1, 1))
+    writer = BackupWriter()
+    (backups / "monday.backup").write_bytes(writer.head(Head("own", 1_000, 1)))
+    assert newest_backups(backups) == {"own": last}
 
 
 def test_a_file_from_the_future_delays_no_backup(backups):
