@@ -389,6 +389,8 @@ def _address(engine: sa.Engine) -> str:
     if vendor == SQLITE:
         return os.path.realpath(url.database or ":memory:")
     host = url.host or url.query.get("host", "")
+    if not isinstance(host, str):  # Each of several hosts has its own port.
+        return f"{','.join(host)}/{url.database or ''}"
     return f"{host}:{url.port or _DEFAULT_PORTS.get(vendor, '')}/{url.database or ''}"
 
 

@@ -51,8 +51,8 @@ _REMEDY: Final = (
     "repeat everything, stop the nodes and `raftoral restore` a backup that is older than the last commit that the "
     "database still has, which may be well before that time. Or decide for each run. A live one parks at its next "
     "step, and `raftoral show RUN` then has the choices. {forks}If no fork is given here for an ended run, redo its "
-    "lost steps by hand, since a fork may repeat other work. `raftoral delete RUN` ends this warning for an ended run. If "
-    'the rows are deleted on purpose, set `missing_rows="ignore"`'
+    "lost steps by hand, since a fork may repeat other work. `raftoral delete RUN` ends this warning for an ended "
+    'run. If the rows are deleted on purpose, set `missing_rows="ignore"`'
 )
 
 

@@ -220,8 +220,8 @@ def test_doctor_offers_a_fork_only_for_an_ended_run_that_it_repairs(bank):
         restore()
         until(lambda: bank.named() == {"it's", "refunded", "mailed", "live"})
         (warning,) = bank.warnings()
-        assert warning.remedy.count("raftoral fork") == 1
-        bank.follow(warning.remedy, "fork")
+        assert warning.hint.count("raftoral fork") == 1
+        bank.follow(warning.hint, "fork")
         until(lambda: "it's credit" in bank.ledger())
     assert bank.ledger() == ["it's credit", "it's debit", "refunded debit"]
 

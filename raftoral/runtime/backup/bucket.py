@@ -157,7 +157,7 @@ class _Bucket:
     def store(self) -> S3Store:
         if self.scheme != "s3":
             raise BucketError(
-                "the only URL for backups is s3://BUCKET/PREFIX; use that with AWS_ENDPOINT_URL, or a local path"
+                "the only URL for backups is s3://BUCKET/PREFIX; use that with AWS_ENDPOINT_URL, or an absolute path"
             )
         if self.name is None:
             raise BucketError(

@@ -30,7 +30,7 @@ KEPT: Final = 7
 """So many of the newest backups stay, and the last one of as many hours and days."""
 
 FUTURE_S: Final = 300.0
-"""A file that is dated further ahead neither delays the next backup nor displaces an older one, and its date is ignored."""
+"""A date that is further ahead is ignored: its file neither delays the next backup nor displaces an older one."""
 
 _TIME: Final = "%Y%m%d-%H%M%S"
 _NAME: Final = re.compile(r"auto-(\d{8}-\d{6})-\d+\..+")

@@ -18,9 +18,9 @@ from raftoral import BlockingNode, RaftoralError, UsageError, cli, settings
 from raftoral.runtime.backup import backup_folder, regular
 from raftoral.runtime.backup.backup_folder import BackupFolder
 from raftoral.runtime.backup.series import newest_backups, outdated
-from raftoral.storage.backup import BackupWriter, Head
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.security.keys import create_ring
+from raftoral.storage.backup import BackupWriter, Head
 from tests.ports import next_port
 from tests.runtime.backup.backed_up import order, registry
 from tests.waiting import until

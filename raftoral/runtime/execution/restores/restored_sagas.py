@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 KEPT_MAX: Final = 1_000
 """How many steps of completed sagas are looked up after a run is loaded. Earlier owners have looked up the others."""
 
-_CANCEL: Final = "Cancel the run to finish compensating"
+_CANCEL: Final = "Cancel the run to finish compensating, which skips any code after the saga"
 _TERMINATE: Final = (
     "Terminate the run, and compensate its other steps by hand where that is missing"
 )
