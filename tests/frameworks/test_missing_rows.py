@@ -8,7 +8,18 @@ from contextlib import ExitStack
 import pytest
 import sqlalchemy as sa
 
-from raftoral import BlockingNode, Compute, Flow, ReceiveSignal, UsageError, activity, cli, workflow
+from raftoral import (
+    BlockingNode,
+    CallWorkflow,
+    Compute,
+    Flow,
+    ForEach,
+    ReceiveSignal,
+    UsageError,
+    activity,
+    cli,
+    workflow,
+)
 from raftoral.replay import history
 from raftoral.replay.activity.context import attempt_context
 from raftoral.security.keys import create_ring
@@ -224,6 +235,76 @@ def test_doctor_offers_a_fork_only_for_an_ended_run_that_it_repairs(bank):
         bank.follow(warning.hint, "fork")
         until(lambda: "it's credit" in bank.ledger())
     assert bank.ledger() == ["it's credit", "it's debit", "refunded debit"]
+
+
+@workflow("debits", version=1)
+def debits(name: str, depth: int) -> Flow[None]:
+    """Debit in this run, or in a descendant."""
+    if depth:
+        yield from CallWorkflow("below", "debits", name, depth - 1)
+    else:
+        yield from Compute("debit", "post", f"{name} debit")
+
+
+@workflow("family", version=1)
+def family(name: str, depth: int = 0, width: int = 1, credit: str = "post") -> Flow[None]:
+    """Credit what descendants have debited."""
+
+    def call(_item):
+        yield from CallWorkflow("child", "debits", name, depth)
+
+    yield from ForEach("children", [*range(width)], call)
+    yield from ReceiveSignal("approved", bool)
+    yield from Compute("credit", credit, f"{name} credit")
+
+
+def start_family(bank, name, **input):
+    """Start a parent, and wait until its children have completed."""
+    bank.node.start_run("family", {"name": name, **input}, id=name)
+    until(lambda: "approved" in bank.node.show(name).waiting_for)
+
+
+@on_each_database
+@pytest.mark.usefixtures("no_report")
+def test_no_parent_builds_on_a_lost_commit_of_a_descendant(bank, watches):
+    """That needs no report. The printed statement is for the descendant's row."""
+    bank.workflows += [debits, family]
+    with bank.running() as node:
+        until(lambda: watches and not watches[0].unscanned)
+        start_family(bank, "kept", depth=1, width=2)
+        restore = bank.dump()
+        inputs = {"child": {}, "grandchild": {"depth": 1}, "wide": {"width": 40}}
+        for name, input in inputs.items():
+            start_family(bank, name, **input)
+        restore()
+        reasons = {name: bank.decide(name).reason for name in inputs}
+        for name, reason in reasons.items():
+            assert f"the committed step `debit` of run {name}/0/" in reason
+            assert "raftoral fork" not in reason
+        assert bank.decide("kept").status == "completed"
+        bank.query("insert into ledger values ('child debit')")
+        bank.query(re.search("INSERT .*;", reasons["child"])[0])
+        bank.follow(reasons["child"], "resume")
+        until(lambda: node.show("child").ended)
+    assert bank.ledger() == ["child credit", "child debit", "kept credit", *["kept debit"] * 2]
+
+
+def test_a_plain_step_of_a_parent_parks_once_its_child_is_named(bank, compare, tmp_path):
+    """Rows that a purge has deleted are no loss, and the histories may be encrypted."""
+    bank.workflows += [debits, family]
+    create_ring(tmp_path / "keys")
+    with bank.running(encryption=tmp_path / "keys"):
+        compare()
+        start_family(bank, "purged")
+        bank.sql.purge(bank.node, older_than="0s")
+        assert bank.query("select step from raftoral_results") == ["purge"]
+        restore = bank.dump()
+        start_family(bank, "lost", credit="wire")
+        restore()
+        until(bank.named)
+        assert bank.decide("lost").status == "parked"
+        assert bank.decide("purged").status == "completed"
+    assert bank.wired == []
 
 
 @pytest.mark.usefixtures("no_report")

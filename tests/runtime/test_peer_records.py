@@ -160,6 +160,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "run.mailbox": _row(None, None, None, _ROWS),
     "run.items": _row(),
     "run.family": _ROWS,
+    "run.committed": _row(_ROWS),
     "node.compact": _row(),
     "run.answer": _row(),
     "run.migrate_as_new": _map(),
@@ -359,6 +360,8 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             await outsider.signal("mail", "next", "unread")
             (message,) = (await outsider._perform(runs.Mailbox("mail"))).messages
             assert (message.name, unpack(b64decode(message.payload))) == ("next", "unread")
+            child_rows = outsider._engine.services.child_rows
+            assert await outsider._call(child_rows.of({"echo": 1}, [])) == {}
             await outsider.finish_upgrade()
             assert [chunk async for chunk in outsider.backup()]
             assert await outsider.delete("failed") == 1

@@ -21,6 +21,7 @@ from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptOutcome,
+    ChildEnded,
     ChildRequested,
     StepSkipped,
     decode,
@@ -104,6 +105,27 @@ def of_events(
     return steps
 
 
+def completed_children(
+    reader: Reader, run: Run, start: int, requested: dict[str, RunId]
+) -> dict[RunId, int]:
+    """Return the children whose results a run has got from position ``start`` on, with the position of each.
+
+    ``requested`` has the children that were open before ``start``, by path. It is brought up to date.
+    """
+    events, _ = runs.page(reader, run, start, run.length - start)
+    completed = {}
+    for position, data in enumerate(events, start):
+        if is_kind(data, ChildRequested):
+            request: Any = decode(data)
+            if not request.detached:
+                requested[request.path] = request.id
+        elif is_kind(data, ChildEnded):
+            end: Any = decode(data)
+            if (child := requested.pop(end.path, None)) and end.ok:
+                completed[child] = position
+    return completed
+
+
 def _count_copied(reader: Reader, run: Run) -> int:
     """Return how many events a fork has copied from its source; 0 once it has continued as new."""
     if not run.source:
@@ -131,7 +153,11 @@ def may_fork(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
     It repeats all later work under new keys. It cannot start within a saga's compensation, and no parent waits for the
     fork of a child.
     """
-    if "/" in run.id or lost[0].path.startswith(UNDO):
+    if (
+        "/" in run.id
+        or lost[0].path.startswith(UNDO)
+        or any(each.run_id != run.id for each in lost)
+    ):
         return False
     later = [*map(decode, runs.history(reader, run.id, lost[0].position))]
     effects = {path for path, each in step_outcomes(later).items() if each.may_have_effect}

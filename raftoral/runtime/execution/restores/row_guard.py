@@ -2,7 +2,7 @@
 
 An attempt looks for the earlier rows of its own table inside its transaction. All other rows are looked up just before
 the attempt. A database loses only its newest commits, so the row of a step *vouches* for the rows that the step has
-found: later steps look for that row alone.
+found: later steps look for that row alone. The rows of a completed child count as its parent's own.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import math
 import shlex
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from raftoral.errors import RaftoralError
 from raftoral.machines.records import runs
 from raftoral.registry import calls
 from raftoral.replay.effects.sagas import UNDO
@@ -24,7 +26,7 @@ from raftoral.runtime.execution.restores import committed_steps
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftoral.ids import GroupId
+    from raftoral.ids import GroupId, RunId
     from raftoral.kv import Reader
     from raftoral.machines.records.runs import Run
     from raftoral.replay.transactional import Committed, Loss
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.driver.driver import CachedRun
     from raftoral.runtime.execution.driver.fences import Fences
     from raftoral.runtime.execution.driver.port import Port
+    from raftoral.runtime.execution.restores.child_rows import ChildRows
     from raftoral.runtime.execution.restores.row_watches import RowWatch, RowWatches
 
 ROWS_PER_ATTEMPT: Final = 32
@@ -54,6 +57,10 @@ class EarlierRows:
     unvouched: dict[RowWatch, list[Committed]] = field(default_factory=dict)
     first_attempts: dict[str, int] = field(default_factory=dict)
     """For each open step, the length of the history whose rows all its attempts have looked for."""
+    open_children: dict[str, RunId] = field(default_factory=dict)
+    unread_children: dict[RunId, int] = field(default_factory=dict)
+    """The completed children whose rows are not in ``unvouched`` yet, with the positions of their ends."""
+    reading: asyncio.Task[None] | None = None
     is_looking: bool = False
     found_until: int = 0
     found_at: float = -math.inf
@@ -73,7 +80,10 @@ class Clearance(NamedTuple):
 class RowGuard:
     """Guards the steps of one group. Call all methods on the node's loop."""
 
-    def __init__(self, watches: RowWatches, group: GroupId, port: Port) -> None:
+    def __init__(
+        self, watches: RowWatches, children: ChildRows, group: GroupId, port: Port
+    ) -> None:
+        self._children = children
         self._watches, self._all = watches, [*watches.by_table.values()]
         self._group, self._port = group, port
         self._loop = asyncio.get_running_loop()
@@ -114,7 +124,7 @@ class RowGuard:
             or fences.is_transactional(wait)
             # Another member, or this node before a restart, may have parked the run.
             or run.refused
-            or any(run.id in each.named or self._group in each.unscanned for each in self._all)
+            or any(each.suspects(run.id) or self._group in each.unscanned for each in self._all)
         )
         if not is_guarded:
             return Clearance(may_start=True)
@@ -123,6 +133,10 @@ class RowGuard:
             reader, activity = self._port.reader, wait.effect.call.activity
             why = _reason(reader, run, wait.path, state.loss) if state.loss else state.fallback
             return Clearance(may_start=False, reason=calls.refusal(activity, wait.path, why))
+        if state.unread_children:
+            if state.reading is None or state.reading.done():
+                state.reading = self._loop.create_task(self._read_children(state, wake))
+            return Clearance(may_start=False)
         ours = state.unvouched.get(own, []) if own else []
         has_others = any(steps for watch, steps in state.unvouched.items() if watch is not own)
         is_current = (
@@ -160,8 +174,21 @@ class RowGuard:
                 if vouched := state.first_attempts.pop(new.path, 0):
                     steps[:] = [each for each in steps if each.position >= vouched]
                 steps.append(new)
+        state.unread_children |= committed_steps.completed_children(
+            reader, run, state.position, state.open_children
+        )
         state.position = run.length
         return state
+
+    async def _read_children(self, state: EarlierRows, wake: Callable[[], None]) -> None:
+        """Add the rows of the unread children to the unvouched ones. After an error, the step's alarm tries again."""
+        children = dict(state.unread_children)
+        with suppress(RaftoralError):
+            for watch, steps in (await self._children.of(children, self._all)).items():
+                state.unvouched.setdefault(watch, []).extend(steps)
+            for each in children:
+                del state.unread_children[each]
+            wake()
 
     def _look_up(self, cached: CachedRun, state: EarlierRows, wake: Callable[[], None]) -> None:
         """Start looking for the unvouched rows in all tables, unless that is in flight or the node is starting."""
@@ -193,8 +220,9 @@ class RowGuard:
         else:
             state.is_suspect, state.found_until, state.found_at = False, position, self._loop.time()
             for steps in state.unvouched.values():
-                found = sum(each.position < position for each in steps)
-                del steps[: max(0, found - ROWS_PER_ATTEMPT // 2)]
+                found = sorted((s for s in steps if s.position < position), key=lambda s: s.at)
+                later = [each for each in steps if each.position >= position]
+                steps[:] = found[-ROWS_PER_ATTEMPT // 2 :] + later
         wake()
 
 
@@ -212,13 +240,17 @@ def _reason(reader: Reader, run: Run, path: str, loss: Loss) -> str:
             f"To do the lost steps again, follow that with `raftoral fork {run_id} --at {first.position}`, and send "
             "the run's later signals to the fork."
         )
-    if any(path == UNDO + each.path for each in loss.steps):
+    if any(path == UNDO + each.path and each.run_id == run.id for each in loss.steps):
         choices.append(
             f"To drop only this compensation, use `raftoral skip {run_id} {shlex.quote(path)}`."
         )
+    names = step_names([each for each in loss.steps if each.run_id == first.run_id])
+    whose = f"this run's committed {names}"
+    if first.run_id != run.id:
+        whose = f"the committed {names} of run {first.run_id}, whose result this run has got"
     return (
-        f"is not attempted: the database {loss.database} has lost the SQL of this run's committed "
-        f"{step_names(loss.steps)}. A plain `raftoral resume` parks the run again. {' '.join(choices)} "
+        f"is not attempted: the database {loss.database} has lost the SQL of {whose}. "
+        f"A plain `raftoral resume` parks the run again. {' '.join(choices)} "
         f"If you have redone `{first.path}` by hand, execute {loss.insert}; and then `raftoral resume {run_id}`"
     )
 

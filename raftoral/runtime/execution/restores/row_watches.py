@@ -56,6 +56,10 @@ class RowWatch:
         self.look_up: Callable[[list[Committed]], Future[Loss]] | None = None
         """Compares steps with the table. It is set once the node has started."""
 
+    def suspects(self, run_id: RunId) -> bool:
+        """Return whether a run or one of its descendants is `named`."""
+        return run_id in self.named or any(each.startswith(f"{run_id}/") for each in self.named)
+
     def candidates(self, steps: Iterable[Committed]) -> list[Committed]:
         """Return the steps of this table, and the encrypted ones, which may be."""
         of_activity = self._watches.of_activity

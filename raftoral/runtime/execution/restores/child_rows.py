@@ -1,0 +1,65 @@
+"""Reads which rows the completed children of a run have committed, since the run builds on them as on its own."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import UsageError
+from raftoral.interface.peer_records import read_response
+from raftoral.machines.records import runs
+from raftoral.replay.transactional import Committed
+from raftoral.runtime.base.routing import rerouted
+from raftoral.runtime.execution.restores import committed_steps
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.restores.row_watches import RowWatch
+
+READS_IN_FLIGHT: Final = 50
+
+
+class ChildRows:
+    """Reads the histories of children on one node, in any group."""
+
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        routing.serve_plain("run.committed", self._read)
+
+    async def of(
+        self, children: dict[RunId, int], watches: list[RowWatch]
+    ) -> dict[RowWatch, list[Committed]]:
+        """Return the steps of these children and of their descendants, by table.
+
+        ``children`` has the position at which each has ended in its parent, which becomes that of its steps.
+        """
+        unread, steps = [*children.items()], list[Committed]()
+        while unread:
+            batch, unread = unread[:READS_IN_FLIGHT], unread[READS_IN_FLIGHT:]
+            responses = await asyncio.gather(*(self._read(run_id) for run_id, _ in batch))
+            for (_, position), (rows, below, *_) in zip(batch, responses, strict=True):
+                steps += [read_response(Committed, row)._replace(position=position) for row in rows]
+                unread += [(run_id, position) for run_id in below]
+        steps.sort(key=lambda each: each.at)
+        return {watch: await watch.own(self._routing, steps) for watch in watches}
+
+    @rerouted
+    async def _read(self, run_id: RunId) -> Any:
+        """Return the committed steps of a completed run, and its completed children; none if it has expired."""
+        group = await self._routing.find_group(run_id)
+        if not self._routing.is_here(group):
+            try:
+                return await self._routing.call_group(group, "run.committed", [run_id])
+            except UsageError:  # An earlier release lacks that call, and watches no rows.
+                return [[], []]
+        await self._routing.barrier(group)
+        reader = self._routing.state(group)
+        run = runs.find(reader, run_id)
+        if run is None or run.status != runs.COMPLETED:
+            return [[], []]
+        steps = committed_steps.of_run(reader, run)
+        return [
+            [[*each] for each in steps],
+            [*committed_steps.completed_children(reader, run, 0, {})],
+        ]
