@@ -23,6 +23,7 @@ from raftoral import (
 )
 from raftoral.advice import slips
 from raftoral.cli.runs import bulk
+from raftoral.cli.shared.options import node_url
 from raftoral.machines.deduplication import reused_id_message
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
@@ -256,7 +257,7 @@ def test_a_worker_reports_the_rows_of_its_outbox(shop, tmp_path, monkeypatch):
     shop.sql = Transactions(shop.engine)
 
     async def work(node):
-        async with Worker(registry, cli.options.node_url(str(tmp_path / "n"), is_default=False)):
+        async with Worker(registry, node_url(str(tmp_path / "n"), is_default=False)):
             return await asyncio.to_thread(until, lambda: notes(node, "refused_rows"))
 
     with shop.node(data=tmp_path / "n") as node:

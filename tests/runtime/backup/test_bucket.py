@@ -208,7 +208,7 @@ def test_doctor_warns_for_as_long_as_the_store_fails(store, caplog, faults, caus
     store.put(*own)
     store.faults = faults
     with node_of("data", backups=store.url) as node:
-        assert cause in until(lambda: failure(node))
+        until(lambda: cause in (failure(node) or ""))
         assert not has_keys(f"{caplog.text} {node.metrics()} {node.status()}")
         assert store.names()[:8] == own
         assert added is None or len(store.names()) == 8 + added
