@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import re
-import shlex
 import time
 from contextlib import suppress
 from functools import partial
@@ -50,9 +49,9 @@ _REMEDY: Final = (
     "The database has gone back, or something other than a purge has deleted the rows. The log names all runs. To "
     "repeat everything, stop the nodes and `raftoral restore` a backup that is older than the last commit that the "
     "database still has, which may be well before that time. Or decide for each run. A live one parks at its next "
-    "step, and `raftoral show RUN` then has the choices. {forks}If no fork is given here for an ended run, redo its "
-    "lost steps by hand, since a fork may repeat other work. `raftoral delete RUN` ends this warning for an ended "
-    'run. If the rows are deleted on purpose, set `missing_rows="ignore"`'
+    "step, and `raftoral show RUN` then has the choices. For an ended one, read `raftoral history RUN`, redo its lost "
+    "steps by hand unless a fork has redone them, and `raftoral delete` its top-level run to end this warning. If the "
+    'rows are deleted on purpose, set `missing_rows="ignore"`'
 )
 
 
@@ -170,16 +169,6 @@ class LossReport:
                     extra={"run": run_id},
                 )
 
-    async def _remedy(self, runs: list[list[Committed]]) -> str:
-        """Return the operator's choices, with a fork for each of these runs that it is safe for."""
-        commands = [
-            f"`raftoral fork {shlex.quote(steps[0].run_id)} --at {steps[0].position}`"
-            for steps in runs
-            if await self._on_node(self._watch.forkable, steps)
-        ]
-        forks = f"These commands each repeat the lost steps of an ended run, so use each once: {', '.join(commands)}. "
-        return _REMEDY.format(forks=forks if commands else "")
-
     async def _report(self) -> None:
         database, notes = self._source.database(), []
         label = database.label.encode("utf-8", "backslashreplace").decode()
@@ -195,7 +184,7 @@ class LossReport:
                 f"{plural(len(runs), 'run')}, from {instant_of(runs[0][0].at):%Y-%m-%dT%H:%M:%SZ} on: "
                 f"{', '.join(names)}{more}"
             )
-            notes.append(Note(MISSING_ROWS, text, await self._remedy(runs[:NAMED_MAX])))
+            notes.append(Note(MISSING_ROWS, text, _REMEDY))
         table = f"{label} {database.plain_name('results')} {MISSING_ROWS}"
         await self._node.with_receipts(lambda each: each.report_notes(table, notes))
 

@@ -216,25 +216,16 @@ def test_no_fork_is_offered_that_would_repeat_other_work(bank):
     assert "fork" not in reason
 
 
-def test_doctor_offers_a_fork_only_for_an_ended_run_that_it_repairs(bank):
-    """It would send the mail again, cannot start at a compensation, and would run beside a live run."""
+def test_doctor_offers_no_fork(bank):
+    """It would send the mail again, and the report cannot know whether the operator has forked already."""
     bank.workflows.append(mailed)
     with bank.running() as node:
-        bank.debit("it's")
-        bank.debit("refunded")
         restore = bank.dump()
-        bank.decide("it's")
-        bank.decide("refunded", False)
-        node.start_run("mailed", id="mailed")
-        bank.decide("mailed")
-        bank.debit("live")
+        node.start_run("mailed", id="a")
+        bank.decide("a")
         restore()
-        until(lambda: bank.named() == {"it's", "refunded", "mailed", "live"})
-        (warning,) = bank.warnings()
-        assert warning.hint.count("raftoral fork") == 1
-        bank.follow(warning.hint, "fork")
-        until(lambda: "it's credit" in bank.ledger())
-    assert bank.ledger() == ["it's credit", "it's debit", "refunded debit"]
+        (warning,) = until(bank.warnings)
+    assert "raftoral fork" not in warning.hint
 
 
 @workflow("debits", version=1)

@@ -111,14 +111,6 @@ class RowWatch:
                 steps += committed_steps.of_run(routing.state(group), run)
         return self.candidates(steps)
 
-    async def forkable(self, routing: Routing, lost: list[Committed]) -> bool:
-        """Return whether the run of these steps has ended, and a fork would repeat only them."""
-        group = await routing.find_group(lost[0].run_id)
-        run = runs.find(routing.state(group), lost[0].run_id) if routing.is_here(group) else None
-        if run is None or run.live:
-            return False
-        return committed_steps.may_fork(routing.state(group), run, lost)
-
     async def finish(
         self, _routing: Routing, scanned: dict[GroupId, object], cleared: set[RunId]
     ) -> None:
