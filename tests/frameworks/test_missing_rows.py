@@ -280,6 +280,32 @@ def test_no_parent_builds_on_a_lost_commit_of_a_descendant(bank, watches):
     assert bank.ledger() == ["child credit", "child debit", "kept credit", *["kept debit"] * 2]
 
 
+@workflow("calling", version=1)
+def calling(name: str, waits: bool) -> Flow[None]:
+    """Transfer in a child, or after a child has completed."""
+    if waits:
+        yield from CallWorkflow("child", "transfer", name)
+    else:
+        yield from CallWorkflow("child", "batch", name, [])
+        yield from transfer.function(name)
+
+
+def test_the_choices_of_a_parked_run_consider_its_family(bank):
+    """A child's parent is terminated first, and a run with a child is not forked."""
+    bank.workflows.append(calling)
+    with bank.running() as node:
+        restore = bank.dump()
+        node.start_run("calling", ["a", True], id="a")
+        node.start_run("calling", ["b", False], id="b")
+        until(lambda: len(bank.ledger()) == 2)
+        until(lambda: all("approved" in node.show(each).waiting_for for each in ("a/0/child", "b")))
+        restore()
+        assert "first use `raftoral terminate a`" in bank.decide("a/0/child").reason
+        reason = bank.decide("b").reason
+    assert "raftoral terminate b" in reason
+    assert "fork" not in reason
+
+
 def test_a_plain_step_of_a_parent_parks_once_its_child_is_named(bank, compare, tmp_path):
     """Rows that a purge has deleted are no loss, and the histories may be encrypted."""
     bank.workflows += [debits, family]

@@ -150,16 +150,14 @@ def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
 def may_fork(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
     """Return whether a fork at the first ``lost`` step repeats only lost work.
 
-    It repeats all later work under new keys. It cannot start within a saga's compensation, and no parent waits for the
-    fork of a child.
+    It repeats all later work under new keys. It cannot start within a saga's compensation, no parent waits for the
+    fork of a child, and the end of its source may close that one's children.
     """
-    if (
-        "/" in run.id
-        or lost[0].path.startswith(UNDO)
-        or any(each.run_id != run.id for each in lost)
-    ):
+    if "/" in run.id or lost[0].path.startswith(UNDO):
         return False
-    later = [*map(decode, runs.history(reader, run.id, lost[0].position))]
+    events = runs.history(reader, run.id)
+    if any(is_kind(data, ChildRequested) for data in events):
+        return False
+    later = [*map(decode, events[lost[0].position :])]
     effects = {path for path, each in step_outcomes(later).items() if each.may_have_effect}
-    has_child = any(isinstance(each, ChildRequested) for each in later)
-    return not has_child and effects <= {each.path for each in lost}
+    return effects <= {each.path for each in lost}

@@ -235,6 +235,11 @@ def _reason(reader: Reader, run: Run, path: str, loss: Loss) -> str:
     """Return why the step at ``path`` is not attempted, with the operator's choices as commands."""
     first, run_id = loss.steps[0], shlex.quote(run.id)
     choices = [f"To drop the run, use `raftoral terminate {run_id}`, which compensates nothing."]
+    if (top_level := run.id.partition("/")[0]) != run.id:
+        choices.append(
+            f"But if a parent waits for it, first use `raftoral terminate {shlex.quote(top_level)}`, or that parent "
+            "would handle its end as a failure."
+        )
     if committed_steps.may_fork(reader, run, loss.steps):
         choices.append(
             f"To do the lost steps again, follow that with `raftoral fork {run_id} --at {first.position}`, and send "
