@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from raftoral import Node, Registry, activity, cli, current_attempt
 from raftoral.cli.runs import bulk
 from raftoral.groups.clock import SystemClock
+from raftoral.replay.waits import ComputeWait
 from raftoral.runtime.schedules import alarms
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import loss_report, relay
@@ -149,6 +150,15 @@ class Site:
         raise AssertionError("`bulk resume` keeps finding runs")
 
 
+def _awaits_rows(cached):
+    """Return whether a step waits for a look-up, or for the alarm that repeats one."""
+    rows, core = cached.earlier_rows, cached.core
+    if rows is None or core.replay is None or core.run.status != "running":
+        return False
+    has_step = any(isinstance(each, ComputeWait) for each in core.replay.waits.values())
+    return rows.is_looking or (has_step and bool(rows.is_suspect or rows.unread_children))
+
+
 async def _idle_state(engine):
     """Return the applied indexes of the groups if the node has no work, and else None."""
     executors, clock = engine.executors.values(), engine.services.dev_clock
@@ -156,8 +166,9 @@ async def _idle_state(engine):
         each.tick()
     await asyncio.sleep(0.002)
     is_busy = clock._running_attempt() or any(each._driver.fences._queues for each in executors)
-    rows = [run.earlier_rows for each in executors for run in each.cached.values()]
-    is_busy = is_busy or any(each and each.is_looking for each in rows)
+    is_busy = is_busy or any(
+        _awaits_rows(run) for each in executors for run in each.cached.values()
+    )
     is_busy = is_busy or any(each.unscanned for each in engine.row_watches.by_table.values())
     if is_busy or not (clock._is_idle() and engine.redelivery.is_done):
         return None
