@@ -39,6 +39,7 @@ from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
 from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -274,6 +275,35 @@ def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: 
             assert (await fourth.history("p-3")).sha256 == (await first.history("p-3")).sha256
             with pytest.raises(UsageError, match="not a member of group 1"):
                 await fourth.history("p-3", local=True)
+
+    asyncio.run(main())
+
+
+@pytest.mark.long
+@without_seats()
+def test_a_node_that_is_no_member_resumes_a_run_that_all_members_have_refused() -> None:
+    """The run is offered to the members again, which still lack its activity."""
+
+    @workflow("lacking", version=1)
+    def lacking() -> Flow[None]:
+        yield from Compute("step", "absent")
+
+    async def main() -> None:
+        addresses = [f"127.0.0.1:{free_port()}" for _ in range(4)]
+        async with AsyncExitStack() as stack:
+            for number, each in enumerate(addresses):
+                seeds = addresses[:1] if number else []
+                node = Node(Registry(workflows=[lacking]), listen=each, join=seeds, groups=1)
+                await stack.enter_async_context(node)
+
+            async def refused_epoch() -> int:
+                view = await node.show("r")
+                return view.epoch if view.status == "parked" and not view.owner else 0
+
+            await node.start_run(lacking, id="r")
+            epoch = await until_async(refused_epoch)
+            await node.resume("r")
+            assert (await node.show("r")).epoch > epoch
 
     asyncio.run(main())
 
