@@ -1,5 +1,6 @@
 """Opening drafts in the REPL, and typing commands."""
 
+import shutil
 from pathlib import Path
 
 from raftoral_repl.commands import execute
@@ -14,6 +15,8 @@ def edit(file, old, new):
     """Change a file as an editor does."""
     assert old in Path(file).read_text()
     Path(file).write_text(Path(file).read_text().replace(old, new))
+    # Python takes cached bytecode for current if the file has the same size and second as before.
+    shutil.rmtree(Path(file).parent / "__pycache__", ignore_errors=True)
 
 
 def opened(file, *lines):
