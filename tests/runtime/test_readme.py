@@ -63,10 +63,13 @@ def test_three_equal_commands_are_one_cluster_after_every_start(tmp_path: Path) 
             start_new_session=True,
         )
         try:
-            script.wait(100)
+            # This only ends a hang: the script needs half a minute of CPU time on a shared machine.
+            script.wait(500)
         finally:
             if script.poll() is None:
                 os.killpg(script.pid, signal.SIGKILL)
+                script.wait()
+                print(told.read_text())
     out = told.read_text()
     nodes = re.findall(
         r"^(\d)(?: \(this\))? +node-\d +127.0.0.1:(\d+) +\S+ +up ", out, re.MULTILINE
