@@ -21,6 +21,13 @@ EXCEPTIONS: dict[str, str] = {
     "go-err-result": "to drop `err` would hide that errors need handling, so it shows `try` and no line",
 }
 """The files whose report is worse, and why. This list may only get shorter."""
+HEADS = ("if ", "log a")
+FILLERS = (" ", "\n", " \n", "a", "1", ".")
+
+
+def after_filler(head: str, filler: str, count: int) -> str:
+    """Return a source whose mistake comes after ``count`` times the filler."""
+    return f"workflow w version 1 () {{\n  {head}{filler * count} @\n}}"
 
 
 def _any_file(path: str) -> Source:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import cProfile
 import re
 from pathlib import Path
 from random import Random
-from time import process_time
 
 import pytest
 
 from raftoral.cli import main
 from raftoral.lang.fixing import apply_fixes
+from raftoral.lang.grammar import build
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from raftoral.system.assets import asset
@@ -72,12 +73,28 @@ def test_the_formatter_does_not_join_an_unfinished_line_with_the_next(tmp_path: 
     assert (main(["fmt", str(file)]), file.read_text()) == (1, text)
 
 
+def calls_to_report(text: str) -> int:
+    """Return how many functions are called to read a source with a mistake."""
+    with cProfile.Profile() as profile:
+        diagnostics = read(Source("w.rwf", text)).diagnostics
+    assert diagnostics.has_errors
+    return sum(entry.callcount for entry in profile.getstats())
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("filler", [" ", "\n", " \n", "a", "1", "."])
-@pytest.mark.parametrize("head", ["if ", "log a"])
-def test_a_mistake_behind_much_filler_takes_no_quadratic_time(head: str, filler: str) -> None:
-    """Nodes read what callers send."""
-    began = process_time()
-    text = f"workflow w version 1 () {{\n  {head}{filler * 100_000} @\n}}"
-    assert read(Source("w.rwf", text)).diagnostics.has_errors
-    assert process_time() - began < 10
+@pytest.mark.parametrize("filler", mistakes.FILLERS)
+@pytest.mark.parametrize("head", mistakes.HEADS)
+def test_the_calls_for_a_mistake_grow_no_faster_than_its_filler(head: str, filler: str) -> None:
+    """Nodes read what callers send. The benchmark `lang` measures the time, which includes regular expressions."""
+    read(Source("w.rwf", mistakes.after_filler(head, filler, 1)))  # This builds the parser.
+    few = calls_to_report(mistakes.after_filler(head, filler, 2_000))
+    many = calls_to_report(mistakes.after_filler(head, filler, 8_000))
+    assert many <= 4 * few
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("end", ["x", ".5x", "_x"])
+def test_a_long_number_before_a_letter_is_no_integer(end: str) -> None:
+    """A pattern that scans the rest again for each digit would not finish."""
+    pattern = build(None).get_terminal("INT").pattern.to_regexp()
+    assert re.match(pattern, "1" * 2_000_000 + end) is None

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +18,7 @@ from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.program import Program
 from raftoral.lang.grammar import STARTS, grammar_text
 from raftoral.lang.parse import parse
+from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import rwf_definition
@@ -24,6 +26,7 @@ from raftoral.registry.loader import Loader
 from raftoral.replay.effects import Cell, Checkpoint, Compute, SetCell
 from raftoral.system.assets import asset
 from tests.harness.bench.replay import replaying
+from tests.lang import mistakes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -112,6 +115,17 @@ def at_the_shell() -> tuple[float, float]:
         return best(started), best(checked)
 
 
+def slowest_mistake(count: int) -> float:
+    """Return the most seconds that a mistake takes to report after ``count`` times any filler."""
+    seconds = []
+    for head, filler in product(mistakes.HEADS, mistakes.FILLERS):
+        source = Source("w.rwf", mistakes.after_filler(head, filler, count))
+        started = time.process_time()
+        read(source)
+        seconds.append(time.process_time() - started)
+    return max(seconds)
+
+
 def measure() -> list[dict[str, Any]]:
     """Return the figures; lines are counted as they stand in the file, comments and all."""
     source = Source("order.rwf", (asset("workflows") / "order.rwf").read_text()).clean()
@@ -126,6 +140,7 @@ def measure() -> list[dict[str, Any]]:
     effects = effects_of(unit.ir, given)
     running = best(lambda: effects_of(unit.ir, given), 300)
     parse_rate = round(lines / parsing)
+    short, long = slowest_mistake(50_000), slowest_mistake(100_000)
     return [
         _figure("parse_lines_per_s", parse_rate, "lines/s"),
         _figure(
@@ -144,6 +159,14 @@ def measure() -> list[dict[str, Any]]:
             against="parser_build_ms",
         ),
         _figure("check_80_lines_ms", round(checking * 1e3), "ms, `raftoral check` from the shell"),
+        _figure("mistake_after_50k_s", round(short, 1), "s, after the slowest filler"),
+        _figure(
+            "mistake_after_100k_s",
+            round(long, 1),
+            "s; a ratio of 4 would be quadratic",
+            ratio=round(long / short, 2),
+            against="mistake_after_50k_s",
+        ),
         _figure("program_load_us", round(loading * 1e6), "us, once per definition"),
         _figure("evaluate_effects_per_s", round(effects / running), "effects/s"),
         replaying("replay_rwf_events_per_s", steps()),
