@@ -20,6 +20,7 @@ from raftoral.replay.history import (
     ActivityEnded,
     AttemptFailed,
     CancelRequested,
+    CellSet,
     ChildRequested,
     RunEnded,
     RunStarted,
@@ -326,9 +327,10 @@ def _check(
 def fails_during_cancellation(events: list[Any]) -> bool:
     """Return whether a cancellation found the step ``flaky`` with an error that was not recorded yet.
 
-    No retry follows a cancellation, and edition 1 raises that error in the workflow.
+    No retry follows a cancellation, and edition 1 raises that error in the workflow. The step starts while the
+    checkpoint before it is in flight, so the cancellation can also precede that checkpoint in the history.
     """
-    match events[-3:]:
+    match [each for each in events if not isinstance(each, CellSet)][-3:]:
         case [
             CancelRequested(),
             ActivityEnded(path="flaky", ok=False),
