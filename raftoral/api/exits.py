@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.runtime.base import storing
 from raftoral.runtime.execution.threads import is_exiting
 from raftoral.system.at_fork import close_in_forks
+from raftoral.system.frames import stack_of
 from raftoral.system.platforms import lock_file
 from raftoral.transport import unix
 
@@ -46,10 +47,10 @@ def main_thread_locals(function: object) -> Mapping[str, Any]:
     """Return the local variables of a function that the main thread is in; empty if it is not."""
     if (code := getattr(function, "__code__", None)) is None:
         return {}
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 - documented
-    while frame is not None and frame.f_code is not code:
-        frame = frame.f_back
-    return frame.f_locals if frame else {}
+    for frame in stack_of(threading.main_thread().ident or 0):
+        if frame.f_code is code:
+            return frame.f_locals
+    return {}
 
 
 def _start_method() -> str | None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import dis
 import os
-import sys
 from functools import lru_cache
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
+
+from raftoral.system.frames import stack_of
 
 if TYPE_CHECKING:
     from types import CodeType, FrameType
@@ -33,11 +35,7 @@ BOUNDARIES: Final = frozenset(
 
 def frames_of(thread: int) -> list[FrameType]:
     """Return a thread's frames, innermost first, up to its event loop if it has one."""
-    frames, frame = [], sys._current_frames().get(thread)  # noqa: SLF001
-    while frame is not None and frame.f_code.co_name != "_run_once":
-        frames.append(frame)
-        frame = frame.f_back
-    return frames
+    return list(takewhile(lambda frame: frame.f_code.co_name != "_run_once", stack_of(thread)))
 
 
 def protected_calls(frames: list[FrameType]) -> set[str]:
