@@ -14,7 +14,8 @@ from raftoral.convert import flow_result, hints_of
 from raftoral.lang.boundary import show
 from raftoral.lang.diagnostics import closest_match
 from raftoral.lang.ir import Unit
-from raftoral.registry.contracts import Declarations, has_validator, value_mismatch
+from raftoral.registry.child_types import has_validator, value_mismatch
+from raftoral.registry.matching import Declarations
 from raftoral.registry.reachable import UNKNOWN
 
 if TYPE_CHECKING:
