@@ -75,7 +75,7 @@ def _update(database: Database, batch: Changes) -> None:
             parameters[name] = first
             assignments.append(f"{name} = :{name}")
         else:
-            parameters |= listed(name, [row[name] for row in rows])[1]
+            parameters |= {f"{name}{each}": row[name] for each, row in enumerate(rows)}
             cases = " ".join(f"WHEN :id{each} THEN :{name}{each}" for each in range(len(rows)))
             assignments.append(f"{name} = CASE id {cases} ELSE {name} END")
     # Any other plan would wait for the rows that the application's open transactions have inserted.
