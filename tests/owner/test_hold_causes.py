@@ -10,6 +10,7 @@ REFUSED, RESET = ConnectionRefusedError(), ConnectionResetError()
 STEPS = {
     "plain": lambda: Compute("s", work, "x"),
     "keyed": lambda: Compute("s", keyed, "x"),
+    "named": lambda: Compute("s", keyed.name, "x"),
     "once": lambda: Compute("s", work, "x").at_most_once(),
     "twice": lambda: Compute("s", work, "x").retry(2),
     "only": lambda: Compute("s", work, "x").retry(5, only="Timeout"),
@@ -33,7 +34,8 @@ def one(kind: str):
             ExceptionGroup("", [Declined()]),
             "`raises` does not list ExceptionGroup, and ignores",
         ),
-        ("plain", RESET, "it is neither `idempotent` nor compensated"),
+        ("plain", RESET, "it is neither `idempotent` nor compensated(?!;)"),
+        ("named", RESET, "nor compensated; a step that names its activity by a string"),
         ("plain", Declined, ""),
         (
             "keyed",
