@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import StorageFailed
 from raftoral.ids import Index, NodeId, Term
-from raftoral.raft.messages import HardState
+from raftoral.raft.messages import EntryKind, HardState
 from raftoral.storage import records
 from raftoral.storage.memory import MemoryBatch, MemoryDisk
 
@@ -28,12 +28,15 @@ _SEALED: Final = frozenset({b"A", b"B", b"C", b"H", b"L", b"T"})
 class Promised:
     """What one group has on a disk for good: the log, and the hard state."""
 
-    __slots__ = ("base", "hard", "terms")
+    __slots__ = ("applied", "base", "changes", "hard", "terms")
 
     def __init__(self) -> None:
         self.base = (Index(0), Term(0))
         self.hard = HardState()
         self.terms: dict[int, int] = {}
+        self.applied = Index(0)
+        self.changes: dict[int, int] = {}
+        """The terms of the membership changes, by index. Some may have been replaced since."""
 
     @property
     def last(self) -> Index:
@@ -44,11 +47,25 @@ class Promised:
         """Whether the entry survives a crash, in the log or inside the machine's state."""
         return index <= self.base[0] or self.terms.get(index) == term
 
+    def uncommitted_changes(self) -> list[int]:
+        """Return the indexes of the membership changes that a restart would not know to be committed."""
+        commit = max(self.hard.commit, self.applied, self.base[0])
+        return [
+            index
+            for index, term in self.changes.items()
+            if index > commit and self.terms.get(index) == term
+        ]
+
     def put(self, key: bytes, value: bytes) -> None:
         """Take note of one stored record."""
         letter = key[4:5]
         if letter == records.LOG:
-            self.terms[int.from_bytes(key[5:], "big")] = int.from_bytes(value[4:12], "big")
+            index = int.from_bytes(key[5:], "big")
+            self.terms[index] = int.from_bytes(value[4:12], "big")
+            if value[12] == EntryKind.CONF:
+                self.changes[index] = self.terms[index]
+        elif letter == records.APPLIED:
+            (self.applied,) = records.unseal(key, value, None)
         elif letter == records.HARD:
             term, vote, commit = records.unseal(key, value, None)
             self.hard = HardState(Term(term), NodeId(vote), Index(commit))
@@ -193,7 +210,8 @@ class SimDisk(MemoryDisk):
                     left = self.group(int.from_bytes(key[5:], "big"))
                     left.hard = HardState(Term(term), NodeId(vote))
                 elif (
-                    letter in (records.LOG, records.HARD, records.BASE) and key[:4] != records.NODE
+                    letter in (records.LOG, records.HARD, records.BASE, records.APPLIED)
+                    and key[:4] != records.NODE
                 ):
                     self.group(int.from_bytes(key[:4], "big")).put(key, value)
             elif step == _DELETE_RANGE:

@@ -15,6 +15,7 @@ QUICK = {
     "vote twice": evidence.ONE_VOTE,
     "commit beyond the quorum": evidence.COMMITTED_IS_DURABLE,
     "apply twice after a restart": evidence.STATE_MACHINE_SAFETY,
+    "store a membership change without the commit index": evidence.KNOWS_ITS_CHANGES,
 }
 
 

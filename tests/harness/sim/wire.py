@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING
 
 from raftoral.ids import Term
 from raftoral.raft.messages import MessageType
-from tests.harness.sim.evidence import DISK_BEFORE_WIRE, ONE_VOTE, TRUE_ACKNOWLEDGEMENTS, has
+from tests.harness.sim.evidence import (
+    DISK_BEFORE_WIRE,
+    KNOWS_ITS_CHANGES,
+    ONE_VOTE,
+    TRUE_ACKNOWLEDGEMENTS,
+    has,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -78,6 +84,13 @@ class Wire:
     def _check_acknowledgement(
         self, node: NodeId, gid: GroupId, message: Message, promised: Promised
     ) -> None:
+        if len(changes := promised.uncommitted_changes()) > 1:
+            # A crash at just this moment is too rare to wait for.
+            self._evidence.fail(
+                KNOWS_ITS_CHANGES,
+                f"group {gid}, node {node} acknowledges entry {message.index}, and its disk holds "
+                f"{changes} as uncommitted",
+            )
         leader = self._groups.get((message.to, gid))
         if leader is None or not leader.raw.is_leader or leader.raw.term != message.term:
             return
