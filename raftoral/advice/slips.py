@@ -122,12 +122,13 @@ def capture() -> Iterator[list[Slip]]:
 
 
 def caller() -> Location | None:
-    """Return the application's line that has called the library. None in a task or a thread of the library."""
+    """Return the application's line that has called the library. None in a task, thread or command of the library."""
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
     while frame is not None:
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if frame.f_globals.get("__name__") == "asyncio.events":
-            break  # The outer frames only run the loop.
+        module = str(frame.f_globals.get("__name__"))
+        if module == "asyncio.events" or module.startswith("raftoral.cli."):
+            break  # The outer frames only run the loop or the command.
+        package = module.partition(".")[0]
         if package not in ("raftoral", "raftoral_repl") and package not in sys.stdlib_module_names:
             return Location(frame.f_code.co_filename, frame.f_lineno)
         frame = frame.f_back

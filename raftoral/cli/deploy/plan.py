@@ -364,9 +364,10 @@ def _deployed_warnings(
             if is_mismatch(why):
                 yield f"{definition} does not match the activities of node {node}: {why}"
     candidate_keys = {(one.definition.name, one.definition.version) for one in candidates}
+    deployed_keys = {(view.name, view.version) for view in deployed}
     for view in deployed:
         newest = max((number for name, number in candidate_keys if name == view.name), default=0)
-        if view.share and 0 < newest < view.version:
+        if view.share and newest < view.version and (view.name, newest) in deployed_keys:
             yield (
                 f"new runs of {view.name} still take version {view.version}; to return to the version in these "
                 f"files: raftoral versions activate {shlex.quote(view.name)}@{newest}"
