@@ -6,6 +6,7 @@ It looks only at declarations. Reading a state would call its factory, which may
 from __future__ import annotations
 
 import inspect
+from types import FunctionType
 from typing import TYPE_CHECKING, Any
 
 from pydantic_ai.capabilities import HandleDeferredToolCalls, durable_operation
@@ -13,6 +14,7 @@ from pydantic_ai.capabilities import HandleDeferredToolCalls, durable_operation
 from raftoral.agents.capabilities.state import declared_states, takes_part_in_calls
 from raftoral.agents.outer_hooks import all_capabilities
 from raftoral.caches import by_type
+from raftoral.introspection import proxied
 from raftoral.replay.activity.agent_warnings import warn
 
 if TYPE_CHECKING:
@@ -47,8 +49,9 @@ def _loss(kind: type) -> str:
     states, losses = declared_states(kind).values(), []
     if any(takes_part_in_calls(kind) or each.tool_access == "copy" for each in states):
         losses.append("state")
-    members = (each for base in kind.__mro__ for each in vars(base).values())
-    if any(inspect.isfunction(each) and each.__code__ is _sample.__code__ for each in members):
+    # `inspect.isfunction` would evaluate a lazy object among the members.
+    members = (proxied(each) for base in kind.__mro__ for each in vars(base).values())
+    if any(type(each) is FunctionType and each.__code__ is _sample.__code__ for each in members):
         losses.append("durable operations")
     return " and ".join(losses)
 
@@ -59,6 +62,6 @@ def _is_plain_handler(capability: object) -> bool:
         return False
     try:
         inspect.signature(capability.handler).bind("ctx", "requests")
-    except (TypeError, ValueError):
+    except Exception:  # It takes a token, or has no signature.
         return False
     return True

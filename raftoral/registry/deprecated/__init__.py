@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 import warnings
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -195,6 +196,12 @@ def _warn_once(function: Callable[..., Any]) -> frozenset[str]:
 
 def add_advice(error: BaseException, function: Callable[..., Any] | None) -> None:
     """If an activity that was called by name failed on a converted argument, add the remedy to the error's message."""
+    # The exception may be frozen, or its `args` may raise. Advice must not change an outcome.
+    with suppress(Exception):
+        _add_remedy(error, function)
+
+
+def _add_remedy(error: BaseException, function: Callable[..., Any] | None) -> None:
     text = error.args[0] if len(error.args) == 1 else None
     if not (isinstance(text, str) and _WRONG_TYPE.search(text) and function and _has_classes(function)):  # fmt: skip
         return

@@ -15,15 +15,22 @@ DEPTH_MAX: Final = 4
 
 
 def wrapped_in(function: Any, kind: type[T], depth: int = 0) -> Iterator[T]:
-    """Yield the objects of a ``kind`` that a function decorates or refers to. This runs none of its code."""
+    """Yield the objects of a ``kind`` that a function decorates or refers to. This does not call it."""
     if issubclass(type(function), kind):
         yield function
-    elif depth < DEPTH_MAX and (inner := getattr(function, "__wrapped__", None)) is not None:
+    elif depth < DEPTH_MAX and (inner := _wrapped_by(function)) is not None:
         yield from wrapped_in(inner, kind, depth + 1)
     elif type(function) is FunctionType and {"task", "function"}.isdisjoint(
         function.__code__.co_names
     ):
         yield from (each for each in _references(function) if issubclass(type(each), kind))
+
+
+def _wrapped_by(function: Any) -> Any:
+    try:
+        return function.__wrapped__
+    except Exception:  # The `__getattr__` of a callable object may raise anything.
+        return None
 
 
 def _references(function: FunctionType) -> Iterator[Any]:

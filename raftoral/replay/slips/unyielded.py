@@ -107,10 +107,7 @@ def _fingerprint(value: object) -> int | None:
     """Return a number that changes with a value. It calls no `repr` or validator, which could change the value."""
     try:
         return hash(_state_of(value))
-    except (
-        RecursionError,
-        TypeError,
-    ):  # The code has since put a cycle or a foreign object into it.
+    except Exception:  # The code has since put a cycle or a foreign object into it.
         return None
 
 
