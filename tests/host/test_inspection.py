@@ -1,5 +1,7 @@
 """Inspecting the application's objects runs none of their code, and a decorator that is a proxy takes effect."""
 
+import re
+
 import pytest
 
 from raftoral import Client
@@ -178,6 +180,24 @@ def test_definitions_behind_proxies_are_still_found(tmp_path):
     """
     output = Folder(tmp_path, app=app, lazy=lazy, program=program).run("program.py").stdout
     assert output.splitlines() == ["['by_hand', 'twice'] [('flow', 1)]", "[] [('flow', 1)]"]
+
+
+def test_a_lazy_registry_beside_a_workflow_draws_a_warning(tmp_path):
+    """It is known by its name or by its factory, and no lazy object is evaluated."""
+    app = """
+    from django.conf import settings
+    from django.utils.functional import SimpleLazyObject
+    from raftoral import Registry, durable
+
+    @durable
+    def flow():
+        yield from ()
+
+    registry, database = SimpleLazyObject(lambda: 1 / 0), SimpleLazyObject(lambda: 1 / 0)
+    everything = SimpleLazyObject(lambda: Registry.of(1 / 0))
+    """
+    done = Folder(tmp_path, app=app).run("-W", "error", "-m", "raftoral", "check", "app.py")
+    assert re.findall(r"write app.py:(\w+)", done.stderr) == ["registry", "everything"]
 
 
 def test_the_guard_sees_through_a_tracing_proxy(tmp_path):
