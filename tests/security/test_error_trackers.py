@@ -14,6 +14,8 @@ from raftoral import Compute, Interceptor, Node, Registry, workflow
 from raftoral.cli import main
 from raftoral.runtime.base.encryption import PRIVATE_LOGS
 from raftoral.runtime.base.logs import WithoutFrames
+from tests.docs.check import ROOT
+from tests.host.programs import Folder
 from tests.waiting import until_async
 
 PROGRAM = """
@@ -183,3 +185,42 @@ def test_each_logger_of_exceptions_is_filtered():
     ]
     loggers = {importlib.import_module(each).log.name for each in modules}
     assert loggers - {*PRIVATE_LOGS} == {*WithoutFrames._LOGGERS}
+
+
+HELD = """
+import logging, sys, time, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from raftoral import BlockingNode, Compute, Registry, activity, durable
+
+events = []
+sentry_sdk.init(
+    "http://key@127.0.0.1/1", auto_enabling_integrations=False, send_client_reports=False,
+    before_send=lambda event, _: events.append(event), {}
+)
+
+@activity
+def charge() -> None:
+    raise KeyError("card")
+
+@durable
+def pay():
+    yield from Compute("charge", charge)
+
+with BlockingNode(Registry.of(pay, charge), listen="127.0.0.1:0", groups=1) as node:
+    node.start(pay, id="pay")
+    while not node.show("pay").holds:
+        time.sleep(0.05)
+print(sentry_sdk.__file__, *(each["logentry"]["formatted"] for each in events))
+"""
+
+
+@pytest.mark.long
+def test_the_newest_sentry_reports_a_held_step_with_the_line_of_the_manual(tmp_path):
+    """It is not pinned, since the manual's promise rests on the defaults of whatever users install."""
+    manual = (ROOT / "docs/reference/access.md").read_text()
+    (line,) = re.findall(r"`(integrations=\[LoggingIntegration.*?)`", manual)
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile"]
+    subprocess.run([*pip, "--target", tmp_path, "sentry-sdk"], check=True, capture_output=True)
+    output = Folder(tmp_path, program=HELD.format(line)).run("program.py").stdout
+    assert output.startswith(str(tmp_path))
+    assert "is held" in output
