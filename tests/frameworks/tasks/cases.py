@@ -582,6 +582,21 @@ def test_only_enqueue_makes_a_task(caplog):
     assert sorted(jobs.ledger()) == ["ann", "gate 1", "purged", "rotated"]
 
 
+@pytest.mark.parametrize("missing_rows", ["park", None])
+def test_a_task_without_its_row_is_logged_if_rows_are_watched(caplog, missing_rows):
+    """After a flush, its arguments may name other rows. It still runs."""
+    node.start()
+    jobs.blocked.enqueue("gate")
+    until(lambda: len(jobs.ledger()) == 1)
+    flushed = jobs.note.enqueue("flushed")
+    until(is_delivered)
+    Message.objects.filter(run_id=flushed.id).delete()
+    with override_settings(RAFTORAL={**settings.RAFTORAL, "missing_rows": missing_rows}):
+        jobs.gate.set()
+        until(lambda: "flushed" in jobs.ledger())
+    assert (f"task {flushed.id} " in caplog.text) == (missing_rows == "park")
+
+
 def call_of(stored):
     """Return the call in a stored input."""
     return EXACT_VALUES.read(stored["call"], calls.Call)

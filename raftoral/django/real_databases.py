@@ -1,0 +1,41 @@
+"""Keeps the background work of a test's node away from the project's real databases.
+
+Django's runner imports the test modules before it creates the test databases. A node that starts then, as through
+`wsgi.py`, would deliver the real outbox to its temporary cluster. The runner changes each database's name in the
+settings, so that name tells which one a connection would reach.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from django.db import OperationalError, connections
+
+if TYPE_CHECKING:
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+_real_names: Final[dict[str, object]] = {}
+"""The name of each alias's real database. It is empty unless the node has started during test discovery."""
+
+
+def avoid() -> None:
+    """Note the databases that are configured now, unless the tests are to run on them."""
+    for alias, settings in connections.settings.items():
+        if settings["NAME"] != settings["TEST"]["NAME"]:
+            _real_names[alias] = settings["NAME"]
+
+
+def forget() -> None:
+    """Reverse `avoid`."""
+    _real_names.clear()
+
+
+def is_avoided(alias: str) -> bool:
+    """Return whether `avoid` has noted the real database of an alias."""
+    return alias in _real_names
+
+
+def refuse_if_real(connection: BaseDatabaseWrapper) -> None:
+    """Raise the error of an unreachable database, which background work retries. The alias must be avoided."""
+    if connection.settings_dict["NAME"] == _real_names.get(connection.alias):
+        raise OperationalError("this node of a test waits for the test database")

@@ -1,0 +1,99 @@
+"""Django's test runner and its reloader, with a node that starts in `wsgi.py` or in a test."""
+
+import pytest
+
+from tests.frameworks.test_urlconf import new_site
+
+pytestmark = [pytest.mark.long, pytest.mark.processes]
+
+SETTINGS = """
+SECRET_KEY, INSTALLED_APPS, USE_TZ = "x", ["raftoral.django", "shop"], True
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "TEST": {"NAME": "test-db"}}}
+DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 60}
+RAFTORAL = {"data": "data", "listen": "127.0.0.1:0", "groups": 1, "outbox": True}
+"""
+ENQUEUE = (
+    "from raftoral.django import start_in_transaction; start_in_transaction('probe', id='real')"
+)
+DISCOVERED = """
+import time
+from django.db.backends.signals import connection_created
+from django.test import TransactionTestCase
+from raftoral.django import node, start_in_transaction
+
+def note(connection, **_):
+    with open("connected", "a") as file:
+        print(connection.settings_dict["NAME"], file=file)
+
+connection_created.connect(note)
+node.start()
+time.sleep(0.5)  # Time for the first poll, which must not happen.
+
+class Orders(TransactionTestCase):
+    def test_only_the_test_database_is_delivered(self):
+        start_in_transaction("probe", id="test")
+        while not node.list():
+            time.sleep(0.05)
+        self.assertEqual([each.id for each in node.list()], ["test"])
+"""
+
+
+def test_a_node_that_starts_during_discovery_leaves_the_real_database_alone(tmp_path):
+    """It still delivers the outbox of the test database."""
+    site = new_site(tmp_path, settings=SETTINGS, test_orders=DISCOVERED)
+    site.run("-m", "django", "migrate")
+    site.run("-m", "django", "shell", "-c", ENQUEUE)
+    assert "Ran 1 test" in site.run("-m", "django", "test", "--noinput").stderr
+    assert {*site.read("connected").split()} == {"test-db"}
+
+
+SHARING = """
+import tempfile
+from django.test import TransactionTestCase
+from raftoral.django import node
+
+class Orders(TransactionTestCase):
+    def setUp(self):
+        if {is_clean}:
+            folder = self.enterContext(tempfile.TemporaryDirectory())
+            self.enterContext(self.settings(RAFTORAL={{"data": folder, "listen": "127.0.0.1:0", "groups": 1}}))
+        node.start()
+        self.addCleanup(node.stop)
+
+    def test_one(self):
+        print(len(node.list()))
+        node.run("probe", timeout=60)
+
+    test_two = test_three = test_one
+"""
+
+
+@pytest.mark.parametrize(("is_clean", "runs", "warnings"), [(False, "012", 1), (True, "000", 0)])
+def test_a_node_warns_once_that_it_keeps_the_runs_of_earlier_tests(
+    tmp_path, is_clean, runs, warnings
+):
+    """A folder for each test ends that."""
+    site = new_site(tmp_path, settings=SETTINGS, test_orders=SHARING.format(is_clean=is_clean))
+    done = site.run("-m", "django", "test", "--noinput", "--verbosity", "0")
+    assert "".join(filter(str.isdigit, done.stdout.split())).startswith(runs)
+    assert done.stderr.count("earlier tests") == warnings
+
+
+WATCHED = """
+import django
+from django.utils.autoreload import StatReloader, autoreload_started
+
+django.setup()
+reloader = StatReloader()
+autoreload_started.send(sender=reloader)
+print(*sorted(each.name for each in reloader.watched_files() if "shop" in each.parts))
+"""
+
+
+def test_runserver_watches_workflows_that_are_not_imported(tmp_path):
+    """A module that the lint has refused is not among those that Django watches by itself."""
+    site = new_site(tmp_path, watched=WATCHED)
+    (tmp_path / "shop/workflows").mkdir()
+    for name in ("workflows/billing.py", "workflows/notes.txt", "views.py"):
+        (tmp_path / "shop" / name).touch()
+    assert site.run("watched.py").stdout.split() == ["__init__.py", "billing.py", "workflows.py"]
