@@ -1,8 +1,10 @@
 """The peer methods are a permanent protocol: a node calls them on nodes of every earlier release."""
 
 import asyncio
+import re
 from pathlib import Path
 
+import raftoral
 from raftoral import Node
 
 LISTED = Path(__file__).with_name("peer_methods.txt")
@@ -19,3 +21,25 @@ def test_each_peer_method_is_listed_and_is_as_encrypted_as_in_its_first_release(
 
     lines = LISTED.read_text().splitlines()
     assert asyncio.run(served()) == {line for line in lines if line[:1].isalpha()}
+
+
+BY_NAME = {
+    "runtime/base/peer_methods.py": "it implements the typed calls",
+    "groups/round_trips.py": "it lies below the layer of `Routing`",
+    "runtime/cluster/seeds.py": "it calls an address, before the node has a cluster",
+    "runtime/cluster/joining.py": "the same",
+    "runtime/cluster/join_handler.py": "it probes an address, where another cluster may listen",
+    "runtime/cluster/names.py": "the transport needs these names before the node has its `Routing`",
+}
+"""The modules that call a peer method by its name, and why."""
+
+
+def test_each_other_call_goes_through_a_typed_object():
+    """Mypy cannot check a call by a name and a list."""
+    root = Path(raftoral.__file__).parent
+    files = [each for layer in ("runtime", "groups") for each in (root / layer).rglob("*.py")]
+    by_name = re.compile(r"(routing|transport)\.call(_group|_any|_all|_with_code)?\b(?!`)")
+    found = {
+        each.relative_to(root).as_posix() for each in files if by_name.search(each.read_text())
+    }
+    assert found - {"runtime/base/routing.py"} == BY_NAME.keys()

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, defaultdict
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftoral.errors import Unavailable
 from raftoral.ids import GroupId, RunId
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from raftoral.runtime.base.routing import Routing
-    from raftoral.values import Value
 
 T = TypeVar("T")
 
@@ -60,6 +59,7 @@ class Locator:
 
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
+        self._left_method = routing.serve_plain("run.left", self.serve_left)
         self.counts: tuple[int, ...] = ()
         """The numbers of groups that the cluster has had."""
         self.has_grown = False
@@ -182,15 +182,15 @@ class Locator:
 
     async def left(self, group: GroupId, run_ids: list[str], confirm: Confirm) -> list[str]:
         """Return those of the ids that have left a group. They must have left all earlier groups of their chains."""
-        left = []
+        left: list[str] = []
         for start in range(0, len(run_ids), IDS_PER_CALL):
-            body: list[Any] = [group, run_ids[start : start + IDS_PER_CALL], confirm.value]
-            left += await self._routing.call_any(group, "run.left", self.serve_left, body)
+            batch = [*map(RunId, run_ids[start : start + IDS_PER_CALL])]
+            left += await self._left_method.on_any_member(group, group, batch, confirm.value)
         for run_id in left:
             self._remember(run_id, group)
         return left
 
-    async def serve_left(self, group: GroupId, run_ids: list[RunId], confirm: int) -> Value:
+    async def serve_left(self, group: GroupId, run_ids: list[RunId], confirm: int) -> list[RunId]:
         """Return the ids that have left a local group."""
         routing = self._routing
         routing.check_here([group])

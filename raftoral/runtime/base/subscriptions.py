@@ -90,8 +90,8 @@ class Subscriptions:
         """For each group that a caller has asked about, how many checks in a row have found no contact."""
         self._contact_checked_at = -math.inf
         self._stopped = False
-        routing.serve_peer("topics.open", self._serve_open)
-        routing.serve_peer("topics.changed", self._serve_changed)
+        self._open_method = routing.serve_peer("topics.open", self._serve_open)
+        self._changed_method = routing.serve_peer("topics.changed", self._serve_changed)
 
     # -------------------------------------------------------------- waiting
     async def until(
@@ -217,7 +217,7 @@ class Subscriptions:
                 # Record it before the call: the notification may arrive before the response.
                 self._subscribed_at[topic] = member
                 try:
-                    await self._routing.call(member, "topics.open", [*topic])
+                    await self._open_method.send(member, *topic)
                     return
                 except Unavailable as error:
                     last_error = error
@@ -317,7 +317,7 @@ class Subscriptions:
                 for topic in batch:
                     del pending[topic]
                 try:
-                    await self._routing.call(peer, "topics.changed", [[[*each] for each in batch]])
+                    await self._changed_method.send(peer, [[*each] for each in batch])
                 except Unavailable:
                     if not self._routing.is_connected(peer):
                         return  # The peer also sees the lost connection, and subscribes again.

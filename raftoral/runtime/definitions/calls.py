@@ -63,7 +63,7 @@ class CallChecks:
         self._schedules = schedules
         self._loader = loader
         self._guard = guard
-        routing.serve_plain("definition.calls", self._serve_calls)
+        self._calls_method = routing.serve_plain("definition.calls", self._serve_calls)
 
     # -------------------------------------------------------------- callers
     async def callers(self) -> list[CallerView]:
@@ -274,8 +274,7 @@ class CallChecks:
         """Compare calls on the nodes that have their targets. While a node is silent, it may have a missing one."""
         if not calls:
             return {}
-        body: list[Any] = [*map(asdict, calls)]
-        responses = await self._routing.call_all("definition.calls", self._serve_calls, [body])
+        responses = await self._calls_method.on_all([*map(asdict, calls)])
         is_complete = len(responses) == len(self._routing.nodes())
         results: dict[Call, list[str]] = {}
         for at, call in enumerate(calls):

@@ -5,7 +5,6 @@ A node that is leaving a Raft group takes no new work in it, but first finishes 
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftoral.machines.cluster import management
@@ -40,7 +39,7 @@ async def handover_delays(engine: Observed) -> list[str]:
     is_moving = len(management.stable_groups(topology)) < len(management.groups(topology))
     if not (is_moving or management.leaving_nodes(topology)):
         return []
-    responses = await routing.call_all("node.busy", partial(serve_busy, engine), [])
+    responses = await engine.status_methods.busy.on_all()
     return [
         f"node {node} is waiting for the activities of {'run' if count == 1 else f'{count:,} runs:'} "
         + ", ".join([*run_ids, "..."] if count > len(run_ids) else run_ids)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.monitoring.damage import Damage
     from raftoral.runtime.monitoring.readiness import FirstReadiness
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
+    from raftoral.runtime.monitoring.status_methods import StatusMethods
     from raftoral.runtime.monitoring.symptoms import SymptomExchange
     from raftoral.runtime.queues.permits import Permits
     from raftoral.runtime.queues.queues import Queues
@@ -72,6 +73,7 @@ class Observed(Protocol):
     warnings: list[WarningView]
     tls: Tls | None
     api_certificate: ApiCertificate | None
+    status_methods: StatusMethods
     symptoms: SymptomExchange
     readiness: FirstReadiness
     incarnation: str

@@ -35,13 +35,13 @@ class MailboxReader:
         find_latest: Callable[[GroupId, RunId], Awaitable[runs.Run]],
     ) -> None:
         self._routing, self._executors, self._find_latest = routing, executors, find_latest
-        routing.serve_plain("run.mailbox", self._serve_mailbox)
+        self._mailbox_method = routing.serve_plain("run.mailbox", self._serve_mailbox)
 
     async def read(self, run_id: str) -> MailboxView:
         """Return the mailbox of a run, decrypted and without the secrets of callback tokens."""
         routing = self._routing
         group = await routing.find_group(runs.check_known_id(run_id))
-        response = await routing.call_any(group, "run.mailbox", self._serve_mailbox, [run_id])
+        response = await self._mailbox_method.on_any_member(group, run_id)
         now, generation, events, rows, *_ = response
         messages = []
         for kind, name, message_id, with_start, stored, *_ in rows:

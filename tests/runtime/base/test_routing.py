@@ -6,6 +6,7 @@ import asyncio
 import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -46,7 +47,9 @@ class FakeHost:
 
 def routing(host: FakeHost, timeout_s: float = 5.0) -> Routing:
     """Return the ways from a node over that host."""
-    return Routing(cast("Host", host), cast("Transport", None), timeout_s=timeout_s, election_s=1.0)
+    return Routing(
+        cast("Host", host), cast("Transport", Mock()), timeout_s=timeout_s, election_s=1.0
+    )
 
 
 class Dealing(Routing):
@@ -54,7 +57,7 @@ class Dealing(Routing):
 
     def __init__(self, members: dict[int, list[int]]) -> None:
         super().__init__(
-            cast("Host", FakeHost()), cast("Transport", None), timeout_s=1, election_s=1
+            cast("Host", FakeHost()), cast("Transport", Mock()), timeout_s=1, election_s=1
         )
         self.members = members
 

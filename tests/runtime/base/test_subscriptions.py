@@ -14,6 +14,7 @@ from raftoral.ids import Epoch, GroupId, Index, Millis, NodeId, Position, RunId,
 from raftoral.machines import execution
 from raftoral.machines.records import runs
 from raftoral.replay.history import CellSet, Paused, Resumed, RunEnded, encode
+from raftoral.runtime.base.peer_methods import PeerMethod
 from raftoral.runtime.base.subscriptions import STATE, STEPS, Subscriptions, Topic
 from tests.virtual import run
 
@@ -115,11 +116,12 @@ class FakeRouting:
         """There always is another connection."""
         return True
 
-    def serve_peer(self, method: str, handler: Callable[..., Awaitable[Any]]) -> None:
+    def serve_peer(self, method: str, handler: Callable[..., Awaitable[Any]]) -> PeerMethod:
         """Keep the handler."""
         self.handlers[method] = handler
+        return PeerMethod(self, method, handler)
 
-    async def call(self, node: NodeId, method: str, body: list[Any]) -> Any:
+    async def call(self, node: NodeId, method: str, body: list[Any], **_: float) -> Any:
         """Call another node; the call or its answer may be lost with the connection."""
         net, pair = self._net, frozenset((self.node, node))
         link = net.links.get(pair, 0)

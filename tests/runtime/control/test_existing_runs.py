@@ -149,7 +149,7 @@ async def test_a_node_outside_the_group_asks_a_member(monkeypatch):
         service, routing = node.engine.services.existing_runs, node.engine.services.routing
         local = await service._read("r", is_latest=True)
 
-        async def call_group(_group, method, body):
+        async def call_group(_group, method, body, **_):
             monkeypatch.undo()
             return unpack(pack(await routing.call(routing.node, method, body)))
 

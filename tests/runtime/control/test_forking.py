@@ -122,7 +122,7 @@ async def test_a_fork_onto_code_that_no_node_has_is_refused(monkeypatch):
     async def lacks_code(*_arguments):
         raise UnknownDefinition("no node has it")
 
+    monkeypatch.setattr(ForkVersions, "_check_here", lacks_code)
     async with completed() as node:
-        monkeypatch.setattr(ForkVersions, "_check_here", lacks_code)
         with pytest.raises(RunConflict, match="no node has it"):
             await node.fork("r", 3, version=3)

@@ -7,7 +7,6 @@ receipt: a later group would handle it a second time.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.ids import GroupId
@@ -19,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raftoral.runtime.base.routing import Routing
-    from raftoral.values import Value
 
 
 class Route(NamedTuple):
@@ -61,24 +59,29 @@ def is_known_to_leave(routing: Routing, group: GroupId, sender: GroupId, route: 
     )
 
 
-async def without_receipt(
-    routing: Routing, group: GroupId, sender: GroupId, routes: Mapping[int, Route]
-) -> list[int]:
-    """Return, in order, the numbers of the messages that follow their ids, which have all left ``group``."""
-    asks = [[route.run_id, route.receipt] for route in routes.values() if route.receipt]
-    here, receipts = partial(serve_receipts, routing), set()
-    for start in range(0, len(asks), IDS_PER_CALL):
-        body: list[Any] = [group, sender, asks[start : start + IDS_PER_CALL]]
-        receipts.update(await routing.call_any(group, "outbox.receipts", here, body))
-    return sorted(number for number, route in routes.items() if route.receipt not in receipts)
+class AskReceipts:
+    """Reads the receipts of asks from the group that their targets' ids have left."""
 
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._receipts_method = routing.serve_plain("outbox.receipts", self._serve_receipts)
 
-async def serve_receipts(
-    routing: Routing, group: GroupId, sender: GroupId, asks: list[Any]
-) -> Value:
-    """Return the receipts that a local group has for some asks, whose targets' ids have left it."""
-    routing.check_here([group])
-    # No ask gets a receipt once its id has left, so a replica that shows that has them all.
-    if not all(heirs.has_left(routing.state(group), run_id) for run_id, _ in asks):
-        await routing.barrier(group)
-    return [each for _, each in asks if outbox.has_receipt(routing.state(group), sender, each)]
+    async def without_receipt(
+        self, group: GroupId, sender: GroupId, routes: Mapping[int, Route]
+    ) -> list[int]:
+        """Return, in order, the numbers of the messages that follow their ids, which have all left ``group``."""
+        asks = [[route.run_id, route.receipt] for route in routes.values() if route.receipt]
+        receipts = set()
+        for start in range(0, len(asks), IDS_PER_CALL):
+            batch = asks[start : start + IDS_PER_CALL]
+            receipts.update(await self._receipts_method.on_any_member(group, group, sender, batch))
+        return sorted(number for number, route in routes.items() if route.receipt not in receipts)
+
+    async def _serve_receipts(self, group: GroupId, sender: GroupId, asks: list[Any]) -> list[Any]:
+        """Return the receipts that a local group has for some asks, whose targets' ids have left it."""
+        routing = self._routing
+        routing.check_here([group])
+        # No ask gets a receipt once its id has left, so a replica that shows that has them all.
+        if not all(heirs.has_left(routing.state(group), run_id) for run_id, _ in asks):
+            await routing.barrier(group)
+        return [each for _, each in asks if outbox.has_receipt(routing.state(group), sender, each)]

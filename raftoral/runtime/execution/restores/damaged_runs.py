@@ -47,16 +47,14 @@ class DamagedRuns:
         """
         self._routing, self._watches = routing, watches
         self._inspect_run, self._reporters = inspect_run, reporters
-        routing.serve_plain("run.damaged", self._known_here)
+        self._damaged_method = routing.serve_plain("run.damaged", self._known_here)
 
     async def find(self, run_id: str = "") -> list[DamagedRunView]:
         """Return the losses of one run, or else the oldest of all runs: one more than `LISTED_MAX` at most."""
         if not (reporters := self._reporters()):
             return []
         silent = {*self._routing.nodes()}.difference(reporters)
-        responses = await self._routing.call_all(
-            "run.damaged", self._known_here, [run_id], without=silent
-        )
+        responses = await self._damaged_method.without(silent).on_all(run_id)
         views = (read_response(DamagedRunView, row) for rows in responses.values() for row in rows)
         return _oldest({(each.id, each.database): each for each in views}.values())
 
