@@ -29,7 +29,7 @@ BY_NAME = {
     "runtime/cluster/seeds.py": "it calls an address, before the node has a cluster",
     "runtime/cluster/joining.py": "the same",
     "runtime/cluster/join_handler.py": "it probes an address, where another cluster may listen",
-    "runtime/cluster/names.py": "the transport needs these names before the node has its `Routing`",
+    "runtime/cluster/names.py": "its released request is no list of arguments",
 }
 """The modules that call a peer method by its name, and why."""
 

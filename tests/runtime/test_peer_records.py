@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, fields, is_dataclass, make_dataclass
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -30,6 +31,7 @@ from raftoral import (
     emit,
     workflow,
 )
+from raftoral.advice import slips
 from raftoral.codec import unpack
 from raftoral.formats import NEWEST, OLDEST, PEER_FIELDS, accepted_fields, supports
 from raftoral.interface import views
@@ -38,9 +40,12 @@ from raftoral.interface.peer_records import read_request, read_response, to_map,
 from raftoral.machines.cluster import management
 from raftoral.machines.records import counters
 from raftoral.machines.runs.listing import Filter
+from raftoral.runtime.cluster import joining, node_reports
 from raftoral.runtime.control import requests
+from raftoral.runtime.definitions import canaries
 from raftoral.runtime.execution.driver import step_counts
 from raftoral.runtime.visibility import lookup
+from raftoral.storage.disk_space import DiskSpace
 from raftoral.transport.tcp import TcpTransport
 from tests.harness.bench.processes import free_port
 from tests.runtime.non_members import without_seats
@@ -165,7 +170,7 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "node.compact": _row(),
     "run.answer": _row(),
     "run.migrate_as_new": _map(),
-    "run.check_verdict": _row(),
+    "run.check_verdict": lambda row: _row()(row) if len(row) == 3 else row,
     "run.occupants": _row(),
     "run.existing": _row(),
     "run.count": _ROWS,
@@ -188,10 +193,13 @@ EXTEND: dict[str, Callable[[Any], Any]] = {
     "cluster.meet": _row(),
     "cluster.names": _ROWS,
     "log.remembered": _ROWS,
-    "node.condition": _row(),
+    "node.condition": lambda row: [*row, {"added": NEW}],
     "release.tell": _row(),
 }
-"""For each peer method, how a newer release could add a field to every record in its response."""
+"""For each peer method, how a newer release could add a field to every record in its response.
+
+A response whose length has a meaning can gain a field only in its longest form. The tests at the end try each length.
+"""
 
 WITHOUT_FIELDS = """
     activity.find run.due run.ahead run.restored run.retried_on run.reacted node.symptoms run.awaiting
@@ -369,7 +377,9 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
             assert await outsider.delete("failed") == 1
             assert {(each.done, each.problem) for each in await outsider.compact()} == {(True, "")}
 
-    asyncio.run(main())
+    with slips.capture() as warnings:
+        asyncio.run(main())
+    assert warnings == []
     # These are called only with TLS, with data folders, for another member's runs, or after a refusal, hold or loss.
     assert EXTEND.keys() - responses.keys() <= {
         "run.damaged",
@@ -421,3 +431,54 @@ def test_a_node_filters_by_the_format_of_its_cluster_and_refuses_unknown_request
                     await outsider._call(call(member.id, "run.list", body))
 
     asyncio.run(main())
+
+
+# ------------------------------------------------------------------ responses whose length has a meaning
+@pytest.mark.parametrize(
+    ("more", "expected"), [([], []), ([["unknown field"]], ["unknown field"]), ([[], NEW], [])]
+)
+def test_the_third_item_of_a_checked_verdict_is_its_warnings(monkeypatch, more, expected) -> None:
+    """An owner omits it if the step takes no verdict, so no other field can take that place."""
+
+    async def main() -> None:
+        async with Node(groups=1) as node:
+            services = node._engine.services
+            ask_owner = AsyncMock(return_value=[[], b"", *more])
+            monkeypatch.setattr(services.verdicts, "_ask_owner", ask_owner)
+            monkeypatch.setattr(services.routing, "propose_for_run", AsyncMock())
+            await node.resolve("r", "step", "done")
+
+    with slips.capture() as warnings:
+        asyncio.run(main())
+    assert [each.message for each in warnings] == expected
+
+
+@pytest.mark.parametrize(
+    ("more", "is_established"),
+    [([], False), ([True], False), ([False], True), ([True, NEW], False), ([False, NEW], True)],
+)
+def test_the_fifth_item_of_a_join_says_whether_the_cluster_is_new(more, is_established) -> None:
+    """Releases before 0.6 omit it."""
+    transport = Mock(call=AsyncMock(return_value=["cluster", 2, "node-2", [], *more]))
+    membership = asyncio.run(joining._request_id("seed", Mock(), transport, []))
+    assert membership.is_established == is_established
+
+
+@pytest.mark.parametrize(("more", "held"), [([], 0), ([2], 2), ([2, NEW], 2)])
+def test_the_fourth_item_of_a_tally_counts_held_runs(more, held) -> None:
+    """Release 0.12 omits it."""
+    stats = canaries._RunStats()
+    stats.merge([{}, [], [], *more])
+    assert stats.held == held
+
+
+@pytest.mark.parametrize("lifetimes", [None, (30, 90)])
+@pytest.mark.parametrize("storage", ["", "sqlite"])
+@pytest.mark.parametrize("storage_only", [False, True])
+def test_each_optional_part_of_a_condition_is_read(lifetimes, storage, storage_only) -> None:
+    """They are told apart by their types. So an added text would be read as a missing storage engine."""
+    sent = node_reports.Condition(DiskSpace(1, 2), 3, 4, False, lifetimes, storage, storage_only)
+    for added in ([], [{"added": NEW}]):
+        reports = Mock(known={})
+        node_reports.NodeReports._record(reports, 2, [*node_reports._to_wire(sent), *added])
+        assert reports.known == {2: sent}

@@ -165,6 +165,15 @@ def _is_below(part, name):
     return part == name or part.startswith((f"{name}.", f"{name}(", f"{name.removesuffix(')')}="))
 
 
+def test_the_harness_names_each_public_method_and_option():
+    """This quick form of the next test notices a new one in CI."""
+    files = (each for each in Path(__file__).parent.rglob("*.py") if not each.match("test_*"))
+    words = {*re.findall(r"\w+", "".join(each.read_text() for each in files))}
+    parts = {each for each in surface() if not any(_is_below(each, name) for name in EXEMPT)}
+    members = {name for each in parts for name in re.findall(r"\.(\w+)", each)}
+    assert sorted(members - words) == []
+
+
 @on_fixed_seeds
 def test_stories_use_all_that_is_public(totals):
     """Every effect, call, optional parameter, literal value and kind of event succeeds in a story, or is exempt."""
