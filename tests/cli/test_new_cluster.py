@@ -230,3 +230,55 @@ def test_show_names_the_fork_for_an_awaited_child_that_never_started(site):
             node.run("w", id="w")
         printed = site.run("show", "w")[1]
         assert ("raftoral fork w" in printed, "raftoral retry w" in printed) == (True, False)
+
+
+SHIPPING = """
+from enum import Enum
+from raftoral import Flow, Registry, durable
+
+class Speed(Enum):
+    SLOW = "Slow"
+    MORE
+
+@durable
+def ship(speed: Speed) -> Flow[str]:
+    yield from ()
+    return speed.value
+
+@durable
+def wrap(gift: bool) -> Flow[bool]:
+    yield from ()
+    return gift
+
+registry = Registry.of(__name__)
+"""
+EXPRESS = """
+enum Speed { Slow Fast }
+workflow ship version 1 (speed: Speed) -> string
+workflow express version 1 edition 2 () -> string { call how = ship(Speed.Fast) return how }
+"""
+MISTAKEN = """
+workflow wrap version 1 (gift: string) -> bool
+workflow present version 1 edition 2 () -> bool { call done = wrap("yes") return done }
+"""
+
+
+def test_a_caller_that_needs_an_edit_in_place_waits_for_the_restart(site):
+    """A restart is advised only while the nodes lack the edit, and only for the calls that it repairs."""
+    old = site.write(SHIPPING.replace("MORE", ""), ".py")
+    new = site.write(SHIPPING.replace("MORE", 'FAST = "Fast"'), ".py")
+    express, mistaken = site.write(EXPRESS), site.write(MISTAKEN)
+    with site.started(old):
+        status, printed = site.run("deploy", "--strict", old)
+        assert (status, "restart" in printed) == (0, False), printed
+        status, printed = site.run("deploy", "--strict", new, express)
+        assert (status, "restart the nodes first" in printed) == (1, True), printed
+        printed = site.run("deploy", "--dry-run", new, express, mistaken)[1]
+        (advice,) = (line for line in printed.splitlines() if "restart the nodes first" in line)
+        assert "`Fast`" in advice
+        assert "restart the nodes to release edits of ship" in printed
+    with site.started(new) as node:
+        status, printed = site.run("deploy", "--strict", new, express)
+        assert (status, "restart" in printed) == (0, False), printed
+        node.start("express", id="e")
+        assert node.wait("e", 30).result == "Fast"
