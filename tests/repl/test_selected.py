@@ -7,6 +7,7 @@ import pytest
 
 from raftoral import BlockingNode
 from raftoral.registry.apps import load_app
+from tests.waiting import until
 
 pytestmark = pytest.mark.long
 
@@ -71,6 +72,37 @@ def test_an_open_file_that_overrides_the_shares_is_named(node, raftoral):
     assert (predicted(printed), "a node would start levy@2" in printed) == (3, True), printed
 
 
+RESALE = """
+from raftoral import CallWorkflow, Flow, Registry, durable
+
+@durable
+def resale(amount: int, note: str) -> Flow[int]:
+    return (yield from CallWorkflow("taxed", "tax", amount=amount))
+
+registry = Registry.of(__name__)
+"""
+
+
+@pytest.mark.parametrize("body", ["return amount", "sleep 1h return amount"])
+def test_a_changed_call_that_keeps_its_version_names_that_of_a_node(raftoral, monkeypatch, body):
+    """The child has ended, or is live. An unchanged call needs no note, and neither does an unchanged version."""
+    Path("resale.py").write_text(RESALE)
+    tax = f"workflow tax version %d edition 2 (amount: int) -> int {{ {body} }}"
+
+    def edit(arguments):
+        return raftoral("repl a --app resale.py", f"edit input({arguments})\n")
+
+    with BlockingNode(load_app("resale.py"), data="data", listen="127.0.0.1:0", groups=1) as node:
+        monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
+        node.deploy(tax % 1)
+        node.start("resale", 1, "", id="a")
+        until(lambda: len([*node.list()]) == 2)
+        assert "a node would" not in edit("amount=2")
+        node.deploy(tax % 2)
+        assert "tax keeps its recorded version 1, but a node would start tax@2" in edit("amount=2")
+        assert "a node would" not in edit("note='x'")
+
+
 def test_a_refused_child_is_not_offered(node, raftoral):
     """Nor does an edit report it as missing."""
     node.start("sale", id="a")
@@ -93,3 +125,17 @@ def test_a_test_goes_into_the_language_of_the_top_level_run(raftoral):
     assert "recording the top-level run of sale" in printed
     assert "added to test_sale.py" in printed
     assert Path("tariff.rwf").read_text() == tariff(1)
+
+
+def test_a_fork_omits_the_undeclared_defaults_that_a_node_omits(raftoral, monkeypatch):
+    """The class has a field that the record of the child lacks."""
+    box = "from dataclasses import dataclass\n@dataclass\nclass Box:\n    n: int\n    spare: int = 0\n"
+    Path("boxed.py").write_text(box + RESALE.replace("amount=amount", "box=Box(amount)"))
+    with BlockingNode(load_app("boxed.py"), data="data", listen="127.0.0.1:0", groups=1) as node:
+        monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
+        node.deploy(
+            "record Box { n: int } workflow tax version 1 edition 2 (box: Box) -> int { return box.n }"
+        )
+        node.start("resale", 1, "", id="a")
+        assert node.wait("a", 30).result == 1
+        assert predicted(raftoral("repl a --app boxed.py", "edit input(amount=2)\n")) == 2

@@ -39,6 +39,7 @@ from raftoral_repl.recording.tree import (
     TimedEvent,
     Tree,
     arguments_of,
+    as_declared,
     comparable,
     format_duration,
     hashable,
@@ -369,7 +370,9 @@ class RwfWriter:
             fields = _literal(timed.run, Typed(event.value, kind), self._inspector)
             return f"{at} {kind.name.replace(' ', f' {to}')}{fields}"
         if isinstance(event, h.CallbackEnded):
-            clause = self._outcome_clause(timed.run, trace.steps[event.path][1], outcome_of(event))
+            wait = trace.steps[event.path][1]
+            outcome = as_declared(timed.run, wait, outcome_of(event))
+            clause = self._outcome_clause(timed.run, wait, outcome)
             return f"{at} callback {to}{event.path.rpartition('/')[2]} {clause}"
         if isinstance(event, h.StepResolved):
             clause = {"again": "again", "fail": "fails"}.get(event.verdict) or self._outcome_clause(
