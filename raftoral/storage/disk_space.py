@@ -6,6 +6,7 @@ node must therefore stop accepting work long before its disk is full.
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
 from enum import IntEnum
 from shutil import disk_usage
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -18,10 +19,14 @@ if TYPE_CHECKING:
 MIB: Final = 1024 * 1024
 GIB: Final = 1024 * MIB
 
-FREE_SPACE_ADVICE: Final = (
-    "Delete ended runs, for example with `raftoral bulk delete --where 'age > 1d'`, "
-    "or free other space on the disk"
-)
+
+def free_space_advice(now: int) -> str:
+    """Say how to free space. The command spares the runs that ended in the day before ``now``, in milliseconds."""
+    day_ago = datetime.fromtimestamp(now // 1_000, UTC) - timedelta(days=1)
+    return (
+        f"Delete ended runs, for example with `raftoral bulk delete --where 'ended < {day_ago:%Y-%m-%dT%H}:00Z'`, "
+        "or free other space on the disk"
+    )
 
 
 class Level(IntEnum):
