@@ -106,6 +106,7 @@ def set_(
     A concurrency of 0 blocks all calls. The new limits apply until the code declares different ones.
     """
     from raftoral.interface.views import QueueView
+    from raftoral.registry.screening import caller_warnings
     from raftoral.replay.effects import Queue
 
     changes = {
@@ -131,7 +132,12 @@ def set_(
         period, is_fair = per or _format_period(old.per_ms), old.fair if fair is None else fair
         if per and limits["rate"] is None:
             print_error("--per has no effect, because the queue has no rate; give --rate too")
-        http.set_queue(Queue(name, per=period, fair=is_fair, **limits), request=request)
+        # The node warns of each limit that returns to its default, but here the user has asked for every one.
+        token = caller_warnings.set([])
+        try:
+            http.set_queue(Queue(name, per=period, fair=is_fair, **limits), request=request)
+        finally:
+            caller_warnings.reset(token)
     if name not in views:
         from difflib import get_close_matches
 

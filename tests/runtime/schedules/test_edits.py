@@ -1,0 +1,191 @@
+"""What a put or a backfill waits for, and what it tells its caller."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+
+from raftoral import Queue, ReceiveSignal, Registry, Sleep, workflow
+from raftoral.advice import slips
+from raftoral.errors import Unavailable
+from raftoral.machines.schedules.schedules import run_id_of
+from tests.runtime.virtual_node import virtual_node
+from tests.virtual import in_virtual_time
+
+pytestmark = pytest.mark.long
+
+
+@workflow("billed", version=1)
+def billed(account: str = ""):
+    """End soon."""
+    yield from Sleep("1ms")
+
+
+@workflow("open_ended", version=1)
+def open_ended():
+    """Stay live."""
+    yield from ReceiveSignal("go")
+
+
+REGISTRY = Registry(workflows=[billed, open_ended])
+
+
+def may(day):
+    """Return midnight of a day in the past."""
+    return datetime(2021, 5, day, tzinfo=UTC)
+
+
+def now_of(node):
+    """Return the cluster's time."""
+    return node.engine.services.times.now()
+
+
+async def shortly_before(node, at):
+    """Sleep until 100 ms before a time."""
+    await asyncio.sleep((at - 100 - now_of(node)) / 1000)
+
+
+def stop_firing(node):
+    """Leave all due times unfired."""
+    node.engine.services._schedule_runner.close()
+
+
+async def told_by(call):
+    """Return the warnings of a call."""
+    with slips.capture() as found:
+        await call
+    return " ".join(each.message for each in found)
+
+
+@in_virtual_time
+async def test_the_same_put_neither_waits_nor_warns_while_a_time_is_due():
+    """An application puts its schedules at each start."""
+    async with virtual_node(REGISTRY) as node:
+        options = {"when": "* * * * *", "zone": "Asia/Tokyo", "catch_up": "0s"}
+        first = await node.put_schedule("s", billed, ["a"], **options)
+        stop_firing(node)
+        await asyncio.sleep(70)
+        started = now_of(node)
+        assert not await told_by(node.put_schedule("s", billed, ["a"], **options))
+        assert now_of(node) - started < 100
+        assert await node.schedule("s") == first
+
+
+@in_virtual_time
+async def test_an_edit_of_a_schedule_that_does_not_fire_succeeds_and_names_the_lost_time():
+    """The wait is bounded."""
+    async with virtual_node(REGISTRY) as node:
+        first = await node.put_schedule("s", billed, ["a"], when="@hourly")
+        stop_firing(node)
+        await shortly_before(node, first.next_at + 1000)
+        told = await told_by(node.put_schedule("s", billed, ["b"], when="@hourly"))
+        assert run_id_of("s", first.next_at)[2:-1] in told
+        assert "backfill" in told
+        assert (await node.schedule("s")).next_at == first.next_at + 3_600_000
+
+
+@in_virtual_time
+async def test_a_new_overlap_policy_counts_the_run_that_the_edit_has_waited_for():
+    """That run may not have started when the edit lists the live ones."""
+    async with virtual_node(REGISTRY) as node:
+        first = await node.put_schedule("s", open_ended, when="every 5s", overlap="allow")
+        await shortly_before(node, first.next_at)
+        await node.put_schedule("s", open_ended, when="every 5s", overlap="buffer_one")
+        await asyncio.sleep(6)
+        assert [run.id for run in await node.list()] == [run_id_of("s", first.next_at)]
+
+
+@pytest.mark.parametrize(("catch_up", "stored"), [("0s", 10_000), ("1ms", 1), ("3s", 3_000)])
+@in_virtual_time
+async def test_only_a_catch_up_of_zero_is_widened(catch_up, stored):
+    """Other windows are stored as given."""
+    async with virtual_node(REGISTRY) as node:
+        view = await node.put_schedule("s", billed, when="@daily", catch_up=catch_up)
+        assert view.spec.catch_up_ms == stored
+
+
+@in_virtual_time
+async def test_the_put_that_widens_an_earlier_zero_keeps_the_next_time():
+    """Release 1.1.0 stored zero as 1 ms, under which the next time must not fire any more."""
+    async with virtual_node(REGISTRY) as node:
+        first = await node.put_schedule("s", billed, when="every 1m", catch_up="1ms")
+        await shortly_before(node, first.next_at)
+        with slips.capture() as found:
+            view = await node.put_schedule("s", billed, when="every 1m", catch_up="0s")
+        assert (view.next_at, found) == (first.next_at, [])
+        await asyncio.sleep(2)
+        assert (await node.show(run_id_of("s", first.next_at))).status == "completed"
+
+
+@in_virtual_time
+async def test_a_put_names_each_setting_that_returns_to_its_default():
+    """It names no other, and quotes no input."""
+    settings = {
+        "input": ["secret"],
+        "zone": "Asia/Tokyo",
+        "version": 1,
+        "overlap": "allow",
+        "start": may(1),
+        "end": datetime(2100, 1, 1, tzinfo=UTC),
+        "catch_up": "1h",
+        "labels": {"team": "a"},
+        "cancel_after": "1h",
+    }
+    async with virtual_node(REGISTRY) as node:
+        for omitted in settings:
+            assert not await told_by(node.put_schedule("s", "billed", when="@daily", **settings))
+            others = {name: value for name, value in settings.items() if name != omitted}
+            told = await told_by(node.put_schedule("s", "billed", when="@weekly", **others))
+            assert [name for name in settings if f" {name} (was" in told] == [omitted]
+            assert "secret" not in told
+
+
+@in_virtual_time
+async def test_set_queue_names_each_setting_that_returns_to_its_default():
+    """A call that changes nothing draws no warning."""
+    settings = {"concurrency": 0, "rate": 5, "per": "1m", "per_key": 1, "fair": True}
+    async with virtual_node(REGISTRY) as node:
+        for omitted in settings:
+            for _ in range(2):
+                assert not await told_by(node.set_queue(Queue("q", **settings)))
+            with slips.capture():
+                queue = Queue("q", **{k: v for k, v in settings.items() if k != omitted})
+            told = await told_by(node.set_queue(queue, request=omitted))
+            assert [name for name in settings if f" {name} (was" in told] == [omitted]
+        await node.set_queue(Queue("q", **settings))
+        assert not await told_by(node.set_queue(queue, request=omitted)), "a duplicate"
+
+
+@in_virtual_time
+async def test_a_backfill_tells_of_an_empty_period_and_of_an_earlier_calendar():
+    """Its own runs and triggered ones draw no warning."""
+    async with virtual_node(REGISTRY) as node:
+
+        def backfill(start, end):
+            return told_by(node.backfill_schedule("s", start, end))
+
+        await node.put_schedule("s", billed, when="0 3 * * *")
+        assert "has started nothing" in await backfill(may(1), may(1))
+        assert "has started nothing" in await backfill(may(3), may(1))
+        await node.trigger_schedule("s", at=may(2).replace(microsecond=5000))
+        for _ in range(2):
+            assert not await backfill(may(1), may(3))
+        await node.put_schedule("s", billed, when="0 3 * * *", zone="Europe/Paris")
+        assert not await backfill(may(3), may(5))
+        told = await backfill(may(1), may(5))
+        assert "2 runs of an earlier calendar" in told
+        assert "s@2021-05-01T03:00:00Z" in told
+
+
+@in_virtual_time
+async def test_a_backfill_starts_its_runs_although_it_cannot_search_for_earlier_ones():
+    """The search only serves a warning."""
+
+    async def unavailable(*_arguments):
+        raise Unavailable("group 2 is down")
+
+    async with virtual_node(REGISTRY) as node:
+        await node.put_schedule("s", billed, when="@daily")
+        node.engine.services.listing.page = unavailable
+        assert "cannot check" in await told_by(node.backfill_schedule("s", may(1), may(1)))
+        assert await node.show("s@2021-05-01T00:00:00Z")
