@@ -20,10 +20,11 @@ _DEFAULTS: Final = SpecView(name="", when="", catch_up_ms=CATCH_UP_MS)
 
 def reset_warnings(schedule: str, old: SpecView, new: SpecView) -> Iterator[str]:
     """Yield a warning that names each setting which ``new`` returns to its default, if there is one."""
-    before, after, defaults = _settings(old), _settings(new), _settings(_DEFAULTS)
+    before = _settings(old)
+    after = _settings(new)
     resets = [
         f"{name} (was {before[name]}, now {default})"
-        for name, default in defaults.items()
+        for name, default in _settings(_DEFAULTS).items()
         if before[name] != after[name] == default
     ]
     if resets:

@@ -329,6 +329,7 @@ def test_times_that_have_not_come_are_not_used_up(client):
         client.trigger_schedule("ahead", at=datetime.fromtimestamp(view.next_at / 1000, UTC))
 
 
+@pytest.mark.warns("returned to their defaults")
 def test_a_schedule_counts_runs_from_before_its_rule(nodes):
     """Also those of a dropped schedule with its id."""
     for node in nodes:

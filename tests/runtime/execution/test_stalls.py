@@ -59,6 +59,7 @@ async def test_a_generation_that_starts_with_a_checkpoint_continues_on_the_newes
         assert (await node.reaches("r", "completed")).result == 2
 
 
+@pytest.mark.warns("returned to their defaults")
 @pytest.mark.long
 @run
 async def test_a_rate_admits_all_queued_runs_also_if_it_is_set_while_they_wait():
@@ -72,6 +73,7 @@ async def test_a_rate_admits_all_queued_runs_also_if_it_is_set_while_they_wait()
         await node.reaches("last", "completed")
 
 
+@pytest.mark.warns("returned to their defaults")
 @run
 async def test_the_first_checkpoint_of_a_queued_run_is_no_work_in_flight():
     """So it delays neither a stop of the node nor a migration."""
@@ -156,6 +158,7 @@ async def test_a_run_that_is_resumed_while_the_cause_remains_parks_again():
             await node.reaches("r", "parked", PARKS_WITHIN_S)
 
 
+@pytest.mark.warns("returned to their defaults")
 @pytest.mark.long
 @run
 async def test_a_parked_run_continues_by_itself_once_its_queue_admits_it():

@@ -73,6 +73,7 @@ async def test_a_third_customer_does_not_wait_for_the_backlog_of_two(backlog, co
         assert STARTED[:20].count("eve") == 5
 
 
+@pytest.mark.warns("returned to their defaults")
 @pytest.mark.long
 @run
 async def test_whole_runs_take_turns_in_a_queue_that_their_start_declares():
