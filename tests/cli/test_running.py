@@ -116,6 +116,7 @@ def test_a_trigger_names_its_moment(served: Served, capsys: pytest.CaptureFixtur
         ("running", ""),
         ("completed", ""),
         ("failed", "nightly@2 has ended (failed), and a backfill does not start it again"),
+        ("cancelled", "a retry cannot continue it: a child has had an effect"),
         (errors.ResultExpired("it has expired"), "not started again: it has expired"),
         (errors.Forbidden("no scope"), "cannot check which of these runs had ended"),
     ],
@@ -126,7 +127,14 @@ def test_a_backfill_names_the_runs_that_it_leaves_alone(served, found, says, cap
     def show(_client, run_id):
         if isinstance(found, Exception):
             raise found
-        return SimpleNamespace(id=run_id, status=found, ended=found != "running")
+        return SimpleNamespace(
+            id=run_id,
+            status=found,
+            ended=found != "running",
+            retry_refusal="a child has had an effect" if found == "cancelled" else "",
+            retry_version=0,
+            version=1,
+        )
 
     monkeypatch.setattr(Client, "show", show)
     period = ["--from", "2026-11-25T09:00Z", "--to", "2026-11-25T09:00+00:00"]

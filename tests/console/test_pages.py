@@ -279,6 +279,19 @@ def test_a_schedule_has_its_last_seven_runs(day: Shop) -> None:
 
 
 @pytest.mark.long
+def test_a_schedule_shows_its_skipped_times(day: Shop) -> None:
+    """Its first run stays live, and blocks the later times."""
+    day.client.put_schedule("blocked", "vote", when="every 1s")
+    until(lambda: day.client.schedule("blocked").left_out)
+    day.client.pause_schedule("blocked")
+    view = day.client.schedule("blocked")
+    until(lambda: f"{view.left_out} skipped" in day.words("/schedules"))  # The page is cached.
+    day.client.drop_schedule("blocked")
+    day.client.terminate(view.current)
+    day.client.delete(view.current)
+
+
+@pytest.mark.long
 def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> None:
     """Also when the version retires. The page then opens on the active version, and starts that."""
     file = tmp_path / "order.rwf"
