@@ -1,0 +1,195 @@
+"""Decides whether a connection may return to its pool after an error. It may only if its rollback is certain.
+
+Otherwise the application's next request could run inside our transaction, and commit our writes or lose its own.
+To *discard* a connection is to close it, so that the pool opens another in its place. An *interruption* is a
+cancellation, or a timeout of the caller: the server may still be working on the request.
+
+After an error, a connection is in one of four states:
+
+| state     | how it is recognized                                                 | what follows                   |
+| --------- | -------------------------------------------------------------------- | ------------------------------ |
+| clean     | the rollback succeeded, and the driver reports no transaction        | it returns to the pool         |
+| uncertain | the BEGIN, the commit or a poll was interrupted, or a rollback raised | discarded                      |
+| given up  | SQLAlchemy invalidated it, since the activity interrupted a statement | the activity's error counts    |
+| dead      | SQLAlchemy invalidated it otherwise, or it cannot roll back           | discarded; the error is *lost* |
+
+SQLAlchemy alone is not enough. It misses the interruption of a statement that a listener sends through the driver's
+cursor, and its adapter for asyncpg forgets a transaction whose BEGIN or ROLLBACK has raised.
+
+All this is for PostgreSQL and MySQL. A connection to SQLite may hold the whole database, so it is never discarded here.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import sqlalchemy as sa
+
+from raftoral.errors import UsageError
+from raftoral.sqlalchemy.connections import discard
+from raftoral.transactions.database import MYSQL, POSTGRESQL
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+class Watch:
+    """Watches the connection of one step. `activity` goes inside the transaction, and `transaction` around it."""
+
+    def __init__(self, connection: sa.Connection) -> None:
+        self.has_died = False
+        self._connection = connection
+        self._activity_error: BaseException | None = None
+        self._is_uncertain = False
+        self._is_given_up = False
+
+    @contextmanager
+    def activity(self) -> Iterator[None]:
+        """Note how the activity ends, before any rollback."""
+        try:
+            yield
+        except BaseException as error:
+            self._activity_error = error
+            self._is_uncertain = _may_be_starting(self._connection, error)
+            raise
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """If the block raises, set `has_died`, and discard the connection unless it is clean."""
+        connection = self._connection
+        if not is_server(connection):
+            yield
+            return
+        # A test may run inside one transaction of asyncpg, in which each BEGIN becomes a savepoint.
+        had_transaction = _reports_transaction(connection)
+        try:
+            with self._noting_invalidation():
+                yield
+        except BaseException as error:
+            self._clean_up(error, had_transaction=had_transaction)
+            raise
+        finally:
+            self._activity_error = None  # Its traceback refers to this object.
+
+    @contextmanager
+    def _noting_invalidation(self) -> Iterator[None]:
+        """Note why SQLAlchemy invalidates the connection. Only the application's pool has an event for that."""
+        connection = self._connection
+        invalidate = connection.invalidate
+
+        def noted(exception: BaseException | None = None) -> None:
+            if not connection.invalidated:
+                self._is_given_up = _is_interruption(exception)
+            invalidate(exception)
+
+        own = vars(connection).get("invalidate")  # A listener may have wrapped it too.
+        vars(connection)["invalidate"] = noted
+        try:
+            yield
+        finally:
+            del vars(connection)["invalidate"]
+            if own is not None:
+                vars(connection)["invalidate"] = own
+
+    def _clean_up(self, error: BaseException, *, had_transaction: bool) -> None:
+        connection = self._connection
+        is_from_activity = error is self._activity_error
+        has_rollback_raised = self._activity_error is not None and not is_from_activity
+        is_interrupted_outside = _is_interruption(error) and not is_from_activity
+        if self._is_uncertain or is_interrupted_outside:
+            is_dead = connection.invalidated  # A rollback could wait for the interrupted request.
+        else:
+            is_dead = not _roll_back(connection)
+        is_still_open = _reports_transaction(connection) and not had_transaction
+        if self._is_uncertain or is_interrupted_outside or has_rollback_raised or is_still_open:
+            discard(connection)
+        # These errors mean that the activity has continued without its transaction, which a retry may mend.
+        has_continued = isinstance(error, sa.exc.PendingRollbackError | UsageError)
+        has_given_up = self._is_given_up and is_from_activity and not has_continued
+        self.has_died = is_dead and not has_given_up
+
+
+@contextmanager
+def discarded_if_broken(connection: sa.Connection) -> Iterator[None]:
+    """Discard a connection if the block is interrupted, or raises the driver's error for a lost connection."""
+    try:
+        yield
+    except BaseException as error:
+        if is_server(connection) and (_is_interruption(error) or _is_disconnect(connection, error)):
+            discard(connection)
+        raise
+
+
+def roll_back_or_discard(connection: sa.Connection, error: BaseException) -> None:
+    """End the transaction on a session's other database, after ``error`` has ended the step."""
+    if _may_be_starting(connection, error):
+        discard(connection)
+    elif is_server(connection):
+        _roll_back(connection)
+
+
+def is_server(source: sa.Engine | sa.Connection) -> bool:
+    """Return whether the database is PostgreSQL, MySQL or MariaDB."""
+    return source.dialect.name in (POSTGRESQL, MYSQL, "mariadb")
+
+
+def _roll_back(connection: sa.Connection) -> bool:
+    """Roll back through the driver, and return whether the connection is alive. If it is not, discard it.
+
+    This sends no ping. That of asyncpg starts a transaction, which a cancellation would leave open in the pool.
+    """
+    if connection.closed or connection.invalidated:
+        return not connection.invalidated
+    adapter: Any = connection.connection.dbapi_connection
+    is_alive = False
+    try:
+        adapter.rollback()  # SQLAlchemy sends no rollback after a commit that raised.
+        is_alive = not _reports_closed(connection)
+    except Exception:
+        is_alive = False
+    finally:
+        if not is_alive:
+            discard(connection)
+    return is_alive
+
+
+def _is_interruption(error: BaseException | None) -> bool:
+    if isinstance(error, TimeoutError):
+        return error.errno is None  # Otherwise the operating system has given the connection up.
+    return error is not None and not isinstance(error, Exception)
+
+
+def _is_disconnect(connection: sa.Connection, error: BaseException) -> bool:
+    """Return whether an error says that the connection is lost. SQLAlchemy checks only those of its own statements."""
+    dialect: Any = connection.dialect
+    if connection.closed or connection.invalidated:
+        return False
+    is_from_driver = isinstance(error, dialect.loaded_dbapi.Error)
+    return is_from_driver and bool(dialect.is_disconnect(error, connection.connection, None))
+
+
+def _may_be_starting(connection: sa.Connection, error: BaseException) -> bool:
+    """Return whether an interruption may have left asyncpg's BEGIN in flight. No rollback would be sent for it."""
+    is_asyncpg = _asyncpg_of(connection) is not None
+    return is_asyncpg and _is_interruption(error) and not _reports_transaction(connection)
+
+
+def _reports_transaction(connection: sa.Connection) -> bool:
+    """Return whether the driver is asyncpg, and its server has reported an open transaction."""
+    driver = _asyncpg_of(connection)
+    return driver is not None and not driver.is_closed() and driver.is_in_transaction()
+
+
+def _reports_closed(connection: sa.Connection) -> bool:
+    """Return whether the driver is asyncpg, and has lost its server. Its adapter's rollback need not raise then."""
+    driver = _asyncpg_of(connection)
+    return driver is not None and driver.is_closed()
+
+
+def _asyncpg_of(connection: sa.Connection) -> Any:
+    """Return asyncpg's own connection; None with another driver, or if SQLAlchemy has none any more."""
+    if connection.dialect.driver != "asyncpg" or connection.closed or connection.invalidated:
+        return None
+    adapter: Any = connection.connection.dbapi_connection
+    return adapter.driver_connection
