@@ -1,4 +1,11 @@
-"""The tables in SQLAlchemy's terms, and their migration. They are the same as those of `raftoral.django.models`."""
+"""Defines Raftoral's two tables for SQLAlchemy, and migrates them. They equal those of `raftoral.django.models`.
+
+The table of *results* has a row for each transactional step that has committed or is barred from committing. The
+*outbox* has a row for each start or signal that the application has sent in a transaction.
+
+`migrate` finds a table missing, old or current. An old one is from an earlier release: it lacks some columns of
+results, or on MySQL the character set for all of Unicode. It keeps working if it cannot be altered.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +26,7 @@ _ANY_TEXT: Final[dict[str, Any]] = {
     for dialect in ("mysql", "mariadb")
     for option, value in (("charset", text.CHARACTER_SET), ("collate", text.COLLATION))
 }
+"""The options with which a table of MySQL can store any text."""
 
 _BYTES: Final = sa.LargeBinary().with_variant(mysql.LONGBLOB, "mysql", "mariadb")
 

@@ -1,4 +1,14 @@
-"""Lets background reads of SQLite pass a writer, although the application starts each transaction with a lock."""
+"""Keeps Raftoral's polls of SQLite from waiting for the application's writers.
+
+SQLite has one *write lock* for a database. Many applications take it at the start of each transaction, with a listener
+that sends ``BEGIN IMMEDIATE``. A poll would then wait for every writer, although it usually only reads.
+
+So the poll's connection goes through up to three states:
+
+1. It has seen no locking BEGIN. Statements pass unchanged.
+2. The listener's BEGIN is *deferred*: a comment is sent in its place, and reads run without the lock.
+3. It has written. The deferred BEGIN was sent before the first write, so it has the lock.
+"""
 
 from __future__ import annotations
 
@@ -11,28 +21,30 @@ _LOCKING_BEGIN: Final = re.compile(r"\s*BEGIN\s+(IMMEDIATE|EXCLUSIVE)\b", re.IGN
 
 
 def defer_write_lock(connection: sa.Connection) -> None:
-    """Postpone a listener's ``BEGIN IMMEDIATE`` until the first write of a connection with one transaction.
+    """Postpone a listener's ``BEGIN IMMEDIATE`` until the first write. Use the connection for one transaction.
 
     Timers wait for reads of the outbox, so a long transaction would delay them. The listener still runs, since it may
     also prepare the connection.
     """
-    begin, has_written = "", False
+    deferred_begin = ""
+    has_written = False
 
     def before_statement(
         own: sa.Connection, _cursor: object, statement: str, parameters: Any, *_: object
     ) -> tuple[str, Any]:
-        nonlocal begin, has_written
+        nonlocal deferred_begin, has_written
         if not has_written:
             if _LOCKING_BEGIN.match(statement):
-                begin, statement = statement, "-- no lock until the first write"
-            elif begin and statement.startswith(("INSERT", "UPDATE", "DELETE")):
+                deferred_begin = statement
+                statement = "-- no lock until the first write"
+            elif deferred_begin and statement.startswith(("INSERT", "UPDATE", "DELETE")):
                 has_written = True
-                own.exec_driver_sql(begin)
+                own.exec_driver_sql(deferred_begin)
         return statement, parameters
 
     def before_end(own: sa.Connection) -> None:
-        """Start an empty transaction, which takes no lock, since the application's listener may end one."""
-        if begin and not own.invalidated:
+        """Start an empty transaction, which takes no lock, for a listener that sends COMMIT or ROLLBACK."""
+        if deferred_begin and not own.invalidated:
             driver = own.connection.driver_connection
             if not getattr(driver, "in_transaction", False):
                 own.exec_driver_sql("BEGIN")
