@@ -1,7 +1,14 @@
-"""Reads the refused rows of an outbox, and makes those pending again that a lost disk may have caused.
+"""Finds the refused rows of an outbox, and makes some of them pending again, for `raftoral resend`.
 
-Those are *resendable*: a row that a lost cluster had accepted, a signal that was refused for such a start, and a signal
-whose run was unknown, as it is to a node that has started empty. A signal that preceded its run's start is not.
+A row of the outbox is a start or a signal. It is *pending* until a node has sent it, and then *delivered*, or *refused*
+with an error. Nodes do not send a refused row again.
+
+But a cluster that was restored from a backup, or has started empty, lacks runs that the *lost cluster* before it had.
+So it may refuse rows that were right. A row is *resendable* if it was refused since a given time, and is one of these:
+
+- a row that the lost cluster had accepted, which its ``delivered_at`` shows;
+- a signal that was refused with `RunConflict`, if an earlier start of its run was accepted and is now refused;
+- a signal that was refused with `UnknownRun`, unless a later row starts its run: then it was sent too early.
 """
 
 from __future__ import annotations
@@ -16,17 +23,20 @@ if TYPE_CHECKING:
 
     from raftoral.transactions.database import Database
 
-_ITS_STARTS: Final = "SELECT 1 FROM {outbox} s WHERE s.target = r.target AND s.kind = :kind1"
+_STARTS_OF_RUN: Final = "SELECT 1 FROM {outbox} s WHERE s.target = r.target AND s.kind = :kind1"
+"""The rows ``s`` that start the run of the row ``r``."""
+
 _IS_RESENDABLE: Final = (
     "r.updated_at >= :updated_at AND (r.delivered_at IS NOT NULL OR r.kind = :kind2 AND ("
-    f"r.error LIKE :error1 AND NOT EXISTS ({_ITS_STARTS} AND s.id > r.id) OR "
-    f"r.error LIKE :error2 AND EXISTS ({_ITS_STARTS} AND s.id < r.id AND s.state = :state "
+    f"r.error LIKE :error1 AND NOT EXISTS ({_STARTS_OF_RUN} AND s.id > r.id) OR "
+    f"r.error LIKE :error2 AND EXISTS ({_STARTS_OF_RUN} AND s.id < r.id AND s.state = :state "
     "AND s.delivered_at IS NOT NULL)))"
 )
+"""Whether the refused row ``r`` is resendable. `find` has the parameters, which are named after their columns."""
 
 
 class RefusedRow(NamedTuple):
-    """A refused row. ``error`` is only a name, since a message may quote values."""
+    """A refused row. ``error`` is only the name of the error's class, since a message may quote values."""
 
     id: int
     kind: str
@@ -53,7 +63,7 @@ def find(database: Database, since: int, *, resendable: bool, limit: int = 0) ->
 
 
 def resend(database: Database, rows: Iterable[RefusedRow]) -> None:
-    """Make rows pending, all at once. They keep their error and its time, which `sending.start` reads."""
+    """Make rows pending, in one transaction. They keep ``error`` and ``updated_at``, which `sending.start` reads."""
     sql = "UPDATE {outbox} SET state = :state WHERE id = :id AND state = :state1"
     with database.own_transaction():
         for row in rows:
