@@ -16,7 +16,7 @@ After an error, a connection is in one of four states:
 SQLAlchemy alone is not enough. It misses the interruption of a statement that a listener sends through the driver's
 cursor, and its adapter for asyncpg forgets a transaction whose BEGIN or ROLLBACK has raised.
 
-All this is for PostgreSQL and MySQL. A connection to SQLite may hold the whole database, so it is never discarded here.
+All this is for PostgreSQL and MySQL. Discarding a connection to SQLite would lose a database that is in memory.
 """
 
 from __future__ import annotations
