@@ -31,7 +31,7 @@ jobs:
           TAG: ${{ github.event_name == 'push' && github.ref_name || '' }}
       - uses: actions/upload-artifact@v6
         with:
-          name: source
+          name: packages-source
           path: |
             dist/*.tar.gz
             dist/*-none-any.whl
@@ -51,15 +51,33 @@ jobs:
           python-version: "3.13"
       - uses: actions/download-artifact@v7
         with:
-          name: source
+          name: packages-source
           path: dist
       - run: pip install --constraint constraints.txt cibuildwheel twine
       - run: cibuildwheel --output-dir wheelhouse dist/*.tar.gz
       - run: twine check --strict wheelhouse/*.whl
       - uses: actions/upload-artifact@v6
         with:
-          name: wheels-${{ matrix.runner }}
+          name: packages-${{ matrix.runner }}
           path: wheelhouse/*.whl
+  packages: # Checks the folder that `publish` uploads, also in a manual run.
+    needs: [source, wheels, site]
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - uses: actions/download-artifact@v7
+        with:
+          pattern: packages-* # The site is an artifact too.
+          path: dist
+          merge-multiple: true
+      - run: pip install --constraint constraints.txt twine
+      - run: twine check --strict dist/*
   site:
     runs-on: ubuntu-latest
     timeout-minutes: 30
@@ -70,7 +88,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - run: make playground docs
+      - run: make playground docs FOR_INDEX=1
       - uses: actions/upload-pages-artifact@v4
         with:
           path: build/site
@@ -87,7 +105,7 @@ jobs:
       - uses: actions/deploy-pages@v4
   publish:
     if: github.event_name == 'push'
-    needs: [tests, source, wheels, site]
+    needs: [tests, source, wheels, packages, site]
     runs-on: ubuntu-latest
     timeout-minutes: 20
     environment: pypi
@@ -96,6 +114,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v7
         with:
+          pattern: packages-* # The site is an artifact too.
           path: dist
           merge-multiple: true
       - uses: pypa/gh-action-pypi-publish@release/v1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import inspect
 import json
 import os
@@ -24,6 +25,7 @@ from raftoral.interface.operations import responses
 from raftoral.runtime.settings import SETTINGS
 from tests.docs import api_pages, moved
 from tests.docs.check import ROOT
+from tests.packaging.dist import use_the_index
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -206,6 +208,11 @@ def add_search(source: Path) -> None:
 
 def main() -> int:
     """Build `build/site`; a warning is a failure."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--for-index", action="store_true", help="install from the index, not from a clone"
+    )
+    arguments = parser.parse_args()
     source = ROOT / "build" / "pages"
     shutil.rmtree(source, ignore_errors=True)
     for name in ("docs", "grammar", "workflows", "deploy", "repl"):
@@ -219,6 +226,8 @@ def main() -> int:
     for page in (*ROOT.glob("*.md"), ROOT / "tests/README.md"):
         shutil.copy(page, source / page.relative_to(ROOT))
     shutil.copy(ROOT / "raftoral/console/static/icon.svg", source)
+    if arguments.for_index:
+        use_the_index(source)
     add_playground(ROOT / "build" / "playground", source)
     add_search(source)
     (source / "reference").mkdir()

@@ -44,13 +44,19 @@ def for_the_index(readme):
     return readme
 
 
-def add_addresses(source, repository):
-    """Write the repository's addresses, and the install command of the index, into a copy of the source."""
+def use_the_index(source):
+    """Write the install command of the index into a copy of the README and the pages."""
     readme = source / "README.md"
-    text = for_the_index(readme.read_text("utf-8"))
-    readme.write_text(with_absolute_links(text, repository), "utf-8")
+    readme.write_text(for_the_index(readme.read_text("utf-8")), "utf-8")
     for page in (*source.rglob("*.md"), *source.glob("grammar/editors/*/package.json")):
         page.write_text(_CLONE.sub(r"raftoral\1", page.read_text("utf-8")), "utf-8")
+
+
+def add_addresses(source, repository):
+    """Write the repository's addresses, and the install command of the index, into a copy of the source."""
+    use_the_index(source)
+    readme = source / "README.md"
+    readme.write_text(with_absolute_links(readme.read_text("utf-8"), repository), "utf-8")
     *_, owner, name = repository.split("/")
     urls = {
         "Source": repository,

@@ -3,6 +3,7 @@
 import re
 import shutil
 import tomllib
+from fnmatch import fnmatch
 
 import pytest
 import yaml
@@ -70,6 +71,32 @@ def test_a_tag_is_published_only_after_its_tests():
     ]
     assert ".ci/run" in commands
     assert any(each.startswith("make dist") and "TAG=" in each for each in commands)
+
+
+def test_only_packages_are_published_and_a_manual_run_checks_them():
+    """Both jobs download the same artifacts, and the site is none of them."""
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
+
+    def options(job, action):
+        return [step["with"] for step in job["steps"] if action in step.get("uses", "")]
+
+    (download,) = options(jobs["publish"], "download-artifact")
+    assert options(jobs["packages"], "download-artifact") == [download]
+    assert "if" not in jobs["packages"]
+    assert {"run": "twine check --strict dist/*"} in jobs["packages"]["steps"]
+    uploads = [each["name"] for job in jobs.values() for each in options(job, "/upload-artifact")]
+    assert [fnmatch(each, download["pattern"]) for each in (*uploads, "github-pages")] == [
+        True,
+        True,
+        False,
+    ]
+    assert {"run": "make playground docs FOR_INDEX=1"} in jobs["site"]["steps"]
+
+
+def test_the_classifier_follows_the_readme():
+    """A project without a record in production is a beta."""
+    is_unproven = "no record in production" in (ROOT / "README.md").read_text()
+    assert ("Development Status :: 4 - Beta" in PROJECT["project"]["classifiers"]) == is_unproven
 
 
 def test_each_supported_python_gets_a_wheel():
