@@ -660,10 +660,11 @@ def test_a_function_that_is_not_registered_is_watched(bank):
         until(lambda: any("steps `plain`, `renamed`" in each.text for each in bank.warnings()))
 
 
-def test_serializable_steps_are_guarded(new_bank):
+def test_serializable_steps_are_guarded(new_bank, compare):
     """They look for rows by inserting them, and leave none behind."""
     bank = new_bank("postgres", isolation_level="SERIALIZABLE")
     with bank.running():
+        compare()  # That writes the row `purge`, which the dump must have.
         bank.debit("kept")
         restore = bank.dump()
         bank.debit("lost")
