@@ -38,7 +38,7 @@ from raftoral.machines.cluster.management import (
 from raftoral.registry import accepted
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Container, Sequence
 
     from raftoral.kv import Transaction
     from raftoral.machines import commands
@@ -67,7 +67,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
     if not command.nonce:
         raise UsageError("a joining node must send a nonce, so that its request can be repeated")
     joined = txn.get(b"j/" + command.nonce.encode())
-    if joined is not None:
+    if joined is not None:  # The request is repeated.
         node_id = NodeId(int.from_bytes(joined, "big"))
         if management.is_gone(txn, node_id):
             raise UsageError(
@@ -82,22 +82,12 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
         raise UsageError(
             "no node can join a development node whose clock was advanced; start the cluster with empty data folders"
         )
-    new_id = NodeId(
-        max((*(each.id for each in present), *management.departed_nodes(txn)), default=0) + 1
-    )
+    used_ids = [*(each.id for each in present), *management.departed_nodes(txn)]
+    new_id = NodeId(max(used_ids, default=0) + 1)
     remaining = management.staying_nodes(txn)
     former = management.node(txn, command.replaces) if command.replaces in remaining else None
     name = command.name or (former.name if former is not None else f"node-{new_id}")
-    # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
-    named = [
-        each
-        for each in present
-        if each.id in remaining or not supports(management.cluster_format(txn), "former_names")
-    ]
-    if any(each.name == name and each != former for each in named):
-        raise UsageError(
-            f"a node called {name!r} is in the cluster already; start this one with another --name"
-        )
+    _check_name_is_free(txn, name, present, remaining, former)
     is_learner = command.in_memory and _is_learner(
         former, [each for each in present if each.id in remaining]
     )
@@ -114,14 +104,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
         ),
     )
     if former is not None:
-        _mark_as_leaving(txn, former.id)
-        _put_groups(
-            txn,
-            {
-                group: [new_id if each == former.id else each for each in members]
-                for group, members in management.groups(txn).items()
-            },
-        )
+        _take_seats_of(txn, former.id, new_id)
     if is_learner:
         _assign_learner_groups(txn, new_id, management.groups(txn))
     else:
@@ -132,6 +115,36 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
             ),
         )
     return ["ok", new_id], (TopologyChanged(),)
+
+
+def _check_name_is_free(
+    txn: Transaction,
+    name: str,
+    present: list[Node],
+    remaining: Container[NodeId],
+    former: Node | None,
+) -> None:
+    """Raise `UsageError` if another node has a name, apart from the ``former`` one that the newcomer replaces."""
+    # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
+    named = [
+        each
+        for each in present
+        if each.id in remaining or not supports(management.cluster_format(txn), "former_names")
+    ]
+    if any(each.name == name and each != former for each in named):
+        raise UsageError(
+            f"a node called {name!r} is in the cluster already; start this one with another --name"
+        )
+
+
+def _take_seats_of(txn: Transaction, former: NodeId, new: NodeId) -> None:
+    """Let a new node replace a former one in all its groups."""
+    _mark_as_leaving(txn, former)
+    groups = {
+        group: [new if each == former else each for each in members]
+        for group, members in management.groups(txn).items()
+    }
+    _put_groups(txn, groups)
 
 
 def _is_learner(former: Node | None, remaining: list[Node]) -> bool:

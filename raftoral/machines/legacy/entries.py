@@ -131,18 +131,19 @@ def _termination_event() -> history.RunEnded:
     return history.RunEnded(runs.TERMINATED, [history.HISTORY_TOO_LONG, message, {}])
 
 
+def _is_handled_as_today(existing: runs.Run, command: commands.StartRun) -> bool:
+    """Return whether release 0.1.0 treated a child's start on an existing run as later releases do."""
+    if existing.live or existing.parent == command.parent:
+        return True
+    is_repeated = bool(command.request) and command.request == existing.request
+    retries_failure = command.policy == commands.RETRY_FAILED and existing.status != runs.COMPLETED
+    return is_repeated or command.policy == commands.REJECT or retries_failure
+
+
 def _start(context: CommandContext, command: commands.StartRun, handlers: Handlers) -> None:
     """Start a run. In 0.1.0, a new parent with a reused id joined an ended child instead of replacing it."""
     existing, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
-    if (
-        existing is None
-        or existing.live
-        or parent is None
-        or existing.parent == command.parent
-        or (command.request and command.request == existing.request)
-        or command.policy == commands.REJECT
-        or (command.policy == commands.RETRY_FAILED and existing.status != runs.COMPLETED)
-    ):
+    if existing is None or parent is None or _is_handled_as_today(existing, command):
         handlers[commands.StartRun](context, command)
     elif starting.has_same_input(context, existing, command):
         starting.join(context, existing, command, parent)

@@ -92,7 +92,12 @@ def summarized(reader: Reader, run: Run) -> Run:
     first = next(chain(listed(reader, run), of_run(reader, run)), None)
     if first is None:
         return run._replace(first_hold=())
-    kind = CHECKED if first.is_checked else IN_DOUBT if first.has_ended else HELD
+    if first.is_checked:
+        kind = CHECKED
+    elif first.has_ended:
+        kind = IN_DOUBT
+    else:
+        kind = HELD
     return run._replace(first_hold=(kind, first.activity, first.error))
 
 

@@ -28,27 +28,16 @@ def keep(events: Sequence[Event], lanes: Sequence[Lane], work: Collection[int], 
     if not cut.undone:
         return cut
     lanes = [*lanes]
-    ends = {
-        end.path: (at, end) for at in cut.dropped if isinstance(end := events[at], ActivityEnded)
-    }
-    last_work = {lanes[at][:n]: at for at in sorted(work) for n in range(2, len(lanes[at]) + 1, 2)}
-    # The positions of the compensations by step, and the steps after which their branch may have failed at once.
-    finished, trailing = dict[str, int](), set[str]()
-    for path in {*cut.undone} - {*cut.cleanup}:
-        if path not in ends or UNDO + path not in ends:
-            continue
-        (done_at, step), (at, undo) = ends[path], ends[UNDO + path]
-        if not (undo.trigger and undo.ok and has_whole_result(step)):
-            continue
-        lanes[at] = lanes[done_at][: 2 * undo.depth]
-        worked_at = last_work.get(lanes[at], 0)
-        if undo.trigger == REUSED or worked_at > (done_at if undo.trigger == BY_REQUEST else at):
-            finished[path] = at
-            if worked_at < at:
-                trailing.add(path)
+    finished, trailing = _find_finished(events, lanes, work, cut)
     if is_code_failure(events, cut) and finished.keys() == {*cut.undone}:
         # Nothing else could change the end, so the code may have compensated in order to fail.
         finished = {path: at for path, at in finished.items() if path not in trailing}
+    return _narrow(events, lanes, cut, finished)
+
+
+def _narrow(events: Sequence[Event], lanes: list[Lane], cut: Cut, finished: dict[str, int]) -> Cut:
+    """Return a cut that keeps those ``finished`` steps whose compensation follows nothing that runs again."""
+    # A step that is given up runs again itself, which may affect further compensations.
     while finished:
         losers = _losers(events, lanes, finished.values())
         narrow = cut._replace(undone={*cut.undone} - finished.keys())
@@ -65,6 +54,37 @@ def keep(events: Sequence[Event], lanes: Sequence[Lane], work: Collection[int], 
             )
         finished = {path: at for path, at in finished.items() if at not in affected}
     return cut
+
+
+def _find_finished(
+    events: Sequence[Event], lanes: list[Lane], work: Collection[int], cut: Cut
+) -> tuple[dict[str, int], set[str]]:
+    """Return the position of each compensation after which its branch has continued, by its step.
+
+    The second result has those of these steps after which their branch may have failed at once. In ``lanes``, each
+    successful compensation is moved to the lane of its saga.
+    """
+    ends = {
+        end.path: (at, end) for at in cut.dropped if isinstance(end := events[at], ActivityEnded)
+    }
+    last_work = {lanes[at][:n]: at for at in sorted(work) for n in range(2, len(lanes[at]) + 1, 2)}
+    finished: dict[str, int] = {}
+    trailing: set[str] = set()
+    for path in {*cut.undone} - {*cut.cleanup}:
+        if path not in ends or UNDO + path not in ends:
+            continue
+        (done_at, step), (at, undo) = ends[path], ends[UNDO + path]
+        if not (undo.trigger and undo.ok and has_whole_result(step)):
+            continue
+        lanes[at] = lanes[done_at][: 2 * undo.depth]
+        worked_at = last_work.get(lanes[at], 0)
+        must_work_after = done_at if undo.trigger == BY_REQUEST else at
+        if undo.trigger != REUSED and worked_at <= must_work_after:
+            continue
+        finished[path] = at
+        if worked_at < at:
+            trailing.add(path)
+    return finished, trailing
 
 
 def _losers(

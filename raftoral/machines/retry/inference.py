@@ -234,16 +234,14 @@ class _History:
 
     def _must_not_repeat(self, event: Event) -> bool:
         """Return whether an event is the failure of an ``at_most_once`` step that may have taken effect."""
-        return (
-            isinstance(event, ActivityEnded)
-            and event.path in self._claimed
-            and (
-                event.attempts <= 1
-                or failure_name(event) == "Interrupted"
-                or self._is_last_attempt_claimed(event)
-            )
-            and _is_in_doubt(event)
+        if not (isinstance(event, ActivityEnded) and event.path in self._claimed):
+            return False
+        was_at_most_once = (
+            event.attempts <= 1
+            or failure_name(event) == "Interrupted"
+            or self._is_last_attempt_claimed(event)
         )
+        return was_at_most_once and _is_in_doubt(event)
 
     def _is_last_attempt_claimed(self, event: ActivityEnded) -> bool:
         """Return whether the last attempt of a step has a claim; False under earlier rules."""

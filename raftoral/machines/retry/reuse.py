@@ -51,7 +51,7 @@ from raftoral.replay.history import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from raftoral.ids import Millis, RunId
     from raftoral.kv import Reader
@@ -311,7 +311,6 @@ def record_dropped(
     ``renewed``, all further attempts use new idempotency keys, except those of a terminated run's steps with an unknown
     outcome: a saga may still have to resolve them. ``new_key`` is the `new_key_record`.
     """
-    next_generation = run.generation + 1
     rules = runs.rules_of(context.txn, run)
     was_interrupted = run.status == runs.TERMINATED and rules.retries_undo_end
     outcomes = step_outcomes(dropped) if rules.records_outcomes else {}
@@ -323,25 +322,37 @@ def record_dropped(
         match event:
             case ActivityEnded(path) if path.startswith(UNDO) and path not in handled:
                 continue  # The loop above has stored a record for each compensation whose step will be repeated.
-            case ActivityEnded(path, call, ok):
+            case ActivityEnded(path, ok=ok):
                 is_reusable = has_whole_result(event) if ok else path in handled
-                if path in undone or (renewed and not is_reusable and path not in in_doubt):
+                needs_new_key = renewed and not is_reusable and path not in in_doubt
+                if path in undone or needs_new_key:
                     record = new_key
                 else:
-                    is_marked = event.any_arguments
-                    keys = key_generation(context.txn, run, path, call, is_marked=is_marked)
-                    end = event._replace(trigger=REUSED) if event.trigger else event
-                    answer = encode(end, floats=True) if is_reusable else b""
-                    renewal = _renewal(context.txn, run, path)
-                    outcome = "" if is_reusable else effects.get(path, "")
-                    record = ReusableStep(
-                        call, keys, next_generation, answer, renewal, outcome, is_marked
-                    )
+                    record = _with_same_key(context, run, event, effects, is_reusable=is_reusable)
             case ValueRecorded(path, kind):
                 record = ReusableStep(kind.encode(), 0, 0, encode(event, floats=True))
             case _:
                 continue
         put(context, run, path, record)
+
+
+def _with_same_key(
+    context: CommandContext,
+    run: Run,
+    event: ActivityEnded,
+    effects: Mapping[str, str],
+    *,
+    is_reusable: bool,
+) -> ReusableStep:
+    """Return the record of a dropped step that keeps its idempotency key: with its end, or else with its outcome."""
+    path, call = event.path, event.call
+    is_marked = event.any_arguments
+    keys = key_generation(context.txn, run, path, call, is_marked=is_marked)
+    end = event._replace(trigger=REUSED) if event.trigger else event
+    answer = encode(end, floats=True) if is_reusable else b""
+    renewal = _renewal(context.txn, run, path)
+    outcome = "" if is_reusable else effects.get(path, "")
+    return ReusableStep(call, keys, run.generation + 1, answer, renewal, outcome, is_marked)
 
 
 def _steps_in_doubt(events: Iterable[Event]) -> set[str]:

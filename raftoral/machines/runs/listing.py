@@ -53,21 +53,22 @@ class Filter:
 
     def matches(self, reader: Reader, run: Run) -> bool:
         """Return whether a run matches."""
-        return (
+        if not (
             self.status in (None, run.status)
             and self.name in (None, run.name)
             and self.version in (None, run.version)
-            and (self.started_from is None or run.started_at >= self.started_from)
-            and (self.started_before is None or run.started_at < self.started_before)
-            and (
-                not self.cells
-                or self.cells.items()
-                <= {
-                    (path, normalize_packed(data))
-                    for path, data in search.cells(reader, run).items()
-                }
-            )
-        )
+        ):
+            return False
+        if self.started_from is not None and run.started_at < self.started_from:
+            return False
+        if self.started_before is not None and run.started_at >= self.started_before:
+            return False
+        if not self.cells:
+            return True
+        stored = {
+            (path, normalize_packed(data)) for path, data in search.cells(reader, run).items()
+        }
+        return self.cells.items() <= stored
 
     def facet(self) -> bytes:
         """Return the narrowest facet that all matching runs have."""
