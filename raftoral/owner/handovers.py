@@ -1,4 +1,9 @@
-"""Passes a run to another node if this process cannot run one of its steps."""
+"""Passes a run to another node if this process cannot run one of its steps.
+
+This is a layer of `raftoral.owner.core.RunOwner`. A *handover* is the move of a run to another owner. A step is
+*unrunnable* if this process has refused it; the run is then handed over once it is idle. `raftoral.owner.obstacles` has
+the other reasons for a handover.
+"""
 
 from __future__ import annotations
 

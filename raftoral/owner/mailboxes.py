@@ -1,4 +1,9 @@
-"""Orders the messages that a run waits for, among themselves and against its timers, by their log indexes."""
+"""Orders the messages that a run waits for, among themselves and against its timers, by their log indexes.
+
+A run has a *mailbox* for each name of a signal or an update. The *rivals* of a timer are the waits for a message in
+the other branches of a race around it. A message that reaches the log first wins against the timer, so a due timer
+waits for its *backlog*: the messages that were in the log when it became due.
+"""
 
 from __future__ import annotations
 
