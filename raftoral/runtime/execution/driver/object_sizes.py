@@ -10,10 +10,13 @@ import sys
 from collections import deque
 from itertools import repeat
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, ModuleType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftoral.replay.effects import Activity, Workflow
 from raftoral.replay.rules import Rules
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 VISITS_MAX: Final = 3_000
 SAMPLES: Final = 32
@@ -34,12 +37,14 @@ _SHARED: Final = (
     Activity,
 )
 _OWN_REFERENCES: Final = 4
-"""The references to an object that `estimate_size` itself holds while it counts them."""
+"""The references to an object that this module itself holds while `_sample_of` counts them."""
 
 
 def estimate_size(*roots: object) -> int:
     """Return the approximate bytes that ``roots`` keep alive. This calls the application's ``__sizeof__`` methods."""
-    total, visits, seen = 0.0, 0, set[int]()
+    total = 0.0
+    visits = 0
+    seen: set[int] = set()
     queue = deque((root, 1.0) for root in roots)  # Each object, and how many it represents.
     while queue:
         item, copies = queue.popleft()
@@ -47,24 +52,35 @@ def estimate_size(*roots: object) -> int:
             continue
         seen.add(id(item))
         total += sys.getsizeof(item, 0) * copies
-        if (visits := visits + 1) > VISITS_MAX:
+        visits += 1
+        if visits > VISITS_MAX:
             continue
         parts = _closure_of(item, seen) if type(item) is FunctionType else gc.get_referents(item)
         if copies == 1 and len(parts) <= SAMPLES:  # Nearly every object of a small run.
             queue.extend(zip(parts, repeat(1.0)))
             continue
         is_detailed = copies == 1 and len(queue) < VISITS_MAX // 8
-        for stratum in _split_outliers(parts) if len(parts) > SAMPLES else (parts,):
-            # An odd stride takes both the keys and the values of a map.
-            stride = len(stratum) // (SAMPLES if is_detailed else NESTED_SAMPLES) | 1
-            sample = stratum[:: stride if len(stratum) > SAMPLES * (1 + 3 * is_detailed) else 1]
-            for part in sample:
-                share = copies * len(stratum) / len(sample)
-                holders = sys.getrefcount(part) - _OWN_REFERENCES
-                # What many items refer to exists only once.
-                queue.append((part, max(1.0, share / holders) if holders > SAMPLES else share))
+        queue.extend(_sample_of(parts, copies, is_detailed=is_detailed))
         visits += len(parts) // 100 if len(parts) <= MEASURED_MAX else 0
     return int(total)
+
+
+def _sample_of(
+    parts: list[object], copies: float, *, is_detailed: bool
+) -> Iterator[tuple[object, float]]:
+    """Yield some parts of an object that represents ``copies`` objects, each with how many it represents."""
+    sample_size = SAMPLES if is_detailed else NESTED_SAMPLES
+    unsampled_max = 4 * SAMPLES if is_detailed else SAMPLES
+    strata = _split_outliers(parts) if len(parts) > SAMPLES else (parts,)
+    for stratum in strata:
+        # An odd stride takes both the keys and the values of a map.
+        stride = (len(stratum) // sample_size) | 1 if len(stratum) > unsampled_max else 1
+        sample = stratum[::stride]
+        for part in sample:
+            share = copies * len(stratum) / len(sample)
+            holders = sys.getrefcount(part) - _OWN_REFERENCES
+            # What many items refer to exists only once.
+            yield part, max(1.0, share / holders) if holders > SAMPLES else share
 
 
 def _closure_of(function: FunctionType, seen: set[int]) -> list[object]:

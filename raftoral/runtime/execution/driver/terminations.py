@@ -1,7 +1,10 @@
-"""Bars the open transactional steps of terminated runs; see `raftoral.replay.transactional`.
+"""Writes bars for the open transactional steps of terminated runs; see `raftoral.replay.transactional`.
 
-Every member does, since the owner may be frozen. Only a replay shows those steps, so a member that has no current one
-replays the run in a job. A process without transactional functions replays nothing.
+A transactional step has one row in the application's database. A *bar* is a row that records the step's failure, so
+that no late attempt can commit.
+
+Every member writes them, since the owner may be frozen. Only a replay shows those steps, so a member that has no
+current one replays the run in a job. A process without transactional functions replays nothing.
 
 The run may be retried, replaced or deleted while its job waits. So the job copies what it reads, within a budget.
 """

@@ -1,4 +1,7 @@
-"""The longest wait and the priority of an attempt that the throttle delays."""
+"""Computes how long an attempt may be delayed, and which goes first, for the node's throttle.
+
+That delays attempts whose large results arrive faster than the log stores them; see `activities.throttle`.
+"""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ class RestoredSagas:
         calls |= {path: self._calls(*each) for path, each in steps.items()}
         rows = {path: self._probe(cached, FIND, *each) for path, each in calls.items()}
         if None in rows.values():
-            return ""
+            return ""  # A probe is in flight.
         for path in [path for path in steps if rows[path] != HAS_RESULT]:
             del steps[path]
         for path, (_, entry) in steps.items():
