@@ -69,13 +69,17 @@ def is_instance(value: object, kind: type[T]) -> TypeGuard[T]:
     return is_proxy(value) and _holds(value, kind) and isinstance(value, kind)
 
 
+def stored_fields(value: object) -> list[Any]:
+    """Return the objects that a value refers to, in its slots or in its ``__dict__``."""
+    fields = gc.get_referents(value)
+    return fields + gc.get_referents(*(field for field in fields if type(field) is dict))
+
+
 def _holds(proxy: object, kind: type) -> bool:
     """Return whether a field of a proxy, or of the proxies inside it, is an instance of ``kind``."""
     proxies, seen = [proxy], {id(proxy)}
     for each in proxies:  # The list grows during iteration.
-        fields = gc.get_referents(each)
-        fields += gc.get_referents(*(field for field in fields if type(field) is dict))
-        for field in fields:
+        for field in stored_fields(each):
             if issubclass(type(field), kind):
                 return True
             if len(proxies) < WRAPPERS_MAX and id(field) not in seen and is_proxy(field):

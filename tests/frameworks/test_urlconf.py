@@ -16,7 +16,7 @@ from raftoral import Compute, activity, durable
 
 @activity
 def look() -> bool:
-    return "urls" in sys.modules
+    return hasattr(sys.modules.get("urls"), "urlpatterns")
 
 @durable
 def probe():
@@ -60,9 +60,50 @@ def test_who_imports_the_urlconf(tmp_path, start, expected):
     assert new_site(tmp_path).run("main.py", start).stdout.strip() == expected
 
 
-@pytest.mark.parametrize("call", ["assert node.run('probe', timeout=60)", "node.start()"])
+WAITS = "assert node.run('probe', timeout=60)"
+IN_THREAD = "threading.Thread(target=node.list).start()"
+
+
+@pytest.mark.parametrize("call", [WAITS, IN_THREAD, "node.start()"], ids=["run", "thread", "start"])
 def test_the_urlconf_may_call_the_node(tmp_path, call):
     """No attempt waits for that import."""
     site = new_site(tmp_path, urls=f"{URLS}from raftoral.django import node\n{call}")
     done = site.run("main.py", "node.start()")
     assert (done.stdout.strip(), done.stderr) == ("True True", "")
+
+
+STARTS_NODE = """
+import time
+from raftoral.django import node
+node.start()
+run = node.start("probe")
+time.sleep(0.5)  # Time for an attempt, which must wait.
+thread, urlpatterns = "MainThread", []
+"""
+
+
+def test_attempts_wait_for_a_urlconf_that_starts_the_node(tmp_path):
+    """Its later lines may connect receivers."""
+    site = new_site(tmp_path, urls=STARTS_NODE)
+    site.run("main.py", "import urls; assert urls.run.result(60)")
+
+
+def test_the_first_attempt_repeats_a_circular_import(tmp_path):
+    """The URLconf needs a name from the module that starts the node."""
+    service = "from raftoral.django import node\nnode.start()\nname = 1"
+    site = new_site(tmp_path, service=service, urls=f"from service import name{URLS}")
+    assert site.run("main.py", "import service").stdout.strip() == "False False"
+
+
+@pytest.mark.parametrize("source", ["setting", "variable"])
+def test_the_urlconf_reads_its_urls_with_the_prefix_of_the_site(tmp_path, source):
+    """Django keeps the first value. A server's `django.setup` sets no prefix."""
+    settings = f"{SETTINGS}MEDIA_URL = 'media/'\n"
+    if source == "setting":
+        settings += "FORCE_SCRIPT_NAME = '/shop'"
+    urls = f"{URLS}from django.conf import settings\nprint(settings.MEDIA_URL)"
+    main = MAIN.replace("django.setup()", "django.setup(set_prefix=False)")
+    site = new_site(tmp_path, settings=settings, urls=urls, main=main)
+    if source == "variable":
+        site.env["SCRIPT_NAME"] = "/shop"
+    assert site.run("main.py", "node.start()").stdout.split()[0] == "/shop/media/"

@@ -185,6 +185,7 @@ def test_definitions_behind_proxies_are_still_found(tmp_path):
 def test_a_lazy_registry_beside_a_workflow_draws_a_warning(tmp_path):
     """It is known by its name or by its factory, and no lazy object is evaluated."""
     app = """
+    import wrapt
     from django.conf import settings
     from django.utils.functional import SimpleLazyObject
     from raftoral import Registry, durable
@@ -194,6 +195,7 @@ def test_a_lazy_registry_beside_a_workflow_draws_a_warning(tmp_path):
         yield from ()
 
     registry, database = SimpleLazyObject(lambda: 1 / 0), SimpleLazyObject(lambda: 1 / 0)
+    ask_land_registry = wrapt.decorator(lambda *_: None)(len)
     everything = SimpleLazyObject(lambda: Registry.of(1 / 0))
     """
     done = Folder(tmp_path, app=app).run("-W", "error", "-m", "raftoral", "check", "app.py")

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import weakref
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,7 +23,7 @@ REWRITING = "logging.getLogger('shop').addFilter(lambda record: setattr(record, 
 CONFIGURATIONS = {name: code for name, (code, _) in CASES.items()} | {
     "loguru with a file": LOGURU + "logger.add('app.log', format='{message}')",
     "a queue with a file": CONSOLE + QUEUE + "listener.handlers += (logging.FileHandler('app.log'),)",
-    "a formatter of fields": FILE + "file.format = lambda record: f'{type(record.msg).__name__} {record.getMessage()}'",
+    "a formatter of fields": FILE + "file.format = lambda record: f'{isinstance(record.msg, dict)} {record.msg}'",
     "a context variable": FILE + "file.format = lambda record: f'{tenant.get(None)} {record.getMessage()}'",
     "a filter that rewrites": FILE + REWRITING,
 }  # fmt: skip
@@ -165,6 +166,20 @@ def test_a_lagging_record_keeps_no_frame(blocked, monkeypatch):
     thread.close()
     text = logging.Formatter().format(gate.records[1])
     assert re.fullmatch(r"failed: too large\n.*in fail\n.*ValueError: too large", text, re.DOTALL)
+
+
+def test_a_dict_keeps_its_fields_and_the_text_that_it_had(blocked):
+    """The workflow changes its objects while the record waits."""
+    log, gate, thread = blocked
+    log.logger.name = "shop"
+    order, items = SimpleNamespace(state="declined"), ["rye"]
+    log.error({"order": order, "items": items})
+    order.state = "paid"
+    items.clear()
+    gate.is_open.set()
+    thread.close()
+    assert "declined" in gate.records[1].getMessage()
+    assert gate.records[1].msg["items"] == ["rye"]
 
 
 def test_a_full_queue_drops_and_counts(blocked, monkeypatch, capsys):
