@@ -189,3 +189,43 @@ async def test_a_backfill_starts_its_runs_although_it_cannot_search_for_earlier_
         node.engine.services.listing.page = unavailable
         assert "cannot check" in await told_by(node.backfill_schedule("s", may(1), may(1)))
         assert await node.show("s@2021-05-01T00:00:00Z")
+
+
+@in_virtual_time
+async def test_edits_and_a_drop_keep_their_order_while_the_first_waits():
+    """None is refused, and the schedule does not come back."""
+    async with virtual_node(REGISTRY) as node:
+        view = await node.put_schedule("s", billed, ["first"], when="every 1m")
+        for last_is_drop in (False, True):
+            await shortly_before(node, view.next_at)
+            requests = []
+            for number in range(8):
+                put = node.put_schedule("s", billed, [f"{number}"], when="every 1m")
+                requests.append(asyncio.create_task(put))
+                await asyncio.sleep(0.005)
+            if last_is_drop:
+                await node.drop_schedule("s")
+            view = (await asyncio.gather(*requests))[-1]
+            listed = [each.revision for each in await node.schedules()]
+            assert listed == ([] if last_is_drop else [view.revision])
+
+
+@in_virtual_time
+async def test_an_edit_from_allow_tracks_every_run_that_it_has_waited_for():
+    """Three times are overdue when it arrives. The next time then terminates all of them."""
+    async with virtual_node(REGISTRY) as node:
+        runner, group = (
+            node.engine.services._schedule_runner,
+            node.engine.services.routing.founding_group("s"),
+        )
+        view = await node.put_schedule("s", open_ended, when="every 1m", overlap="allow")
+        runner.on_leadership(group, False)
+        await shortly_before(node, view.next_at + 130_000)
+        edit = asyncio.create_task(
+            node.put_schedule("s", open_ended, when="every 1m", overlap="terminate_other")
+        )
+        await asyncio.sleep(0.1)
+        runner.on_leadership(group, True)
+        await edit
+        await asyncio.sleep(60)
+        assert sorted(each.status for each in await node.list()) == ["running", *["terminated"] * 3]
