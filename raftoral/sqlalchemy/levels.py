@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 import sqlalchemy as sa
 
-from raftoral.transactions.database import log
+from raftoral.transactions.database import POSTGRESQL, log
 
 AUTOCOMMIT: Final = "AUTOCOMMIT"
 
@@ -31,7 +31,7 @@ def switch(connection: sa.Connection, level: str) -> None:
         return  # The reset would turn off an autocommit that came from `connect_args`.
     # Other pools keep no connection, or share theirs with the application, which may have a transaction on it.
     if isinstance(connection.engine.pool, sa.QueuePool):
-        if _would_lose_level(connection):
+        if _would_lose_level(connection) or _would_keep_level(connection, level):
             pooled.invalidate(soft=True)  # The pool reconnects at the next checkout.
         if level == AUTOCOMMIT and connection.dialect.driver == "psycopg":
             pooled.rollback()  # psycopg refuses the switch in a transaction that a listener has started.
@@ -44,6 +44,13 @@ def has_autocommit(connection: sa.Connection) -> bool:
     with suppress(NotImplementedError):
         return connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
     return False
+
+
+def _would_keep_level(connection: sa.Connection, level: str) -> bool:
+    """Return whether ``level`` would outlast the reset, which only turns an engine's autocommit on again."""
+    dialect = connection.dialect
+    sets_it_on_server = dialect.driver == "pg8000" or dialect.name != POSTGRESQL
+    return level != AUTOCOMMIT and sets_it_on_server and has_autocommit(connection)
 
 
 def _would_lose_level(connection: sa.Connection) -> bool:

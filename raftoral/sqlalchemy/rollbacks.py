@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 import sqlalchemy as sa
 
 from raftoral.errors import UsageError
+from raftoral.replay.errors.tracebacks import causes_of
 from raftoral.sqlalchemy.connections import discard
 from raftoral.transactions.database import MYSQL, POSTGRESQL
 
@@ -104,9 +105,7 @@ class Watch:
         is_still_open = _reports_transaction(connection) and not had_transaction
         if self._is_uncertain or is_interrupted_outside or has_rollback_raised or is_still_open:
             discard(connection)
-        # These errors mean that the activity has continued without its transaction, which a retry may mend.
-        has_continued = isinstance(error, sa.exc.PendingRollbackError | UsageError)
-        has_given_up = self._is_given_up and is_from_activity and not has_continued
+        has_given_up = self._is_given_up and is_from_activity and not _has_continued(error)
         self.has_died = is_dead and not has_given_up
 
 
@@ -125,7 +124,8 @@ def roll_back_or_discard(connection: sa.Connection, error: BaseException) -> Non
     """End the transaction on a session's other database, after ``error`` has ended the step."""
     if _may_be_starting(connection, error):
         discard(connection)
-    elif is_server(connection):
+    elif is_server(connection) and not connection.in_nested_transaction():
+        # Otherwise the session still rolls its savepoint back, which fails once the transaction has ended.
         _roll_back(connection)
 
 
@@ -152,6 +152,16 @@ def _roll_back(connection: sa.Connection) -> bool:
         if not is_alive:
             discard(connection)
     return is_alive
+
+
+def _has_continued(error: BaseException) -> bool:
+    """Return whether an error, or one that led to it, shows that the activity went on without its transaction.
+
+    A retry may mend that.
+    """
+    if isinstance(error, UsageError):
+        return True
+    return any(isinstance(each, sa.exc.PendingRollbackError) for each in causes_of(error))
 
 
 def _is_interruption(error: BaseException | None) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from raftoral import (
     BlockingNode,
@@ -128,7 +128,71 @@ def test_a_poll_leaves_the_drivers_autocommit_on(request):
     assert store.entries() == ["step"]
 
 
+@pytest.mark.parametrize(
+    ("driver", "query"),
+    [("pg8000", "show transaction_isolation"), ("pymysql", "select @@tx_isolation")],
+)
+def test_a_steps_level_does_not_stay_on_an_engine_with_autocommit(request, driver, query):
+    """These drivers set the level on the server, where turning autocommit on again leaves it."""
+    store = pools.Store(request, driver, "main", isolation_level="AUTOCOMMIT")
+
+    def level():
+        with store.engine.connect() as connection:
+            return connection.exec_driver_sql(query).scalar()
+
+    before = level()
+    Transactions(store.source).transactional(isolation="serializable")(lambda _connection: None)()
+    assert level() == before
+    store.engine.dispose()
+
+
 # ------------------------------------------------------------------ rollbacks
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql"])
+def test_an_open_savepoint_on_the_second_database_keeps_the_error(request, driver):
+    """The session rolls that savepoint back when it closes."""
+    stores = [pools.Store(request, driver, name) for name in ("main", "archive")]
+
+    @pools.two_binds(*stores).transactional
+    def step(session) -> None:
+        session.begin_nested()
+        session.execute(ARCHIVE)
+        raise SoldOut
+
+    with pytest.raises(SoldOut):
+        step()
+    for store in stores:
+        store.request("after")
+        store.engine.dispose()
+    assert [each.entries() for each in stores] == [["after"]] * 2
+
+
+def test_a_step_does_not_disturb_a_request_in_a_listener_of_the_second_engine(request):
+    """SQLAlchemy iterates over an event's listeners while it calls them."""
+    stores = [pools.Store(request, "asyncpg", name, pool_size=2) for name in ("main", "archive")]
+    archive, step_ended, waiting = stores[1], asyncio.Event(), []
+    sa.event.listen(archive.engine, "begin", lambda _connection: None)
+
+    @sa.event.listens_for(archive.engine, "engine_connect")
+    def wait_once(_connection):
+        if not waiting:
+            waiting.append(True)
+            await_only(step_ended.wait())
+
+    @pools.two_binds(*stores).transactional
+    async def step(session) -> None:
+        await session.execute(ARCHIVE)
+
+    async def main():
+        other = asyncio.create_task(greenlet_spawn(archive.request, "request"))
+        await until_async(lambda: waiting)
+        await step()
+        step_ended.set()
+        await other
+
+    run_closing(main(), *stores)
+    assert sorted(archive.entries()) == ["archive", "request"]
+
+
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
 def test_a_cancellation_between_statements_keeps_the_connections(request, driver):
     """Both databases are rolled back, so their temporary tables would survive."""
@@ -203,7 +267,8 @@ def test_a_cancellation_while_a_surplus_connection_closes_frees_one_place(reques
 
 # ------------------------------------------------------------------ the meaning of an error
 @pytest.mark.parametrize(
-    ("reaction", "ending"), [("raises", "no seat after 1"), ("continues", "done after 2")]
+    ("reaction", "ending"),
+    [("raises", "no seat after 1"), ("continues", "done after 2"), ("wraps", "done after 2")],
 )
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg_async"])
 def test_a_query_that_the_activity_gives_up_is_no_death(request, driver, reaction, ending):
@@ -221,6 +286,11 @@ def test_a_query_that_the_activity_gives_up_is_no_death(request, driver, reactio
                     await connection.exec_driver_sql("select pg_sleep(30)")
         if reaction == "raises":
             raise SoldOut(f"no seat after {attempt}")
+        if reaction == "wraps":
+            try:
+                await connection.execute(INSERT)
+            except sa.exc.SQLAlchemyError as error:
+                raise SoldOut("cannot store") from error
         return f"done after {attempt}"
 
     async def main():
