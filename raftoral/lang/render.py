@@ -75,8 +75,10 @@ def _show_first_fix(diagnostic: Diagnostic, source: Source) -> list[str]:
         lines = [line.strip() for line in lines]
         if max(map(len, lines)) <= _LINE_MAX:
             words = "write " + ", and on the next line ".join(f"`{line}`" for line in lines)
-            place = f"in line {number}, " * (
-                number != source.place(diagnostic.span.start)[0] and bool(shown)
+            place = (
+                f"in line {number}, "
+                if number != source.place(diagnostic.span.start)[0] and bool(shown)
+                else ""
             )
             shown.append(place + (words if any(lines) else "remove it"))
     extra = len(numbers) - _LINES_MAX

@@ -50,7 +50,7 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
     path = wait.path
     match wait:
         case w.ComputeWait():
-            attempt = f", attempt {wait.attempt}" * (wait.attempt > 1)
+            attempt = f", attempt {wait.attempt}" if wait.attempt > 1 else ""
             return Awaited(path, "compute", describe_call(wait.call, notation) + attempt, line)
         case w.SignalWait(effect=signal):
             span = 0 if signal.within is None else millis_of(signal.within)
@@ -132,7 +132,7 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
 
 
 def _step_text(step: Awaited) -> str:
-    line, key = f" (line {step.line})" * bool(step.line), step.path.rpartition("/")[2]
+    line, key = f" (line {step.line})" if step.line else "", step.path.rpartition("/")[2]
     if step.kind == "sleep":
         until = f" until {text_of(instant_of(step.due))}" if step.due else ""
         return f"sleep{f' {text_of(span_of(step.span_ms))}' if step.span_ms else until}{line}"
@@ -146,7 +146,7 @@ def _step_text(step: Awaited) -> str:
 
 def _count_duplicates(texts: Iterable[str]) -> list[str]:
     """Merge equal texts, appending "in N branches" to each repeated one."""
-    return [text + f" in {n} branches" * (n > 1) for text, n in Counter(texts).items()]
+    return [text + (f" in {n} branches" if n > 1 else "") for text, n in Counter(texts).items()]
 
 
 def _enclosing_group(path: str) -> str:

@@ -105,7 +105,7 @@ def describe_draft(draft: Draft) -> Iterator[Line | str]:
     """Yield a summary of a draft's workflows, and a hint on starting a run."""
     calls = [each.call_text(each.definition.name, each.inputs()) for each in draft.codes]
     yield f"{draft.path}: {', '.join(dict.fromkeys(calls)) or 'no workflow yet'}"
-    starts = "`new NAME(ARGUMENTS)` starts a run; " * bool(calls)
+    starts = "`new NAME(ARGUMENTS)` starts a run; " if calls else ""
     yield Line(f"{starts}any other line is an expression; `help` lists the commands", "note")
 
 
@@ -178,7 +178,9 @@ def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line
     labels = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
         NEXT in session.run.route and generation > 0
     )
-    yield Line(f"> {format_location(stop)}" + f" ({', '.join(labels)})" * bool(labels), "place")
+    yield Line(
+        f"> {format_location(stop)}" + (f" ({', '.join(labels)})" if labels else ""), "place"
+    )
     yield Line(f"  {format_statement(trace, stop)}", "source")
     if before is not None:
         yield from describe_changes(before.variables, stop.variables)
@@ -229,7 +231,9 @@ def describe_ending(history: History) -> Iterator[Line]:
     trace = history.newest.trace
     if not trace.waits and not trace.bugs:
         elapsed = (
-            f" after {format_elapsed(history, history.newest.times[-1])[1:]}" * history.is_local
+            f" after {format_elapsed(history, history.newest.times[-1])[1:]}"
+            if history.is_local
+            else ""
         )
         yield Line(f"the end{elapsed}: {trace.describe(-1)}", "note")
         is_at_limit = history.is_local or len(history.newest_route()) >= DEPTH_MAX

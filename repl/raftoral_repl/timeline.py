@@ -116,7 +116,7 @@ class Timeline:
         """
         for at, stop in enumerate(trace.stops):
             if stop.kind in ("statement", "raise"):
-                place = self._source_location(trace, at) + "!" * (stop.kind == "raise")
+                place = self._source_location(trace, at) + ("!" if stop.kind == "raise" else "")
                 self._reached.setdefault(place, bisect_right(trace.event_stops, at))
         has_ended = isinstance(self._events[-1], h.RunEnded)
         if has_ended and self._events[-1].status == "completed":

@@ -145,8 +145,8 @@ def _failure_lines(view: ComparisonView) -> Iterator[str]:
     from raftoral.interface.explanations import plural
 
     for failure_group in view.only_in_canary[:10]:
-        cause = (failure_group.error or "parked") + f" at `{failure_group.step}`" * bool(
-            failure_group.step
+        cause = (failure_group.error or "parked") + (
+            f" at `{failure_group.step}`" if failure_group.step else ""
         )
         yield (
             f"only in {view.name}@{view.canary.version}: {cause}, {plural(failure_group.runs, 'run')}: "

@@ -44,7 +44,7 @@ class LoopMoves:
             *(f"open update {each}" for each in view.open_updates),
         ]
         if ended and self.dry_run:
-            condition = ", only if still open after this iteration" * (view.when == "next")
+            condition = ", only if still open after this iteration" if view.when == "next" else ""
             render.line(f"{run_id}: the move would end {', '.join(ended)}{condition}")
         later = f"at its next `HistoryIsLong`, since {view.reason}"
         if view.when == "next" and self.dry_run:

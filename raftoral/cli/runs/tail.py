@@ -53,12 +53,12 @@ def _print_text(items: Iterable[dict[str, Any]]) -> None:
                 lines.append(f"-- {item['missed']:,} missed")
             if item["first"] or item["source"] != source:
                 source = item["source"]
-                attempt = f", attempt {item['attempt']}" * (item["attempt"] > 1)
+                attempt = f", attempt {item['attempt']}" if item["attempt"] > 1 else ""
                 lines.append(f"-- {source}{attempt}{'' if item['first'] else ', continued'}")
             if not isinstance(value, str):
                 lines.append(to_json(value).decode())
             text = "".join(f"{visible(line)}\n" for line in lines)
-            text = "\n" * (is_in_line and bool(lines)) + text
+            text = ("\n" if is_in_line and bool(lines) else "") + text
             if isinstance(value, str):
                 text += visible(value, keep="\n\t")
             is_in_line = not text.endswith("\n") if text else is_in_line

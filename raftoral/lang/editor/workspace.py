@@ -134,7 +134,7 @@ class Workspace:
         for other in dict.fromkeys([home, *self._candidates(file, symbol, files, "")]):
             errors = _errors(renamed.check(other))
             if errors and len(errors) > len(_errors(self.document(other))):
-                raise UsageError(errors[0].message + f" in {other.name}" * (other != file))
+                raise UsageError(errors[0].message + (f" in {other.name}" if other != file else ""))
         return fixes
 
 

@@ -130,7 +130,7 @@ class Canvas:
                 f'<svg xmlns="http://www.w3.org/2000/svg" width="{w}" height="{h}" '
                 f'viewBox="0 0 {w} {h}" role="img">',
                 f"<title>{_escape(title)}</title>",
-                f"<style>{escape(_STYLE)}{escape(_colours())}</style>" * (not self._for_page),
+                "" if self._for_page else f"<style>{escape(_STYLE)}{escape(_colours())}</style>",
                 '<defs><marker id="tip" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" '
                 'markerHeight="7" orient="auto"><path class="tip" d="M0 0L8 4L0 8z"/></marker>'
                 '<marker id="error-tip" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" '

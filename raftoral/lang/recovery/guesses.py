@@ -324,7 +324,7 @@ class UnexpectedToken:
                     f"use a more specific name, or `{word}_`",
                 )
                 yield Guess("RWF0110", message, span, label="cannot be assigned to", help=help_)
-            if word in accepted or "}" not in accepted | {"}" * ("workflow" in accepted)}:
+            if word in accepted or "}" not in accepted | {("}" if "workflow" in accepted else "")}:
                 continue
             above = re.findall(
                 rf"(?m)^ {{{self._indent(span.start)}}}(\w+)",
@@ -471,7 +471,7 @@ class UnexpectedToken:
             _PAIRS[symbol],
         )
         if "\n" not in self.masked[opening:end]:
-            edits = _edit(end, end, " " * (self.masked[opening + 1] == " ") + close)
+            edits = _edit(end, end, (" " if self.masked[opening + 1] == " " else "") + close)
             return Guess(
                 "RWF0004", message, span, edits, "opened here", is_confident=True, is_complete=True
             )
@@ -547,7 +547,7 @@ class UnexpectedToken:
                 "RWF0001",
                 message,
                 at,
-                _edit(at.end, at.end, " " * (last not in ".(<") + _PLACEHOLDERS[kind]),
+                _edit(at.end, at.end, (" " if last not in ".(<" else "") + _PLACEHOLDERS[kind]),
                 is_confident=self._starts_line(span.start),
             )
 
@@ -560,7 +560,9 @@ class UnexpectedToken:
                 is_spaced = new.isalpha() or new in ("=", "==", "->", "{", "}")
                 at, text = (
                     previous.end,
-                    " " * is_spaced + new + " " * (is_spaced and previous.end == span.start),
+                    (" " if is_spaced else "")
+                    + new
+                    + (" " if is_spaced and previous.end == span.start else ""),
                 )
             is_confident = span == self._span and (len(accepted) < 5 or new == ",")
             is_unlikely = new in ("==", "<", ">", ".") * ("+" in accepted) or (
@@ -612,7 +614,7 @@ class UnexpectedToken:
             }
             is_unlikely = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
             message = f"expected `{new}`, found `{word:.30}`"
-            space = " " * (new in ("=", "->") and not self._text[span.start - 1].isspace())
+            space = " " if new in ("=", "->") and not self._text[span.start - 1].isspace() else ""
             yield Guess(
                 "RWF0001",
                 message,
@@ -717,7 +719,7 @@ def _expected(accepted: set[str]) -> str:
     names = sorted(
         {
             DESCRIPTIONS.get(terminal, f"`{terminal}`")
-            for terminal in accepted - {"UNAME" * ("NAME" in accepted)}
+            for terminal in accepted - {("UNAME" if "NAME" in accepted else "")}
         }
     )
     return f"expected {' or '.join(names[:5])}" if names else "nothing is allowed here"

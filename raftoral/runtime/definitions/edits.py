@@ -50,8 +50,8 @@ class Edit(NamedTuple):
         if self.compatible:
             text += f"; live runs that continue with it: {len(self.compatible)}"
         if self.incompatible:
-            listed = ", ".join(self.incompatible[:LISTED_RUNS_MAX]) + ", ..." * (
-                len(self.incompatible) > LISTED_RUNS_MAX
+            listed = ", ".join(self.incompatible[:LISTED_RUNS_MAX]) + (
+                ", ..." if len(self.incompatible) > LISTED_RUNS_MAX else ""
             )
             outcome = (
                 "keep the old code"

@@ -65,7 +65,9 @@ def _first_event(sender: ForkRun, wait: AskWait, target: ForkRun) -> h.RunAsked 
         return end_of(wait, error)
     is_repeated = verb == "cancel" and target.mail.is_cancelled
     if target.end is not None and verb != "result" and not is_repeated:
-        text = f"run {target.id} has ended" + f"; it accepts no more {verb}s" * bool(request.name)
+        text = f"run {target.id} has ended" + (
+            f"; it accepts no more {verb}s" if request.name else ""
+        )
         return end_of(wait, WorkflowFailed("RunEnded", text))
     step = f"{sender.id}\n{sender.generation}\n{wait.path}"
     return request._replace(id=f"ask-{digest_of(step)}")

@@ -212,7 +212,7 @@ class Masker:
             case bytes():
                 return _retagged(value, self._byte_masks.setdefault(value, bytes(len(value))))
             case Moment():
-                return tagged(value.tag, "1970-01-01T00:00:00" + "+00:00" * bool(value.tzinfo))
+                return tagged(value.tag, "1970-01-01T00:00:00" + ("+00:00" if value.tzinfo else ""))
             case Span():
                 return tagged(value.tag, payload_of(Span(1)))
             case bool():

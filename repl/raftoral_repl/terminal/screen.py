@@ -537,6 +537,6 @@ def _state_rows(session: Session) -> Rows:
     lines += [Line(f" raises {stop.error}", "error")] * bool(stop.error)
     for name, text in {**stop.variables, **session.evaluate_displays()}.items():
         is_new = name in stop.variables and before.get(name) != text
-        lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" * is_new))
+        lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" if is_new else ""))
     shown = [*output.sanitize_lines(lines)]
     return Rows(len(shown), lambda at: highlight(session, shown[at]))
