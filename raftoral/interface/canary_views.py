@@ -116,7 +116,8 @@ def _failures_text(runs: VersionRuns) -> str:
     """Say how many of a version's runs have failed, and how many still may."""
     ends = "failed, parked or are held" if runs.held else "failed or parked"
     failed = f"{runs.failed + runs.parked:,} of {runs.counted:,} runs {ends}"
-    running = f"; {runs.live:,} {'is' if runs.live == 1 else 'are'} running" * bool(runs.live)
+    verb = "is" if runs.live == 1 else "are"
+    running = f"; {runs.live:,} {verb} running" if runs.live else ""
     return f"{failed} ({runs.failure_percent:.3g} %){running}"
 
 

@@ -97,11 +97,13 @@ class Converters:
             decoded = {}
             for name, scalar, convert, default, is_optional in plan:
                 each = given.get(name, _ABSENT)
-                if type(each) is scalar and (
-                    each.bit_length() < 64
-                    if scalar is int
-                    else each.isascii() and len(each) <= STRING_MAX
-                ):
+                if type(each) is not scalar:
+                    is_valid_as_is = False
+                elif scalar is int:
+                    is_valid_as_is = each.bit_length() < 64
+                else:
+                    is_valid_as_is = each.isascii() and len(each) <= STRING_MAX
+                if is_valid_as_is:
                     decoded[name] = each
                 elif each is not _ABSENT:
                     decoded[name] = convert(each, depth)

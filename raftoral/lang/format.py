@@ -342,7 +342,10 @@ class _Layout:
         for number, item in enumerate(items):
             last = number == len(items) - 1
             parts += [item.doc, _detach_trailing(item.last)]
-            parts.append("," if not last else Broken(",") if comma else "")
+            if last:
+                parts.append(Broken(",") if comma else "")
+            else:
+                parts.append(",")
             parts.append("" if last else Line())
         for comment in close.lead:
             parts += [Hard(), comment]

@@ -85,7 +85,7 @@ class RwfNotation(Notation):
         """Yield ``(name: value, ...)`` in fragments, with the declared fields first."""
         yield "("
         for at, name in enumerate(key for key in {**fields, **values} if key in values):
-            yield f"{', ' * bool(at)}{name}: "
+            yield f", {name}: " if at else f"{name}: "
             yield from self._literal(
                 values[name], fields[name].type if name in fields else types.JSON
             )

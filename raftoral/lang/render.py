@@ -82,7 +82,7 @@ def _show_first_fix(diagnostic: Diagnostic, source: Source) -> list[str]:
             )
             shown.append(place + (words if any(lines) else "remove it"))
     extra = len(numbers) - _LINES_MAX
-    return shown + [f"and the same in {extra} more lines"] * (extra > 0)
+    return [*shown, f"and the same in {extra} more lines"] if extra > 0 else shown
 
 
 def sanitize(line: str) -> str:

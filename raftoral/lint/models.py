@@ -199,7 +199,11 @@ class Model:
             )
         # If fields are passed by position, their order is part of the code.
         is_tuple = any(item.endswith(".NamedTuple") for item in self._external_bases)
-        count = len(members) if is_tuple else 0 if self._is_enum else positional
+        count = positional
+        if is_tuple:
+            count = len(members)
+        elif self._is_enum:
+            count = 0
         for at, key in enumerate([*members][:count]):
             yield f"{name}.{key}", f"{name} {at} {key}"
 

@@ -101,7 +101,8 @@ def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waitin
 def waiting_text(steps: Sequence[Awaited], notation: Notation, limit: int = 3) -> str:
     """Describe pending steps in one line, which names at most ``limit`` different waits."""
     texts = _count_duplicates(each.text for each in waits_in_source(steps, notation))
-    return "; ".join([*texts[:limit], *["and more"] * (len(texts) > limit)])
+    shown = [*texts[:limit], "and more"] if len(texts) > limit else texts
+    return "; ".join(shown)
 
 
 def limit_text(step: Awaited) -> str:

@@ -37,7 +37,8 @@ def explain_hold(wait: ComputeWait, held_at: int) -> str:
         alternative = ", or make the step `best_effort`"
     if wait.effect.options.undo is None and not is_compensation(wait):
         advice += alternative
+    noun = "attempt" if attempts == 1 else "attempts"
     return (
-        f"step `{wait.path}` is held after {attempts:,} attempt{'s' * (attempts != 1)}: {error}. "
+        f"step `{wait.path}` is held after {attempts:,} {noun}: {error}. "
         f"On a node it would wait for `raftoral resolve`, because {hold_cause(wait, held_at)}. {advice}"
     )

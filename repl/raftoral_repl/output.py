@@ -175,9 +175,9 @@ def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line
         "/".join(strip_restarts(session.run.route)),
         session.run.current.started.generation,
     )
-    labels = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
-        NEXT in session.run.route and generation > 0
-    )
+    labels = [f"child {child}"] if child else []
+    if NEXT in session.run.route and generation > 0:
+        labels.append(f"generation {generation}")
     yield Line(
         f"> {format_location(stop)}" + (f" ({', '.join(labels)})" if labels else ""), "place"
     )

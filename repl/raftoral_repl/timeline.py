@@ -190,7 +190,8 @@ class Timeline:
             columns[at] = max(columns[at], letter)
         first = numbers[0] + 1 if numbers else total + 1
         last = total + 1 if is_pending else numbers[-1] + 1
-        labels, summary = {}, ["in flight" if kind == "compute" else "waiting"] * is_pending
+        pending = "in flight" if kind == "compute" else "waiting"
+        labels, summary = {}, [pending] if is_pending else []
         newest = self._events[numbers[-1]] if numbers else None
         if is_pending and isinstance(newest, h.AttemptFailed) and newest.held:
             summary = ["held"]
@@ -215,9 +216,12 @@ class Timeline:
             if self._marks[n] or isinstance(self._events[n], h.WaitResolved)
         )
         if marks[""] + marks["failed"] > 1:
-            return [f"{marks['']:,} done", *[f"{marks['failed']:,} failed"] * bool(marks["failed"])]
+            done = f"{marks['']:,} done"
+            return [done, f"{marks['failed']:,} failed"] if marks["failed"] else [done]
         attempts = getattr(self._events[numbers[-1]], "attempts", 1)
-        return ["failed"] if marks["failed"] else [f"{attempts:,} attempts"] * (attempts > 1)
+        if marks["failed"]:
+            return ["failed"]
+        return [f"{attempts:,} attempts"] if attempts > 1 else []
 
     def _duration(self, numbers: list[int]) -> int:
         """Return the milliseconds from a step's request to its last event."""
@@ -386,9 +390,8 @@ def _title_and_detail(event: h.Event, name: str, notation: Notation) -> tuple[st
         case h.RunEnded("completed"):
             return "The run completed", text(event.value, "result")
         case h.RunEnded(status):
-            return f"The run {'was ' * (status != 'failed')}{status}", error_line(
-                as_error(event.value), notation
-            )
+            title = "The run failed" if status == "failed" else f"The run was {status}"
+            return title, error_line(as_error(event.value), notation)
         case _:
             kind, _, rest = describe(event, notation).partition(" ")
             return kind, rest

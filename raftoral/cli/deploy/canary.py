@@ -125,6 +125,12 @@ def delayed_on_retired(http: Client, name: str = "") -> list[str]:
 
 def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
     median, failed = runs.median_ms, runs.failed - runs.held
+    if median is None:
+        median_text = ""
+    elif median < 1_000:
+        median_text = f"{median} ms"
+    else:
+        median_text = f"{median / 1_000:,.1f} s"
     return (
         f"{name}@{runs.version}",
         f"{runs.percent} %",
@@ -134,7 +140,7 @@ def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
         f"{runs.held:,}",
         f"{runs.parked:,}",
         f"{runs.live:,}",
-        "" if median is None else f"{median} ms" if median < 1_000 else f"{median / 1_000:,.1f} s",
+        median_text,
     )
 
 

@@ -173,7 +173,7 @@ def _report(script: str, results: list[CommandResult], output: Format) -> None:
         render.json([result._asdict() for result in results])
     elif output is Format.TEXT:
         for result in results:
-            failure = [f"FAILED {script}:{result.line}: {result.wrong}"] * bool(result.code)
+            failure = [f"FAILED {script}:{result.line}: {result.wrong}"] if result.code else []
             for line in sanitize_lines([result.prompt + result.command, *result.output, *failure]):
                 print(line.text)
     else:
@@ -181,7 +181,7 @@ def _report(script: str, results: list[CommandResult], output: Format) -> None:
             result for result in results if result.code or result.command.startswith("expect")
         ]
         cases = (
-            CaseResult(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code))
+            CaseResult(c.command, "", ((f"{script}:{c.line}", c.wrong),) if c.code else ())
             for c in checks
         )
         write = test_reports.format_tap if output is Format.TAP else test_reports.format_junit

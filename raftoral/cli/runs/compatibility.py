@@ -71,7 +71,8 @@ class Shape(NamedTuple):
         """Return a one-line summary of the runs, and of where the code diverges from their history."""
         if not self.divergence:
             return compatible_line([self])
-        detail = f"{self.example}, {self.steps} event{'s' * (self.steps != 1)}"
+        noun = "event" if self.steps == 1 else "events"
+        detail = f"{self.example}, {self.steps} {noun}"
         crash = "the code CRASHES: " * self.crashes
         return f"{_subject(self.runs, [self.version], detail)} incompatible: {crash}{self.divergence[0]}"
 
@@ -85,7 +86,8 @@ def compatible_line(compatible: Sequence[Shape]) -> str:
 
 def _subject(runs: int, versions: Sequence[int], example: str) -> str:
     """Return the start of a sentence about runs: ``2 runs of version 1 (such as o-2) are``."""
-    of = f"version{'s' * (len(versions) > 1)} {', '.join(map(str, versions))}"
+    noun = "versions" if len(versions) > 1 else "version"
+    of = f"{noun} {', '.join(map(str, versions))}"
     if runs == 1:
         return f"1 run of {of} ({example}) is"
     return f"{runs:,} runs of {of} (such as {example}) are"

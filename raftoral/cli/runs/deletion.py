@@ -69,7 +69,7 @@ def _family(run_id: str, runs: int) -> str:
 
 def count_of(number: int, noun: str) -> str:
     """Return a number with its noun, such as ``1,200 runs``."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def compact(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:

@@ -126,8 +126,14 @@ class Spec:
             metadata += more if origin is Annotated else []
         kind = next((each for each in metadata if isinstance(each, Kind)), None)
         wire = next((each for each in metadata if isinstance(each, Wire)), Wire(name))
-        place = "query" if self.method in ("GET", "DELETE") else "body"
-        place = "path" if segment else "header" if wire.header else wire.name and place
+        if segment:
+            place = "path"
+        elif wire.header:
+            place = "header"
+        elif not wire.name:
+            place = ""
+        else:
+            place = "query" if self.method in ("GET", "DELETE") else "body"
         default = getattr(self.kind, name, REQUIRED)
         return Field(
             name, kind or arguments.DEFAULT_KINDS[hint], default, segment or wire.name, place

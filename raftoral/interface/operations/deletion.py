@@ -27,7 +27,9 @@ class Delete(
     slow = True  # It waits until the descendants are gone.
 
     def subject(self, response: responses.Deleted) -> str:
-        return f"{response.runs} run{'s' * (response.runs != 1)}{', dry run' * self.dry_run}"
+        noun = "run" if response.runs == 1 else "runs"
+        suffix = ", dry run" if self.dry_run else ""
+        return f"{response.runs} {noun}{suffix}"
 
 
 class Compact(

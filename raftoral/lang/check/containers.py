@@ -39,7 +39,11 @@ if TYPE_CHECKING:
 def list_of(checker: Expressions, items: Sequence[ast.Expr], wanted: Type | None) -> Typed:
     """Return the type and IR of a list."""
     target = required(wanted) if wanted is not None else None
-    inner = target.item if isinstance(target, ListType) else JSON if target == JSON else None
+    inner: Type | None = None
+    if isinstance(target, ListType):
+        inner = target.item
+    elif target == JSON:
+        inner = JSON
     kind: Type = inner if inner == JSON else NEVER
     nodes = []
     for item in items:
@@ -58,7 +62,11 @@ def list_of(checker: Expressions, items: Sequence[ast.Expr], wanted: Type | None
 def map_of(checker: Expressions, entries: Sequence[ast.Entry], wanted: Type | None) -> Typed:
     """Return the type and IR of a map."""
     target = required(wanted) if wanted is not None else None
-    inner = target.item if isinstance(target, MapType) else JSON if target == JSON else None
+    inner: Type | None = None
+    if isinstance(target, MapType):
+        inner = target.item
+    elif target == JSON:
+        inner = JSON
     kind: Type = inner if inner == JSON else NEVER
     result: Node = ["map", []]
     for entry in _check_entries(checker, entries):

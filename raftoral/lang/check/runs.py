@@ -101,7 +101,12 @@ def _message_request(checker: Body, node: ast.Send) -> Typed:
         _reject_own_id(checker, node.target, run_id, "response")
     given = check_arguments(checker, node.args, message.params, f"{verb} {name}", node.message.span)
     pairs = [[*pair] for pair in zip(message.params, given, strict=True)]
-    payload = given[0] if message.is_bare else ["map", pairs] if pairs else const(None)
+    if message.is_bare:
+        payload = given[0]
+    elif pairs:
+        payload = ["map", pairs]
+    else:
+        payload = const(None)
     start = None if node.start is None else _start(checker, workflow, node.start)
     origin = workflow.origin
     if origin is not checker.definitions and origin.diagnostics.has_errors:

@@ -162,7 +162,9 @@ def _report_unknown_source(checker: Body, node: ast.Await | ast.OnArm) -> None:
         if (v := checker.scope.find(variable_name)) is not None and isinstance(v.type, CallbackType)
     ]  # fmt: skip
     label = did_you_mean(name.text, known, "not declared")
-    help_ = (f"declare it at the top: `signal {name.text}(...)`",) * (label == "not declared")
+    help_: tuple[str, ...] = ()
+    if label == "not declared":
+        help_ = (f"declare it at the top: `signal {name.text}(...)`",)
     if checker.scope.find(name.text) is not None:
         label, help_ = (
             "this is a value",

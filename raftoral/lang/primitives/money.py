@@ -63,7 +63,9 @@ def minor_digits(currency: str) -> int:
 
 
 def _legacy_minor_digits(currency: str) -> int:
-    return 0 if currency in _NO_MINOR else 3 if currency in _THOUSANDTHS else 2
+    if currency in _NO_MINOR:
+        return 0
+    return 3 if currency in _THOUSANDTHS else 2
 
 
 def _round_money(money: Money) -> Money:

@@ -53,13 +53,11 @@ def refuted_lines(
     for error in errors:
         line_guesses = guesses.get(line := repaired.place(error.span.start)[0], ())
         is_blind = any(guess.code == "RWF0001" for guess in line_guesses)
-        if (
-            line_guesses
-            and all(map(_is_complete, line_guesses))
-            and not all(guess.safe for guess in line_guesses)
-            and error.code != "RWF0232"
-            and (is_blind or not error.fixes)
-        ):
+        if not (line_guesses and all(map(_is_complete, line_guesses))):
+            continue
+        if all(guess.safe for guess in line_guesses) or error.code == "RWF0232":
+            continue
+        if is_blind or not error.fixes:
             lines.add(line)
     return lines
 

@@ -324,7 +324,7 @@ class UnexpectedToken:
                     f"use a more specific name, or `{word}_`",
                 )
                 yield Guess("RWF0110", message, span, label="cannot be assigned to", help=help_)
-            if word in accepted or "}" not in accepted | {("}" if "workflow" in accepted else "")}:
+            if word in accepted or accepted.isdisjoint(("}", "workflow")):
                 continue
             above = re.findall(
                 rf"(?m)^ {{{self._indent(span.start)}}}(\w+)",
@@ -565,9 +565,9 @@ class UnexpectedToken:
                     + (" " if is_spaced and previous.end == span.start else ""),
                 )
             is_confident = span == self._span and (len(accepted) < 5 or new == ",")
-            is_unlikely = new in ("==", "<", ">", ".") * ("+" in accepted) or (
-                new.isalpha() and new not in _OFTEN_MISSING and len(accepted) > 8
-            )
+            is_any_operator = "+" in accepted and new in ("==", "<", ">", ".")
+            is_any_keyword = new.isalpha() and new not in _OFTEN_MISSING and len(accepted) > 8
+            is_unlikely = is_any_operator or is_any_keyword
             yield Guess(
                 "RWF0001",
                 f"`{new}` is missing",
@@ -719,7 +719,7 @@ def _expected(accepted: set[str]) -> str:
     names = sorted(
         {
             DESCRIPTIONS.get(terminal, f"`{terminal}`")
-            for terminal in accepted - {("UNAME" if "NAME" in accepted else "")}
+            for terminal in accepted - {"UNAME" if "NAME" in accepted else ""}
         }
     )
     return f"expected {' or '.join(names[:5])}" if names else "nothing is allowed here"

@@ -55,13 +55,14 @@ def improve_diagnostics(
             best = copy_with(best, help=(*best.help, "for a literal `${...}`, write `$\\{...\\}`"))
         # One declaration fixes all uses of an undefined name, but each `self` needs its own fix.
         is_undeclared = source.text[diagnostic.span.start : diagnostic.span.end] != "self"
-        same = [
-            other
-            for other in pending
-            if _key(source, other) in resolved
-            or (other.span == diagnostic.span and other.code != diagnostic.code)
-            or (is_undeclared and other.code in _UNKNOWN and other.message == diagnostic.message)
-        ]
+        same = []
+        for other in pending:
+            is_at_same_place = other.span == diagnostic.span and other.code != diagnostic.code
+            is_same_name = (
+                is_undeclared and other.code in _UNKNOWN and other.message == diagnostic.message
+            )
+            if _key(source, other) in resolved or is_at_same_place or is_same_name:
+                same.append(other)
         pending = [other for other in pending if other not in same]
         more = (
             Label(other.span, "and here")
@@ -102,7 +103,8 @@ class _FixTester:
             if (after := self._errors_after(fix)) is None or _key(self.source, diagnostic) in after:
                 continue
             if not after.keys() <= self.known:
-                partial += [(improved, fix)] * (fix in improved.fixes)
+                if fix in improved.fixes:
+                    partial.append((improved, fix))
             elif len(self.known - after.keys()) > len(resolved):
                 best, resolved = improved, self.known - after.keys()
                 if not after or diagnostic.code not in _UNKNOWN:

@@ -626,7 +626,7 @@ class _Reader:
         if self._is_own(target) and len(followed) < _CALLS_MAX:
             function, bound = sources.layers_of(target)[-1]
             if (node := sources.node_of(function)) is not None:
-                positional = [*[None] * (bound is not UNKNOWN), *args]
+                positional = [*args] if bound is UNKNOWN else [None, *args]
                 if "__signature__" in vars(sources.layers_of(target)[0][0]):
                     # Its decorator supplies the first arguments, as `transactional` does.
                     declared = vars(sources.layers_of(target)[0][0])["__signature__"].parameters

@@ -240,7 +240,9 @@ def _postgres_conflict(error: Any) -> str:
 def _classify_mysql(error: Any) -> str:
     """Classify a MySQL client error by number: 2006 and 2013 are lost connections, the others failed connects."""
     number = error.args[0]
-    return UNKNOWN if number in (2006, 2013) else UNREACHED if number in (2002, 2003, 2005) else ""
+    if number in (2006, 2013):
+        return UNKNOWN
+    return UNREACHED if number in (2002, 2003, 2005) else ""
 
 
 def _mysql_conflict(error: Any) -> str:

@@ -80,7 +80,8 @@ def write_rhx(view: HistoryView) -> bytes:
         is_repeat = (history.name, history.version) in has_code
         below.append(_fields(replace(history, source="", ir=b"") if is_repeat else history))
         has_code.add((history.name, history.version))
-    return pack_record(["rhx", FORMAT, *_fields(view), *[below] * bool(below)])
+    record = ["rhx", FORMAT, *_fields(view)]
+    return pack_record([*record, below] if below else record)
 
 
 def _fields(view: HistoryView) -> list[Any]:

@@ -56,7 +56,8 @@ def zone_warnings(topology: Reader, groups: Iterable[GroupView]) -> Iterator[War
 def _what_to_add(voting: list[str], replicas: int) -> str:
     """Describe the fewest further nodes with which every zone can be lost."""
     limit, missing = zones.limit(replicas), replicas - zones.capacity(voting, replicas)
-    advice = f"Add {missing} node{'s' * (missing > 1)} with a data folder"
+    noun = "nodes" if missing > 1 else "node"
+    advice = f"Add {missing} {noun} with a data folder"
     if full := [zone for zone, count in Counter(voting).items() if count >= limit]:
         advice += f", outside {_zones(full, 'and')}"
     return f"{advice}. A zone can hold at most {limit} of a group's {replicas} replicas"

@@ -29,12 +29,16 @@ def as_raised(wait: ComputeWait, error: BaseException) -> WorkflowFailed:
 def may_be_running(wait: ComputeWait, now: int) -> bool:
     """Return whether nothing in the history of a step keeps its next attempt from having started."""
     options, verdict = wait.effect.options, wait.verdict
+    is_ended_by_verdict = verdict is not None and verdict.verdict != "again"
+    waits_for_retry = (wait.not_before or 0) > now
+    lacks_claim = options.once and wait.claimed_attempt != wait.attempt
+    lacks_deadline_timer = options.deadline is not None and wait.due is None and not wait.is_overdue
     return not (
         wait.is_held
-        or (verdict is not None and verdict.verdict != "again")
-        or (wait.not_before or 0) > now
-        or (options.once and wait.claimed_attempt != wait.attempt)
-        or (options.deadline is not None and wait.due is None and not wait.is_overdue)
+        or is_ended_by_verdict
+        or waits_for_retry
+        or lacks_claim
+        or lacks_deadline_timer
     )
 
 

@@ -105,7 +105,8 @@ class ForkBuilder:
         self._reach_present()
         for each in [*self._top.tree()]:
             each.add_yielded()
-            if (delivers and not is_end) if base.sequence else whole_run:
+            closes_callbacks = (delivers and not is_end) if base.sequence else whole_run
+            if closes_callbacks:
                 each.close_abandoned()
 
     @property

@@ -101,7 +101,8 @@ def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str
     if issubclass(origin, Mapping):
         return "{}"
     if origin is tuple and arguments and ... not in arguments:
-        return f"({', '.join(map(inner, arguments))}{',' * (len(arguments) == 1)})"
+        comma = "," if len(arguments) == 1 else ""
+        return f"({', '.join(map(inner, arguments))}{comma})"
     if issubclass(origin, Collection):
         return f"[{inner(arguments[0])}]" if arguments and depth < DEPTH_MAX else "[]"
     return "None"

@@ -249,5 +249,10 @@ def _mask(text: str, number: int, tag: str) -> str:
         with suppress(ValueError):
             return str(type(ip_address(text))(number))
     digits = [*str(number)]
-    chars = [(digits.pop() if digits else "0") if c.isalnum() else c for c in reversed(text)]
+    chars = []
+    for char in reversed(text):
+        if not char.isalnum():
+            chars.append(char)
+        else:
+            chars.append(digits.pop() if digits else "0")
     return "".join([*digits, *reversed(chars)])

@@ -311,7 +311,8 @@ class FullScreen:
     def _add_output(self, *lines: Line) -> None:
         """Add what the application has printed to the output pane, and then ``lines``. Both threads call this."""
         with self._output_lock:
-            if printed := self._capture.output.read() if self._capture else "":
+            printed = self._capture.output.read() if self._capture else ""
+            if printed:
                 lines = (*output.sanitize_lines([printed.removesuffix("\n")]), *lines)
             if not lines:
                 return
@@ -367,7 +368,12 @@ class FullScreen:
             )
 
             def event(at: int) -> StyleAndTextTuples:
-                style = "class:place" if at == here else "class:faint" * (at > here)
+                if at == here:
+                    style = "class:place"
+                elif at > here:
+                    style = "class:faint"
+                else:
+                    style = ""
                 return [(style, f"{'▶' if at == here else ' '}{output.format_event(history, at)}")]
 
             self._events.rows = Rows(total, event, min(here, total - 1))
@@ -502,10 +508,11 @@ def _source_rows(session: Session) -> Rows:
 
     def row(at: int) -> StyleAndTextTuples:
         is_here = at + 1 == stop.line
+        weight = "bold" if is_here else ""
         return [
             ("class:error", "●" if at + 1 in breakpoints else " "),
             ("class:bar" if is_here else "class:faint", f"{at + 1:>3} {marks.get(at + 1, ' ')}"),
-            *((f"{part[0]} {'bold' * is_here}", part[1]) for part in highlight_line(at)),
+            *((f"{part[0]} {weight}", part[1]) for part in highlight_line(at)),
         ]
 
     return Rows(len(lines), row, max(0, min(stop.line, len(lines)) - 1))
@@ -534,7 +541,8 @@ def _state_rows(session: Session) -> Rows:
     stop = stops[session.focus]
     before = stops[max(0, stop.statement - 1)].variables
     lines = [Line(f" in {stop.frame.name}", "place")]
-    lines += [Line(f" raises {stop.error}", "error")] * bool(stop.error)
+    if stop.error:
+        lines.append(Line(f" raises {stop.error}", "error"))
     for name, text in {**stop.variables, **session.evaluate_displays()}.items():
         is_new = name in stop.variables and before.get(name) != text
         lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" if is_new else ""))
