@@ -226,47 +226,65 @@ def _read_parts(kind: Any, value: Any, type_error: Exception, read_model: ReadMo
     """
     kind = underlying_type(kind)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
-    classes = [typing.get_origin(item_types) or item_types for item_types in (kind, *parts)]
+    classes = [typing.get_origin(each) or each for each in (kind, *parts)]
     if has_fields(type(value)) and type(value) in classes:
         return value  # An object inside raw data is not validated again.
     if outer in (typing.Union, types.UnionType):
-        records = [part for part in parts if has_fields(part)]
-        if not records:
-            raise type_error
-        if isinstance(value, dict):
-            return _read_one_of(records, value, read_model)
-        others = tuple(part for part in parts if part not in records)
-        if others:
-            return read_as(typing.Union[others], value, read_model)  # noqa: UP007 - the number of members varies
-    elif isinstance(value, list) and parts and outer in (list, set, frozenset, tuple, Sequence):
-        item_types = (
-            parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
-        )
-        if len(item_types) == len(value):
-            items = [
-                _read_at(part, value[n], f"[{n}]", read_model) for n, part in enumerate(item_types)
-            ]
-            return items if outer is Sequence else outer(items)
-    elif isinstance(value, dict) and outer in (dict, Mapping) and parts:
+        return _read_union(kind, value, type_error, read_model)
+    if isinstance(value, list) and parts and outer in (list, set, frozenset, tuple, Sequence):
+        return _read_items(kind, value, read_model)
+    if isinstance(value, dict) and outer in (dict, Mapping) and parts:
         return {
             read_as(parts[0], key): _read_at(parts[1], item, f".{key}", read_model)
             for key, item in value.items()
         }
-    elif isinstance(value, dict) and hasattr(outer, "__dataclass_fields__"):
-        hints = hints_of(outer)
-        known = {name: item for name, item in value.items() if name in hints}
-        fields = {
-            name: _read_at(hints[name], item, f".{name}", read_model)
-            for name, item in known.items()
-        }
-        try:
-            signature_of(outer).bind(**fields)
-        except TypeError as error:
-            raise PlainMismatch(str(error)) from None
-        return kind(**fields)
-    elif not has_fields(outer) and not parts:
+    if isinstance(value, dict) and hasattr(outer, "__dataclass_fields__"):
+        return _read_dataclass(kind, value, read_model)
+    if not has_fields(outer) and not parts:
         raise type_error
-    raise PlainMismatch(f"Expected `{type_text(kind)}`, got `{type(value).__name__}`")
+    raise _wrong_type(kind, value)
+
+
+def _read_union(kind: Any, value: Any, type_error: Exception, read_model: ReadModel) -> Any:
+    """Read a map as one of a union's classes, and any other value as one of its other members."""
+    members = typing.get_args(kind)
+    records = [each for each in members if has_fields(each)]
+    if not records:
+        raise type_error
+    if isinstance(value, dict):
+        return _read_one_of(records, value, read_model)
+    others = tuple(each for each in members if each not in records)
+    if not others:
+        raise _wrong_type(kind, value)
+    return read_as(typing.Union[others], value, read_model)  # noqa: UP007 - the number of members varies
+
+
+def _read_items(kind: Any, value: list[Any], read_model: ReadModel) -> Any:
+    outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
+    has_fixed_length = outer is tuple and parts[-1] is not Ellipsis
+    item_types = parts if has_fixed_length else parts[:1] * len(value)
+    if len(item_types) != len(value):
+        raise _wrong_type(kind, value)
+    items = [_read_at(part, value[n], f"[{n}]", read_model) for n, part in enumerate(item_types)]
+    return items if outer is Sequence else outer(items)
+
+
+def _read_dataclass(kind: Any, value: dict[str, Any], read_model: ReadModel) -> Any:
+    outer = typing.get_origin(kind) or kind
+    hints = hints_of(outer)
+    known = {name: item for name, item in value.items() if name in hints}
+    fields = {
+        name: _read_at(hints[name], item, f".{name}", read_model) for name, item in known.items()
+    }
+    try:
+        signature_of(outer).bind(**fields)
+    except TypeError as error:
+        raise PlainMismatch(str(error)) from None
+    return kind(**fields)
+
+
+def _wrong_type(kind: Any, value: object) -> PlainMismatch:
+    return PlainMismatch(f"Expected `{type_text(kind)}`, got `{type(value).__name__}`")
 
 
 def _read_at(kind: Any, value: object, place: str, read_model: ReadModel) -> Any:

@@ -131,15 +131,10 @@ def _check_search(names: Names, visitor: Visitor) -> None:
     ]
     if not searched:
         return
-    top, nested = set[str | None](), set[str | None]()
-    is_complete = len(function.node.decorator_list) == 1
-    for where, node, is_nested in walk(names, function.node.body):
-        if isinstance(node, ast.Call) and effect_of(node, where) == "Checkpoint":
-            keys = [*node.args[:1], *(each.value for each in node.keywords if each.arg == "key")]
-            (nested if is_nested else top).update(_constant(each, where) for each in keys)
-        elif isinstance(node, ast.Yield | ast.YieldFrom) and not is_nested:
-            is_complete &= where.kind(node.value) in ("effect", "flow")
-    for node, name in () if None in top else searched:
+    top, nested, is_complete = _checkpoint_keys(names)
+    if None in top:
+        return  # A key that is computed may be any of them.
+    for node, name in searched:
         if name not in top and (name in nested or is_complete):
             reason = "is inside a branch or a scope" if name in nested else "is never created"
             visitor.report(
@@ -152,6 +147,24 @@ def _check_search(names: Names, visitor: Visitor) -> None:
                     "to search the state of a branch, make it a child workflow with its own `search`",
                 ),
             )
+
+
+def _checkpoint_keys(names: Names) -> tuple[set[str | None], set[str | None], bool]:
+    """Return the keys of a workflow's checkpoints outside and inside branches and scopes; None for a computed one.
+
+    The last result says whether there can be no others, in a decorator or in code that the lint cannot follow.
+    """
+    function = names.function
+    top: set[str | None] = set()
+    nested: set[str | None] = set()
+    is_complete = len(function.node.decorator_list) == 1
+    for where, node, is_nested in walk(names, function.node.body):
+        if isinstance(node, ast.Call) and effect_of(node, where) == "Checkpoint":
+            keys = [*node.args[:1], *(each.value for each in node.keywords if each.arg == "key")]
+            (nested if is_nested else top).update(_constant(each, where) for each in keys)
+        elif isinstance(node, ast.Yield | ast.YieldFrom) and not is_nested:
+            is_complete &= where.kind(node.value) in ("effect", "flow")
+    return top, nested, is_complete
 
 
 def _constant(node: ast.expr, names: Names) -> str | None:

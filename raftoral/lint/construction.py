@@ -32,46 +32,61 @@ _DIFFERENT_RESULTS: Final = ("RPY10", "RPY11", "RPY12")
 @per_project
 def findings(project: Project, function: Function) -> tuple[list[Diagnostic], list[Diagnostic]]:
     """Return the diagnostics of the models that differ in each replay, and of those that may differ."""
-    names, certain, possible = Names.of(project, function), Findings(function), Findings(function)
+    names = Names.of(project, function)
+    certain, possible = Findings(function), Findings(function)
     for owner, call, node in _constructions(names):
-        model, name = Model(owner, names), owner.node.name
-        is_exact = all(each.arg for each in call.keywords) and not any(
-            isinstance(each, ast.Starred) for each in call.args
-        )
-        for base, field, factory in model.factories():
-            if model.is_passed(field, call):
-                continue
-            is_named = isinstance(names.top(base.module, factory), Function)
-            if is_named and base is owner and call is node:
-                continue  # The function itself is reported.
-            for code, cause in _causes(names, base.module, factory, owner):
-                (certain if is_exact else possible).report(
-                    code,
-                    f"the default of `{name}.{ast.unparse(field.target)}` differs in each replay: {cause}",
-                    node,
-                    help=(
-                        "pass that field explicitly, with a value from a step, `Now()` or `Uuid()`",
-                    ),
-                )
+        model = Model(owner, names)
+        # With `*` or `**`, the call may pass any field.
+        has_starred = any(isinstance(each, ast.Starred) for each in call.args)
+        is_exact = all(each.arg for each in call.keywords) and not has_starred
+        _report_defaults(certain if is_exact else possible, names, model, owner, call, node)
         for hook in model.hooks():
             for code, cause in _causes_in(names, hook):
                 possible.report(
                     code,
-                    f"`{name}.{hook.node.name}` runs in each replay: {cause}",
+                    f"`{owner.node.name}.{hook.node.name}` runs in each replay: {cause}",
                     node,
                     help=("build the object in an activity, whose result is recorded",),
                 )
     for owner, call in _dumps(names):
-        for outer in _serializers(project, owner):
-            for serializer, code, cause in _dump_causes(names, outer, owner):
-                if (runs := _is_run(serializer, outer.field, call)) is not False:
-                    (certain if runs else possible).report(
-                        code,
-                        f"the dump of `{owner.node.name}` differs in each replay: {cause}",
-                        call,
-                        help=("pass the object itself to an activity, and dump it there",),
-                    )
+        for is_certain, code, cause in _causes_of_dump(project, names, owner, call):
+            (certain if is_certain else possible).report(
+                code,
+                f"the dump of `{owner.node.name}` differs in each replay: {cause}",
+                call,
+                help=("pass the object itself to an activity, and dump it there",),
+            )
     return certain.diagnostics, possible.diagnostics
+
+
+def _report_defaults(
+    found: Findings, names: Names, model: Model, owner: Class, call: ast.Call, node: ast.expr
+) -> None:
+    """Report each field that a call leaves to a factory whose results differ."""
+    for base, field, factory in model.factories():
+        if model.is_passed(field, call):
+            continue
+        is_named = isinstance(names.top(base.module, factory), Function)
+        if is_named and base is owner and call is node:
+            continue  # The function itself is reported.
+        for code, cause in _causes(names, base.module, factory, owner):
+            found.report(
+                code,
+                f"the default of `{owner.node.name}.{ast.unparse(field.target)}` differs in each replay: {cause}",
+                node,
+                help=("pass that field explicitly, with a value from a step, `Now()` or `Uuid()`",),
+            )
+
+
+def _causes_of_dump(
+    project: Project, names: Names, owner: Class, call: ast.Call
+) -> Iterator[tuple[bool, str, str]]:
+    """Yield the code and the cause of each way in which a dump may differ, after whether it certainly does."""
+    for outer in _serializers(project, owner):
+        for serializer, code, cause in _dump_causes(names, outer, owner):
+            runs = _is_run(serializer, outer.field, call)
+            if runs is not False:
+                yield bool(runs), code, cause
 
 
 def validators_digest(read: Sequence[Names]) -> str:

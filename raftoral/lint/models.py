@@ -132,6 +132,10 @@ class Model:
 
     def serializers(self) -> Iterator[Serializer]:
         """Yield the code that Pydantic calls when it dumps an object."""
+        yield from self._serializing_methods()
+        yield from self._serializers_in_annotations()
+
+    def _serializing_methods(self) -> Iterator[Serializer]:
         for name, method in self._methods().items():
             for each in method.node.decorator_list:
                 if _last_name(each) == "model_serializer":
@@ -141,16 +145,19 @@ class Model:
                 elif isinstance(each, ast.Call) and _last_name(each) == "field_serializer":
                     for field in (one.value for one in each.args if isinstance(one, ast.Constant)):
                         yield Serializer(str(field), method, method.module, each)
+
+    def _serializers_in_annotations(self) -> Iterator[Serializer]:
+        """Yield the serializers and the classes that the types of the dumped fields name."""
         for name, (owner, statement) in self._fields().items():
             if any(ast.unparse(each) == "exclude=True" for each in ast.walk(statement)):
                 continue
             for node in ast.walk(_parse_annotation(statement.annotation)):
                 if isinstance(node, ast.Call) and _last_name(node).endswith("Serializer"):
                     yield from (Serializer(name, one, owner.module, node) for one in node.args[:1])
-                elif isinstance(node, ast.Name | ast.Attribute) and isinstance(
-                    inner := self._top.top(owner.module, node), Class
-                ):
-                    yield Serializer(name, inner, owner.module, node)
+                elif isinstance(node, ast.Name | ast.Attribute):
+                    inner = self._top.top(owner.module, node)
+                    if isinstance(inner, Class):
+                        yield Serializer(name, inner, owner.module, node)
 
     def _methods(self) -> dict[str, Function]:
         return {name: each for cls in reversed(self._lineage) for name, each in cls.methods.items()}

@@ -37,22 +37,13 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
     checker.children[name, callee.version] = callee
     given = check_arguments(checker, node.args, callee.params, f"workflow {name}", node.span)
     pairs = [[param, ir] for param, ir in zip(callee.params, given, strict=False)]
-    kind: Type = STRING if node.detached else callee.result
-    if node.type is not None:
-        kind = checker.type_of(node.type)
-        if not is_assignable(STRING if node.detached else callee.result, kind):
-            shown = "the id of the child, a string" if node.detached else show(callee.result)
-            message = f"`{'start' if node.detached else 'call'}` returns {shown}, not {show(kind)}"
-            label = "" if node.detached else steps.decode_advice(callee.result, kind)
-            checker.error("RWF0210", message, node.type.span, label)
-    timeout = (
-        None
-        if node.timeout is None
-        else certain.check_time_limit(checker, node.timeout, "a timeout")
-    )
-    if node.timeout is not None and node.detached:
-        message = "`start` does not wait, so it has no timeout"
-        checker.error("RWF0220", message, node.timeout.span, "`timeout` belongs to `call`")
+    kind = _result_type(checker, node, callee.result)
+    timeout = None
+    if node.timeout is not None:
+        timeout = certain.check_time_limit(checker, node.timeout, "a timeout")
+        if node.detached:
+            message = "`start` does not wait, so it has no timeout"
+            checker.error("RWF0220", message, node.timeout.span, "`timeout` belongs to `call`")
     place = None if node.limit is None else check_limit(checker, node.limit)
     slot = key = None
     if node.name is not None:
@@ -61,17 +52,43 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
             checker.error("RWF0210", message, node.name.span, "remove the name")
         checker.step(node.name)
         slot, key = checker.declare(node.name, kind, "compute").slot, node.name.text
+    operands = [slot, key, name, callee.version, pairs]
     if node.detached:
-        operands = [slot, key, name, callee.version, pairs, _close_policy(checker, node)]
+        operands.append(_close_policy(checker, node))
         return ["start", *operands] if place is None else ["start_in", *operands, place]
+    return _call_node(checker, node, operands, timeout, place)
+
+
+def _result_type(checker: Body, node: ast.ChildStmt, of_callee: Type) -> Type:
+    """Return the type of a statement's result: the stated one, or else the child's result or its id."""
+    returned = STRING if node.detached else of_callee
+    if node.type is None:
+        return returned
+    stated = checker.type_of(node.type)
+    if is_assignable(returned, stated):
+        return stated
+    if node.detached:
+        message = f"`start` returns the id of the child, a string, not {show(stated)}"
+        label = ""
+    else:
+        message = f"`call` returns {show(returned)}, not {show(stated)}"
+        label = steps.decode_advice(returned, stated)
+    checker.error("RWF0210", message, node.type.span, label)
+    return stated
+
+
+def _call_node(
+    checker: Body, node: ast.ChildStmt, operands: list[Any], timeout: Node | None, place: object
+) -> Node:
+    """Return the IR of a `call`, in the simplest form that has its options."""
     if node.close is not None:
         message = "`call` has no `close`: its child is always cancelled with the parent"
         checker.error("RWF0220", message, node.close.span, "`close` belongs to `start`")
     if place is not None:
-        return ["call_in", slot, key, name, callee.version, pairs, timeout, place]
+        return ["call_in", *operands, timeout, place]
     if timeout is not None:
-        return ["call_within", slot, key, name, callee.version, pairs, timeout]
-    return ["call", slot, key, name, callee.version, pairs]
+        return ["call_within", *operands, timeout]
+    return ["call", *operands]
 
 
 def _close_policy(checker: Body, node: ast.ChildStmt) -> str:

@@ -40,7 +40,7 @@ from raftoral.lang.types import (
 if TYPE_CHECKING:
     from raftoral.lang.check.expressions import Expressions
     from raftoral.lang.check.nodes import Node, Typed
-    from raftoral.lang.definitions import Enum, Shape
+    from raftoral.lang.definitions import Definitions, Enum, Shape
 
 Bound: TypeAlias = "list[tuple[ast.Ident, Type, Node]]"
 """The names that a pattern binds. The slot in each node is filled in when the name is declared."""
@@ -165,46 +165,64 @@ def _check_shape(
         enum, pattern_type = origin.enums.get(parts[0]), EnumType(parts[0])
     if enum is not None:
         _check_type(checker, node, kind, pattern_type)
-        if len(parts) == 1:
-            message = f"an enum pattern must name a case, such as `{parts[0]}.{next(iter(enum.cases), 'Case')}`"
-            checker.error("RWF0203", message, node.name.span)
+        checked = _check_case(checker, node, parts, enum, pattern_type, depth)
+        if checked is None:
             return _recover_as_wildcard(checker, node, depth)
-        end = node.name.span.end
-        case = checker.definitions.mention(
-            ast.Ident(Span(end - len(parts[1]), end), parts[1]), enum.cases
-        )
-        if case is None:
-            label = did_you_mean(parts[1], enum.cases, f"it has {', '.join(enum.cases)}")
-            message = f"enum `{parts[0]}` has no case `{parts[1]}`"
-            checker.error("RWF0203", message, node.name.span, label)
-            return _recover_as_wildcard(checker, node, depth)
-        if isinstance(pattern_type, OutcomeType) and parts[1] == "Failed":
-            fields, spaces, bound = _check_failed_outcome(checker, node, case, depth)
-        else:
-            fields, spaces, bound = _check_fields(checker, node, case, depth)
-        space: Space = Constructor(parts[1], spaces)
-        checked = CheckedPattern(["case", parts[1], fields], space, bound)
     elif parts[0] in origin.records and len(parts) == 1:
         _check_type(checker, node, kind, RecordType(parts[0]))
         fields, spaces, bound = _check_fields(checker, node, origin.records[parts[0]], depth)
         checked = CheckedPattern(["record", fields], Constructor("record", spaces), bound)
     else:
-        known = [*origin.enums, *origin.records]
-        label = did_you_mean(parts[0], known, "not defined")
-        if parts[0] in origin.constants:
-            label = "a constant; compare with `==` in a guard"
-        if (
-            isinstance(inner, EnumType)
-            and parts[0] in checker.definitions.known.enums[inner.name].cases
-        ):
-            label = Suggestion(f"{inner.name}.{parts[0]}")
-        if isinstance(inner, OutcomeType) and parts[0] in outcome_cases(inner.item):
-            label = Suggestion(f"outcome.{parts[0]}")
+        label = _label_for_unknown(checker, origin, parts[0], inner)
         checker.error("RWF0203", f"cannot find record or enum `{parts[0]}`", node.name.span, label)
         return _recover_as_wildcard(checker, node, depth)
     if isinstance(kind, OptionalType):
         return CheckedPattern(checked.ir, Constructor("some", (checked.space,)), checked.bound)
     return checked
+
+
+def _check_case(
+    checker: Expressions,
+    node: ast.ShapePattern,
+    parts: list[str],
+    enum: Enum,
+    pattern_type: Type,
+    depth: int,
+) -> CheckedPattern | None:
+    """Check a pattern whose ``parts`` name an enum and its case. Report it and return None if there is no such case."""
+    if len(parts) == 1:
+        message = f"an enum pattern must name a case, such as `{parts[0]}.{next(iter(enum.cases), 'Case')}`"
+        checker.error("RWF0203", message, node.name.span)
+        return None
+    end = node.name.span.end
+    case = checker.definitions.mention(
+        ast.Ident(Span(end - len(parts[1]), end), parts[1]), enum.cases
+    )
+    if case is None:
+        label = did_you_mean(parts[1], enum.cases, f"it has {', '.join(enum.cases)}")
+        message = f"enum `{parts[0]}` has no case `{parts[1]}`"
+        checker.error("RWF0203", message, node.name.span, label)
+        return None
+    if isinstance(pattern_type, OutcomeType) and parts[1] == "Failed":
+        fields, spaces, bound = _check_failed_outcome(checker, node, case, depth)
+    else:
+        fields, spaces, bound = _check_fields(checker, node, case, depth)
+    return CheckedPattern(["case", parts[1], fields], Constructor(parts[1], spaces), bound)
+
+
+def _label_for_unknown(checker: Expressions, origin: Definitions, name: str, matched: Type) -> str:
+    """Return what a pattern may mean by a name that is no record or enum of ``origin``."""
+    label = did_you_mean(name, [*origin.enums, *origin.records], "not defined")
+    if name in origin.constants:
+        label = "a constant; compare with `==` in a guard"
+    if (
+        isinstance(matched, EnumType)
+        and name in checker.definitions.known.enums[matched.name].cases
+    ):
+        label = Suggestion(f"{matched.name}.{name}")
+    if isinstance(matched, OutcomeType) and name in outcome_cases(matched.item):
+        label = Suggestion(f"outcome.{name}")
+    return label
 
 
 def _check_type(

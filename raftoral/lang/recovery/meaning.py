@@ -272,83 +272,83 @@ def _candidate_fixes(
     source: Source, masked: str, diagnostic: Diagnostic, symbols: Sequence[Symbol]
 ) -> Iterator[tuple[Diagnostic, Fix]]:
     """Yield candidate fixes, each with the diagnostic to report if it works."""
-    yield from (
-        (copy_with(diagnostic, fixes=(fix,)), fix) for fix in _step_before(source, diagnostic)
+    for fix in _step_before(source, diagnostic):
+        yield copy_with(diagnostic, fixes=(fix,)), fix
+    for fix in _other_names(diagnostic, symbols):
+        yield copy_with(diagnostic, fixes=(fix,)), fix
+
+    habits = [*_habit_fixes(source, masked, diagnostic, symbols)]
+    yield from (candidate for candidate in habits if candidate[1].safe)
+    suggested = diagnostic.label.word if isinstance(diagnostic.label, Suggestion) else ""
+    declared = [each.span for each in symbols if each.name == suggested and len({*each.uses}) == 1]
+    labels = diagnostic.labels or tuple(
+        Label(span, f"`{suggested}` is declared here") for span in declared[:2]
     )
-    for candidate in symbols if "another name" in diagnostic.message else ():
-        if candidate.span == diagnostic.span:
-            edits = tuple(Edit(use, f"{candidate.name}_") for use in sorted({*candidate.uses}))
-            fix = Fix(f"rename it to `{candidate.name}_`", edits)
+    yield from ((copy_with(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
+    yield from (candidate for candidate in habits if not candidate[1].safe)
+
+    for label in diagnostic.labels:
+        at = label.span.start
+        if source.text.endswith("let ", 0, at):
+            fix = Fix("declare it with `var`", (Edit(Span(at - 4, at - 1), "var"),))
             yield copy_with(diagnostic, fixes=(fix,)), fix
-    habits = []
-    if (
-        masked[diagnostic.span.start : diagnostic.span.start + 1] == "_"
-    ):  # Unmask a string interpolation, which is code.
-        start, end = (
-            source.text.rfind("{", 0, diagnostic.span.start),
-            source.text.find("}", diagnostic.span.start) + 1,
-        )
-        masked = (
-            masked[:start] + source.text[start:end] + masked[end:]
-            if 0 <= start < end and diagnostic.code != "RWF0007"
-            else masked
-        )
-    for start, end, message, new, _, safe in find_habits(
-        [*MEANING, *_literals(diagnostic, symbols)], source.text, masked, diagnostic.span.start
-    ):
+    yield from _declaration_fixes(source, diagnostic, symbols, suggested)
+
+
+def _other_names(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Fix]:
+    """Yield a fix that renames a symbol with all its uses, if the diagnostic asks for another name."""
+    if "another name" not in diagnostic.message:
+        return
+    for symbol in symbols:
+        if symbol.span == diagnostic.span:
+            edits = tuple(Edit(use, f"{symbol.name}_") for use in sorted({*symbol.uses}))
+            yield Fix(f"rename it to `{symbol.name}_`", edits)
+
+
+def _habit_fixes(
+    source: Source, masked: str, diagnostic: Diagnostic, symbols: Sequence[Symbol]
+) -> Iterator[tuple[Diagnostic, Fix]]:
+    """Yield the candidates for the habits of other languages at a diagnostic."""
+    at = diagnostic.span.start
+    if masked[at : at + 1] == "_":
+        # Unmask a string interpolation, which is code.
+        start, end = source.text.rfind("{", 0, at), source.text.find("}", at) + 1
+        if 0 <= start < end and diagnostic.code != "RWF0007":
+            masked = masked[:start] + source.text[start:end] + masked[end:]
+    patterns = [*MEANING, *_literals(diagnostic, symbols)]
+    for start, end, message, new, _, safe in find_habits(patterns, source.text, masked, at):
         if new == "//" and not _is_outermost(masked, diagnostic.span, start):
             continue  # It would round an intermediate result.
         if new is not None and new != source.text[start:end]:
             fix = Fix(message, (minimal_edit(start, source.text[start:end], new),), safe)
-            habits.append(
-                (copy_with(diagnostic, label=message, labels=(), help=(), fixes=(fix,)), fix)
-            )
-    yield from (candidate for candidate in habits if candidate[1].safe)
-    suggested = diagnostic.label.word if isinstance(diagnostic.label, Suggestion) else ""
-    declared = [
-        candidate.span
-        for candidate in symbols
-        if candidate.name == suggested and len({*candidate.uses}) == 1
-    ]
-    labels = diagnostic.labels or tuple(
-        Label(candidate, f"`{suggested}` is declared here") for candidate in declared[:2]
-    )
-    yield from ((copy_with(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
-    yield from (candidate for candidate in habits if not candidate[1].safe)
-    for at in (
-        candidate.span.start
-        for candidate in diagnostic.labels
-        if source.text.endswith("let ", 0, candidate.span.start)
-    ):
-        fix = Fix("declare it with `var`", (Edit(Span(at - 4, at - 1), "var"),))
-        yield copy_with(diagnostic, fixes=(fix,)), fix
-    # The typo may be in a declaration instead, which would then be unused.
+            yield copy_with(diagnostic, label=message, labels=(), help=(), fixes=(fix,)), fix
+
+
+def _declaration_fixes(
+    source: Source, diagnostic: Diagnostic, symbols: Sequence[Symbol], suggested: str
+) -> Iterator[tuple[Diagnostic, Fix]]:
+    """Yield the candidates for an unknown name whose typo is in a declaration, which would then be unused."""
     name = re.match(r"[\w.]*", source.text[slice(*diagnostic.span)])[0]  # type: ignore[index]
+    if diagnostic.code not in _UNKNOWN or not name:
+        return
     unused = [
-        candidate
-        for candidate in symbols
-        if len({*candidate.uses}) == 1 and candidate.name[0].isupper() == name[:1].isupper()
+        each
+        for each in symbols
+        if len({*each.uses}) == 1 and each.name[0].isupper() == name[:1].isupper()
     ]
     unused.sort(
-        key=lambda candidate: (
-            -round(similarity(name, candidate.name) - 0.2),
-            candidate.kind in ("workflow", "query"),
-            abs(candidate.span.start - diagnostic.span.start),
+        key=lambda each: (
+            -round(similarity(name, each.name) - 0.2),
+            each.kind in ("workflow", "query"),
+            abs(each.span.start - diagnostic.span.start),
         )
     )
-    for candidate in unused[:RENAMED_MAX] if diagnostic.code in _UNKNOWN and name else ():
-        if candidate.kind == "workflow":
-            fix = Fix(f"write `{candidate.name}`", (Edit(diagnostic.span, candidate.name),))
-            label = Label(candidate.span, "this one is declared")
+    for symbol in unused[:RENAMED_MAX]:
+        if symbol.kind == "workflow":
+            fix = Fix(f"write `{symbol.name}`", (Edit(diagnostic.span, symbol.name),))
+            label = Label(symbol.span, "this one is declared")
             yield copy_with(diagnostic, labels=(label,), fixes=(fix,)), fix
-        fix = Fix(f"rename it to `{name}`", (Edit(candidate.span, name),))
-        label = Label(candidate.span, f"this is never used; should it be `{name}`?")
-        yield (
-            copy_with(
-                diagnostic,
-                label="not declared",
-                labels=(label,),
-                fixes=(fix,) if candidate.name == suggested else (),
-            ),
-            fix,
-        )
+        fix = Fix(f"rename it to `{name}`", (Edit(symbol.span, name),))
+        label = Label(symbol.span, f"this is never used; should it be `{name}`?")
+        fixes = (fix,) if symbol.name == suggested else ()
+        yield copy_with(diagnostic, label="not declared", labels=(label,), fixes=fixes), fix

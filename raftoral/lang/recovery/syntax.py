@@ -124,25 +124,10 @@ class Explanation:
 
     def _best(self, error: UnexpectedToken) -> Guess:
         """Choose the best guess. A habit must let parsing get past the error, any other guess past its line."""
-        size, habits = len(self._text), [*error.habits()]
+        habits = [*error.habits()]
         if certain := next((guess for guess in habits if guess.safe and not guess.edits), None):
             return certain  # A repair that parses would mean something else.
-        # Pairs of (characters left after the next error, guess). Fewer is better; -1 means that the text parses.
-        habit_repairs = [
-            (left, guess)
-            for guess in habits
-            if guess.edits
-            and (left := self._remaining(guess.edits)) < size - error.at
-            and left <= size - guess.edits[0].span.end
-        ]
-        rest = size - line_at(error.masked, error.at)[1]
-        tried = [(self._remaining(guess.edits), guess) for guess in error.typos()]
-        tried = [
-            (left, guess)
-            for left, guess in tried
-            if guess.code != "RWF0001" or not self._is_refuted(guess)
-        ]
-        tried = [pair for pair in habit_repairs + tried if pair[0] < rest]
+        habit_repairs, tried = self._try_repairs(error, habits)
         advice = next((guess for guess in habits if not guess.edits), None)
         # Deleting a word often yields a valid program, but not the intended one.
         parsing = [
@@ -153,16 +138,49 @@ class Explanation:
         if clean is not None and not clean.is_unlikely:
             return clean
         if habit_repairs:
-            left, best = min(habit_repairs, key=lambda pair: pair[0])
-            # If the repaired text parses, the checker must have rejected this line.
-            doubted = (
-                best._replace(is_complete=False)
-                if best.safe
-                else advice or best._replace(is_unlikely=True)
-            )
-            return best if left >= 0 and not self._is_refuted(best) else doubted
+            return self._best_habit(habit_repairs, advice)
         if advice is not None:
             return advice
+        return self._last_resort(error, tried, clean)
+
+    def _try_repairs(
+        self, error: UnexpectedToken, habits: list[Guess]
+    ) -> tuple[list[tuple[int, Guess]], list[tuple[int, Guess]]]:
+        """Return the ``habits`` that get past the error, and all guesses that get past its line.
+
+        Each comes after the number of characters left after the next error. Fewer is better; -1 means that it parses.
+        """
+        size = len(self._text)
+        habit_repairs = []
+        for guess in habits:
+            if not guess.edits:
+                continue
+            left = self._remaining(guess.edits)
+            if left < size - error.at and left <= size - guess.edits[0].span.end:
+                habit_repairs.append((left, guess))
+        rest = size - line_at(error.masked, error.at)[1]
+        typos = [(self._remaining(guess.edits), guess) for guess in error.typos()]
+        typos = [
+            (left, guess)
+            for left, guess in typos
+            if guess.code != "RWF0001" or not self._is_refuted(guess)
+        ]
+        return habit_repairs, [pair for pair in habit_repairs + typos if pair[0] < rest]
+
+    def _best_habit(self, repairs: list[tuple[int, Guess]], advice: Guess | None) -> Guess:
+        """Return the repair that gets furthest. If it is in doubt, weaken it or prefer the ``advice``."""
+        left, best = min(repairs, key=lambda pair: pair[0])
+        # If the repaired text parses, the checker must have rejected this line.
+        if left >= 0 and not self._is_refuted(best):
+            return best
+        if best.safe:
+            return best._replace(is_complete=False)
+        return advice or best._replace(is_unlikely=True)
+
+    def _last_resort(
+        self, error: UnexpectedToken, tried: list[tuple[int, Guess]], clean: Guess | None
+    ) -> Guess:
+        """Return a confident guess, or else report the token as unexpected. ``clean`` is an unlikely repair."""
         confident = [pair for pair in tried if pair[1].is_confident and not pair[1].is_unlikely]
         if clean is None and confident:
             return min(confident, key=lambda pair: pair[0])[1]
@@ -231,42 +249,25 @@ class Explanation:
     def _report(self, groups: list[_LineErrors]) -> Diagnostic:
         """Build one diagnostic for lines whose errors have the same cause."""
         group = groups[0]
-        first, guesses = group.guesses[0], [guess for other in groups for guess in other.guesses]
-        notes = [
-            *dict.fromkeys(
-                guess.message
-                for guess in group.guesses
-                if guess.is_habit and guess.message != first.message
-            )
-        ]
+        first = group.guesses[0]
+        other_habits = (
+            guess.message
+            for guess in group.guesses
+            if guess.is_habit and guess.message != first.message
+        )
+        notes = [*dict.fromkeys(other_habits)]
         labels = [Label(group.other, first.other.text)] if group.other and first.other else []
         labels += [Label(other.span, "and here") for other in groups[1:4]]
-        lines = {other.line: other.written for other in groups}
-        lines |= {number: new for other in groups for number, new in other.others.items()}
-        help_, fixes = [*filter(None, [first.help])], []
-        if all(guess.edits and not guess.is_unlikely for guess in guesses) and lines[
-            group.line
-        ] != self._source.line(group.line):
-            if all(guess.is_complete for guess in guesses):
-                edits = (
-                    minimal_edit(self._source.starts[n - 1], self._source.line(n), new)
-                    for n, new in lines.items()
-                )
-                title = f"write `{lines[group.line].strip()}`"
-                fixes.append(Fix(title, tuple(edits), all(guess.safe for guess in guesses)))
-            elif shown := lines[group.line].strip():
-                help_.insert(0, f"write `{first.format_line(shown)}`")
-        if not (
-            fixes
-            or first.help
-            or first.code in ("RWF0002", "RWF0004")
-            or (first.is_habit and not first.is_unlikely)
-        ):
-            text, at = (
-                (group.written, len(group.written))
-                if first.is_habit
-                else (self._source.text, group.span.start)
-            )
+        help_, fixes = self._remedies(groups)
+        is_likely_habit = first.is_habit and not first.is_unlikely
+        is_explained = (
+            fixes or first.help or first.code in ("RWF0002", "RWF0004") or is_likely_habit
+        )
+        if not is_explained:
+            if first.is_habit:
+                text, at = group.written, len(group.written)
+            else:
+                text, at = self._source.text, group.span.start
             help_ += filter(None, [example_at(mask_strings(text), at)])
         return Diagnostic(
             first.code,
@@ -278,6 +279,28 @@ class Explanation:
             tuple(notes),
             fixes=tuple(fixes),
         )
+
+    def _remedies(self, groups: list[_LineErrors]) -> tuple[list[str], list[Fix]]:
+        """Return the lines of help, and the fix if every guess is likely and complete."""
+        group = groups[0]
+        first = group.guesses[0]
+        guesses = [guess for other in groups for guess in other.guesses]
+        lines = {other.line: other.written for other in groups}
+        lines |= {number: new for other in groups for number, new in other.others.items()}
+        help_ = [first.help] if first.help else []
+        are_likely = all(guess.edits and not guess.is_unlikely for guess in guesses)
+        if not are_likely or lines[group.line] == self._source.line(group.line):
+            return help_, []
+        shown = lines[group.line].strip()
+        if all(guess.is_complete for guess in guesses):
+            edits = tuple(
+                minimal_edit(self._source.starts[n - 1], self._source.line(n), new)
+                for n, new in lines.items()
+            )
+            return help_, [Fix(f"write `{shown}`", edits, all(guess.safe for guess in guesses))]
+        if shown:
+            help_.insert(0, f"write `{first.format_line(shown)}`")
+        return help_, []
 
 
 def _apply_edits(text: str, edits: tuple[Edit, ...]) -> str:
