@@ -295,30 +295,9 @@ def normalize(
     """
     kind = type(value)
     if kind is dict or kind is TaggedMap:
-        items = omit_marked(value, mark) if mark and kind is TaggedMap else value.items()
-        if left_out is not None and len(items) < len(value):
-            left_out.append(value)
-        return {
-            key: item
-            if type(item) in _SCALARS
-            else normalize(item, mark, whole=whole, left_out=left_out)
-            for key, item in items
-        }
+        return _normalize_map(value, mark, whole=whole, left_out=left_out)
     if kind is list or kind is TaggedList:
-        if not whole and is_vector(value):
-            return [*value]
-        end = len(value)
-        if kind is TaggedList and len(marks := marks_of(value)) == end:
-            while end and marks[end - 1] & mark:
-                end -= 1
-        if left_out is not None and end < len(value):
-            left_out.append(value)
-        return [
-            item
-            if type(item) in _SCALARS
-            else normalize(item, mark, whole=whole, left_out=left_out)
-            for item in value[:end]
-        ]
+        return _normalize_list(value, mark, whole=whole, left_out=left_out)
     if kind is float:
         return int(value) if whole and value.is_integer() and INT_MIN < value < INT_MAX else value
     if not isinstance(value, Tagged):
@@ -328,6 +307,38 @@ def normalize(
         micros = value.microsecond % 1000  # type: ignore[attr-defined]
         return [timestamp, micros] if micros else timestamp
     return payload_of(value)
+
+
+def _normalize_map(
+    value: dict[Any, Any], mark: int, *, whole: bool, left_out: list[Any] | None
+) -> dict[Any, Any]:
+    items = omit_marked(value, mark) if mark and type(value) is TaggedMap else value.items()
+    if left_out is not None and len(items) < len(value):
+        left_out.append(value)
+    return {
+        key: item
+        if type(item) in _SCALARS
+        else normalize(item, mark, whole=whole, left_out=left_out)
+        for key, item in items
+    }
+
+
+def _normalize_list(
+    value: list[Any], mark: int, *, whole: bool, left_out: list[Any] | None
+) -> list[Any]:
+    """Normalize a list, or a record that is stored by position, which can omit only its last fields."""
+    if not whole and is_vector(value):
+        return [*value]
+    end = len(value)
+    if type(value) is TaggedList and len(marks := marks_of(value)) == end:
+        while end and marks[end - 1] & mark:
+            end -= 1
+    if left_out is not None and end < len(value):
+        left_out.append(value)
+    return [
+        item if type(item) in _SCALARS else normalize(item, mark, whole=whole, left_out=left_out)
+        for item in value[:end]
+    ]
 
 
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})

@@ -107,15 +107,23 @@ def shape_of(kind: Any, depth: int = 0) -> Shape | None:
     arguments = typing.get_args(kind)
     shapes = [shape_of(each, depth + 1) for each in arguments if each is not Ellipsis]
     if outer in (typing.Union, types.UnionType):
-        members = [each for each in shapes if each]
-        if len(members) < 2 or members[0].is_container:
-            return next(iter(members), None)
-        return Shape(tuple(cls for each in members for cls in each.classes), members[0].plain)
+        return _union_of([each for each in shapes if each])
     if not inspect.isclass(typing.get_origin(kind) or kind):
         return None
     if is_typed_dict(outer):
         fields = ((name, shape_of(each, depth + 1)) for name, each in hints_of(outer).items())
         return Shape((dict,), dict, parts=(*fields,))
+    return _shape_of_class(outer, shapes)
+
+
+def _union_of(members: list[Shape]) -> Shape | None:
+    if len(members) < 2 or members[0].is_container:
+        return next(iter(members), None)
+    return Shape(tuple(cls for each in members for cls in each.classes), members[0].plain)
+
+
+def _shape_of_class(outer: Any, shapes: list[Shape | None]) -> Shape | None:
+    """Return the shape of a class, given the ``shapes`` of its type arguments."""
     if issubclass(outer, Enum):
         return Shape((outer,), next((type(each.value) for each in outer), str))
     if layout_of(outer) is not None:
