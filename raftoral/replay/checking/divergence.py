@@ -230,25 +230,40 @@ def _diagnose(
     if now.name in recorded_later and _has_same_arguments(recorded_later[now.name], now):
         if was.name in later:
             return "moved", f"{_label(was)} came before {_label(now)}, and comes after it now", []
-        missing = [step for step in old if step.position < recorded_later[now.name].position]
-        missing = [
-            step for step in missing if step.name not in yielded_names and step.kind != CLOSED
+        before = [step for step in old if step.position < recorded_later[now.name].position]
+        skipped = [
+            step for step in before if step.name not in yielded_names and step.kind != CLOSED
         ]
-        names = ", ".join(_label(step) for step in missing[:NAMES_MAX]) or _label(was)
-        if len(missing) > NAMES_MAX:
-            names += f" and {len(missing) - NAMES_MAX} more"
-        be, come = ("is", "comes") if len(missing) < 2 else ("are", "come")
-        verb = f"{be} gone" if ended else f"{be} gone, or {come} later"
-        return "removed", f"{names} {verb}: the code skips to {_label(now)}", []
-    if was.name not in yielded_names and was.kind == now.kind and was.arguments is not None:
-        if _has_same_arguments(was, now):
-            return "renamed", f"{_label(was)} is called {_label(now)} now", []
-        from difflib import SequenceMatcher
-
-        if SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
-            message = f"{_label(now)} is new here; did you rename {_label(was)}, and change it?"
-            return "renamed", message, _differences(was, now)
+        return (
+            "removed",
+            f"{_describe_gone(skipped, was, ended=ended)}: the code skips to {_label(now)}",
+            [],
+        )
+    may_be_renamed = was.name not in yielded_names and was.kind == now.kind
+    if may_be_renamed and was.arguments is not None and (diagnosis := _diagnose_rename(was, now)):
+        return diagnosis
     return "inserted", f"{_label(now)} is new here, before {_label(was)}", []
+
+
+def _describe_gone(skipped: Sequence[Step], first: Step, *, ended: bool) -> str:
+    """Say that the ``skipped`` steps, or else the ``first``, are gone. Code that has not ended may reach them yet."""
+    names = ", ".join(_label(step) for step in skipped[:NAMES_MAX]) or _label(first)
+    if len(skipped) > NAMES_MAX:
+        names += f" and {len(skipped) - NAMES_MAX} more"
+    be, come = ("is", "comes") if len(skipped) < 2 else ("are", "come")
+    return f"{names} {be} gone" if ended else f"{names} {be} gone, or {come} later"
+
+
+def _diagnose_rename(was: Step, now: Step) -> tuple[str, str, list[str]] | None:
+    """Return the diagnosis for two steps of one kind, if they have the same arguments or similar paths."""
+    if _has_same_arguments(was, now):
+        return "renamed", f"{_label(was)} is called {_label(now)} now", []
+    from difflib import SequenceMatcher
+
+    if SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
+        message = f"{_label(now)} is new here; did you rename {_label(was)}, and change it?"
+        return "renamed", message, _differences(was, now)
+    return None
 
 
 def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
