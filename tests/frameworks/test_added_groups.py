@@ -1,4 +1,8 @@
-"""The outbox, the keys of steps and the purge, in clusters that add groups and are restored."""
+"""The outbox, the keys of steps and the purge, in clusters that add groups and are restored.
+
+A run's group follows from its id and the number of groups. A restore from a backup *loses* the cluster that continued
+after that backup, while the application's database keeps what the lost cluster has written.
+"""
 
 import asyncio
 from contextlib import closing
@@ -94,7 +98,7 @@ def test_a_recovery_without_an_added_group_gets_only_its_rows_again(bank, tmp_pa
 
 
 def test_a_worker_that_outlives_its_cluster_delivers_the_lost_rows_again(bank):
-    """The nodes know nothing of the database."""
+    """Only the worker has the database, so it must notice the restore itself."""
     workflows, api = Registry(workflows=[payment, credit]), {"http": free_address(), "trust": "all"}
 
     def story():
@@ -116,7 +120,7 @@ def test_a_worker_that_outlives_its_cluster_delivers_the_lost_rows_again(bank):
 
 
 def test_scheduled_runs_keep_their_group_and_their_keys(bank):
-    """However many groups the lost cluster and the restored one have."""
+    """A backfill that is repeated after a restore commits no step again, although the number of groups differs."""
     due = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) - timedelta(hours=2)
 
     def backfill(node, count):
@@ -135,7 +139,7 @@ def test_scheduled_runs_keep_their_group_and_their_keys(bank):
 
 
 def test_a_purge_keeps_the_rows_of_live_runs_in_every_group(bank):
-    """Also if a member without a majority has the completed run that had the id before."""
+    """The rows stay even if a member without a majority still has an earlier, completed run with the same id."""
     with bank.node() as node:
         run_ids = bank.start("early", 4)
         bank.settle(node, but=run_ids)

@@ -56,7 +56,9 @@ async def watch_seeds(seeds: Seeds, host: Host, local: Local, warnings: list[War
                 text = f"this node is in cluster {local.cluster}, but " + " and ".join(
                     f"{seed} of --join is in cluster {other}" for seed, other in foreign.items()
                 )
+                # If several restored nodes stopped at once, none would be left. So the smallest cluster id stops last.
                 waits = local.cluster < min(foreign.values()) and conflicts <= TIE_BREAK_POLLS
+                # A stray process at a seed's address must not stop an established cluster.
                 if not waits and _is_restored_and_alone(host):
                     raise UsageError(f"{text}; each restore or recovery creates a new one. {_HINT}")
                 warnings.append(WarningView(_CODE, "error", text, _HINT))

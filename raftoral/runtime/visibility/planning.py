@@ -95,29 +95,41 @@ def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
 
 def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
     """Return the facets to scan. Prefers a checkpoint, then a label, then rare statuses, then workflows."""
-    of_cells = [
-        _cell_facets(field.removeprefix(CELL), values, sealer)
-        for field, op, values in conditions
-        if op == "in" and field.startswith(CELL)
-    ]
-    if usable := [each for each in of_cells if each is not None and len(each) <= FACETS_MAX]:
-        return min(usable, key=len)
+    if (of_cell := _fewest_cell_facets(conditions, sealer)) is not None:
+        return of_cell
     if Condition("held", "in", [True]) in conditions:
         return [keyspace.facet("held", "")]
     for field, op, values in conditions:
         if op == "in" and field.startswith(LABEL):
             return [runs.label_facet(field.removeprefix(LABEL), each) for each in values]
-    statuses = _allowed_values(conditions, "status")
-    for field, op, values in conditions:
-        if field == "error" or (field == "step" and op == "in" and all(values)):
-            possible = _WITH_ERROR if field == "error" else _WITH_STEP
-            statuses = {*possible} if statuses is None else statuses & possible
+    statuses = _possible_statuses(conditions)
     names = _allowed_values(conditions, "workflow")
     if statuses is not None and (names is None or runs.COMPLETED not in statuses):
         return [keyspace.facet("status", each) for each in sorted(statuses)]
     if names is not None:
         return [keyspace.facet("name", each) for each in sorted(names)]
     return [keyspace.EVERYTHING]
+
+
+def _fewest_cell_facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes] | None:
+    """Return the facets of the condition on a checkpoint that needs the fewest; None if no index is usable."""
+    of_cells = [
+        _cell_facets(field.removeprefix(CELL), values, sealer)
+        for field, op, values in conditions
+        if op == "in" and field.startswith(CELL)
+    ]
+    usable = [each for each in of_cells if each is not None and len(each) <= FACETS_MAX]
+    return min(usable, key=len, default=None)
+
+
+def _possible_statuses(conditions: list[Condition]) -> set[Any] | None:
+    """Return the statuses that the conditions allow, also by asking for an error or a step; None for any."""
+    statuses = _allowed_values(conditions, "status")
+    for field, op, values in conditions:
+        if field == "error" or (field == "step" and op == "in" and all(values)):
+            possible = _WITH_ERROR if field == "error" else _WITH_STEP
+            statuses = {*possible} if statuses is None else statuses & possible
+    return statuses
 
 
 def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:
