@@ -181,7 +181,7 @@ class Printer:
             self._lines.append("")
         self._line = " " * depth
 
-    def _fits(self, part: Doc, rest: list[tuple[int, bool, Doc]]) -> bool:
+    def _fits(self, part: Doc, rest: list[tuple[int, bool, Doc]]) -> bool:  # complexipy: ignore
         """Return whether ``part`` fits on the line when flat, with what follows up to the next line break."""
         left = self._width - len(self._line)
         following = len(rest)

@@ -229,16 +229,18 @@ def _diamond(choice: Choice) -> Figure:
     return Figure(width, height, width / 2, ends=False, paint=paint)
 
 
+def _main_branch(branches: list[Branch]) -> Branch:
+    """Return the first branch after which the workflow continues, preferably one with steps; or else the first."""
+    continuing = [branch for branch in branches if not always_exits(branch.flow)]
+    with_steps = [branch for branch in continuing if branch.flow]
+    return (with_steps or continuing or branches)[0]
+
+
 def _choice(choice: Choice) -> Figure:
     """Return a diamond with the main branch straight below it, and the other branches to its right."""
     head = _tag(_diamond(choice), choice.place, "step" if choice.waits else "test")
     branches = list(choice.branches)
-    straight = next(
-        (branch for branch in branches if not always_exits(branch.flow) and branch.flow), None
-    )
-    straight = straight or next(
-        (branch for branch in branches if not always_exits(branch.flow)), branches[0]
-    )
+    straight = _main_branch(branches)
     aside = [branch for branch in branches if branch is not straight]
     main = sequence(straight.flow)
     sides = [sequence(branch.flow) for branch in aside]
