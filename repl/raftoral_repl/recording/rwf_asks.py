@@ -1,4 +1,14 @@
-"""The lines of a recorded `.rwf` test that mock and count a run's steps on other runs."""
+"""The lines of a recorded `.rwf` test that mock and count a run's steps on other runs.
+
+An *ask* is a step that sends a message to another run or waits for its result. Its *subject* names the other
+workflow and the message, if any. The asks of one subject share their lines:
+
+    mock NAME returns A times 2    one line for each series of equal outcomes; the last has no `times`
+    mock NAME takes SPAN           the shortest of their durations, unless that is zero
+    expect calls(NAME) == 3        and one more line for each recorded set of arguments that the test sends
+
+An ask that was delivered gets no mock, and a wait for a result gets no expectation.
+"""
 
 from __future__ import annotations
 
@@ -60,8 +70,9 @@ class AskLines:
             if not (steps := [step for step in asked if not step.is_delivered]):
                 continue
             name = self._name(steps[0])
-            *earlier, (last, _) = [(text, len([*run])) for text, run in groupby(map(clause, steps))]
-            yield from (f"mock {name} {text} times {count}" for text, count in earlier)
+            series = [(text, len([*equal])) for text, equal in groupby(map(clause, steps))]
+            yield from (f"mock {name} {text} times {count}" for text, count in series[:-1])
+            last, _ = series[-1]
             yield f"mock {name} {last}"
             if millis := min(step.millis for step in steps):
                 yield f"mock {name} takes {format_span(span_of(millis))}"
