@@ -62,9 +62,14 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     if "FILE" in usage.replace("[FILE:]", ""):
         folder = prefix[: prefix.rfind("/") + 1]
         yield from (
-            (prefix, folder + each.name + "/" * each.is_dir(), "")
+            (prefix, folder + each.name + ("/" if each.is_dir() else ""), "")
             for each in sorted(Path(folder).iterdir())
         )
+    yield from ((prefix, word, "") for word in _argument_words(session, first, rest, usage) if word)
+
+
+def _argument_words(session: Session, first: str, rest: str, usage: str) -> list[str]:
+    """Return the words that may follow the command ``first``: its keywords, and the names that ``usage`` takes."""
     words = re.findall(r"(?<![\w-])[a-z]{2,}\b(?!:)", usage)
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
         trace, steps = session.trace, [*pending_steps(session.run.root)]
@@ -76,7 +81,7 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
         words += [session.trace.stops[at].frame.name for at in session.frames()]
     if first in ("fork", "diff"):
         words += [each.name for each in session.run.histories]
-    yield from ((prefix, word, "") for word in words if word)
+    return words
 
 
 def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tuple[str, str, str]]:

@@ -345,33 +345,13 @@ def _diff(session: Session, rest: str) -> Output:
     with its parent.
     """
     run, names = session.run, rest.split()
-    histories = {each.name: each for each in run.histories}
     if not names and run.root.parent is not None:
         names = [run.root.parent.name]
     if not 1 <= len(names) <= 2:
         raise UsageError(
             "`diff` needs one or two positions, histories or versions, as in `diff 3 7`"
         )
-    if all(name in histories for name in names):
-        names.append(run.root.name)
-        sides = [
-            [*map(trace.describe, range(len(trace.events)))]
-            for trace in (histories[name].trace for name in names[:2])
-        ]
-    elif all(re.fullmatch(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)", name) for name in names):
-        codes = [session.trace.code, *(session.sources.code(run.view, name) for name in names)]
-        sides = [code.definition.source.splitlines() for code in codes[-2:]]
-    else:
-        code = session.trace.code
-        sides = [
-            session.trace.with_scope(
-                at,
-                lambda scope: [
-                    f"{n} = {code.text(v)}" for n, v in code.variables(scope.frame).items()
-                ],
-            )
-            for at in [*(resolve_target(session, name) for name in names), session.focus][:2]
-        ]
+    sides = _diff_sides(session, names)
     lines = [
         line for line in [*unified_diff(sides[0], sides[1], n=0, lineterm="")][2:] if line[0] != "@"
     ]
@@ -380,3 +360,26 @@ def _diff(session: Session, rest: str) -> Output:
     )
     if not lines:
         yield "no difference"
+
+
+def _diff_sides(session: Session, names: list[str]) -> list[list[str]]:
+    """Return the two texts to compare, as lines: the events of histories, sources, or the variables at positions."""
+    run = session.run
+    histories = {each.name: each for each in run.histories}
+    if all(name in histories for name in names):
+        names.append(run.root.name)
+        return [
+            [*map(trace.describe, range(len(trace.events)))]
+            for trace in (histories[name].trace for name in names[:2])
+        ]
+    if all(re.fullmatch(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)", name) for name in names):
+        codes = [session.trace.code, *(session.sources.code(run.view, name) for name in names)]
+        return [code.definition.source.splitlines() for code in codes[-2:]]
+    code = session.trace.code
+    return [
+        session.trace.with_scope(
+            at,
+            lambda scope: [f"{n} = {code.text(v)}" for n, v in code.variables(scope.frame).items()],
+        )
+        for at in [*(resolve_target(session, name) for name in names), session.focus][:2]
+    ]

@@ -188,6 +188,24 @@ class ForkBuilder:
                 decisions += [(run, *each) for each in run_decisions]
         return recorded_next, decisions
 
+    def _time_limit(
+        self, first: Candidate | None, decisions: list[tuple[ForkRun, Wait, object]]
+    ) -> int:
+        """Return how far the clock may advance when the caller sets no limit.
+
+        It stops before ``first``, the next recorded event. Without one, it stands still while the user must act.
+        """
+        is_paused = any(not r.has_ended and r.controls.is_stopped for r in self._top.tree())
+        needs_user = is_paused or not all(
+            isinstance(decision, Later)
+            and not (self._shared.in_flight and getattr(wait, "is_held", False))
+            and (isinstance(wait, TimerWait | ComputeWait | AskWait) or wait.path in run.children)
+            for run, wait, decision in decisions
+        )
+        if first:
+            return first.queue[0].time - 1
+        return 0 if needs_user else h.DUE_MAX
+
     def _step(self, until: int | None) -> bool:
         """Add the next event or advance the clock to it, at most to ``until``. Return whether it progressed.
 
@@ -210,16 +228,7 @@ class ForkBuilder:
             if (not is_due or is_urgent) and run.apply_decision(wait, decision):
                 return True
         if until is None:
-            is_paused = any(not r.has_ended and r.controls.is_stopped for r in self._top.tree())
-            needs_user = is_paused or not all(
-                isinstance(decision, Later)
-                and not (self._shared.in_flight and getattr(wait, "is_held", False))
-                and (
-                    isinstance(wait, TimerWait | ComputeWait | AskWait) or wait.path in run.children
-                )
-                for run, wait, decision in decisions
-            )
-            until = first.queue[0].time - 1 if first else 0 if needs_user else h.DUE_MAX
+            until = self._time_limit(first, decisions)
         if (due_times := self._due_times(decisions)) and min(due_times) <= until:
             self._shared.clock = min(due_times)
         elif first:

@@ -77,19 +77,27 @@ def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str
     """Return Python source for a value of a type. A class that is not in ``names`` is written as plain data."""
     kind = underlying_type(kind)
     origin, arguments = get_origin(kind) or kind, get_args(kind)
-
-    def inner(item: Any) -> str:
-        return sample_of_python(item, names, depth + 1)
-
     if origin is Literal:
         return repr(arguments[0])
     if origin in (Union, UnionType):
-        is_omitted = NoneType in arguments and depth >= DEPTH_MAX
-        return "None" if is_omitted else inner(next(a for a in arguments if a is not NoneType))
+        if NoneType in arguments and depth >= DEPTH_MAX:
+            return "None"
+        return sample_of_python(next(a for a in arguments if a is not NoneType), names, depth + 1)
     if not isinstance(origin, type):
         return "None"
     if origin in _PYTHON_SAMPLES:
         return _PYTHON_SAMPLES[origin]
+    return _sample_of_class(origin, arguments, names, depth)
+
+
+def _sample_of_class(
+    origin: type, arguments: tuple[Any, ...], names: Mapping[str, Any], depth: int
+) -> str:
+    """Return Python source for a member of an enum, or for an instance of a class with fields or of a collection."""
+
+    def inner(item: Any) -> str:
+        return sample_of_python(item, names, depth + 1)
+
     is_named = names.get(origin.__name__) is origin
     if issubclass(origin, Enum):
         member = next(iter(origin))

@@ -188,14 +188,11 @@ def _describe_step(step: Step) -> str:
     return f"{text} in generation {generation}" if generation else text
 
 
-def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, tuple[Any, ...]]:
-    """Return what a test must reproduce: mocked steps' attempts, holds and outcomes, children's messages, the end.
-
-    Each subject has a description, and then any result. Errors that may have stand-ins compare equal, and so do
-    the attempts of an outage. A test that ``stops`` must also have received the same messages, and still wait.
-    """
+def _call_outcomes(
+    settled: SettledEvents, tree: Tree, *, is_python: bool
+) -> dict[str, tuple[Any, ...]]:
+    """Return the part of `_outcomes` that describes how each mocked step ends, and which attempts are held."""
     facts: dict[str, tuple[Any, ...]] = {}
-    is_python = isinstance(tree.top.trace.code, PythonCode)
     for call in tree.calls(settled):
         step = _describe_step(call.step)
         attempt = "an attempt" if call.step in tree.outages else f"attempt {call.attempt}"
@@ -208,6 +205,34 @@ def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, t
         if call.failure and call.failure.held:
             doubt = " in doubt" if outcome_unknown(call.failure.error) else ""
             facts[f"{attempt} of {step}"] = (f"is held{doubt}",)
+    return facts
+
+
+def _ending(
+    settled: SettledEvents, top: str, tree: Tree, *, is_python: bool
+) -> tuple[Any, ...] | None:
+    """Return how the run with the id ``top`` ends, in the form of `_outcomes`, or None if no end is to be compared."""
+    own = [e for run_id, e in settled if run_id == top and not isinstance(e, h.RunStarted)]
+    match own[-1] if own else None:
+        case h.ContinuedAsNew(next_input) if tree.has_continued:
+            return "continues as new with", next_input
+        case h.RunEnded("completed", value):
+            return "returns", value
+        case h.RunEnded(status, value):
+            error = f" ({as_error(value).name})" if is_python else ""
+            return (f"ends as {status}{error}",)
+        case _:
+            return None
+
+
+def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, tuple[Any, ...]]:
+    """Return what a test must reproduce: mocked steps' attempts, holds and outcomes, children's messages, the end.
+
+    Each subject has a description, and then any result. Errors that may have stand-ins compare equal, and so do
+    the attempts of an outage. A test that ``stops`` must also have received the same messages, and still wait.
+    """
+    is_python = isinstance(tree.top.trace.code, PythonCode)
+    facts = _call_outcomes(settled, tree, is_python=is_python)
     top = settled[0][0] if settled else ""
     # The id of a child starts with its parent's generation, which is 0 in a test.
     messages = Counter(
@@ -221,17 +246,8 @@ def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, t
     ended = {step for step, event in tree.with_steps(settled) if isinstance(event, h.WaitResolved)}
     for each in tree.pending if stops else ():
         facts[f"at the end {_describe_step(each)}"] = ("has ended" if each in ended else "waits",)
-    own = [e for run_id, e in settled if run_id == top and not isinstance(e, h.RunStarted)]
-    match own[-1] if own else None:
-        case h.ContinuedAsNew(next_input) if tree.has_continued:
-            facts["the run"] = "continues as new with", next_input
-        case h.RunEnded("completed", value):
-            facts["the run"] = "returns", value
-        case h.RunEnded(status, value):
-            error = f" ({as_error(value).name})" if is_python else ""
-            facts["the run"] = (f"ends as {status}{error}",)
-        case _:
-            pass
+    if ending := _ending(settled, top, tree, is_python=is_python):
+        facts["the run"] = ending
     return facts
 
 
