@@ -50,10 +50,20 @@ def fetch_for_breakpoints(session: Session) -> Iterator[Line]:
 
 def fetch_children(session: Session, top: History) -> Iterator[Line]:
     """Add the descendants of a cluster's run to ``top``, nearest first, and renew the live ones. Yield the progress."""
-    run, count = session.run, 0
-    notes: list[str] = []
+    run = session.run
     if not run.attached or top.parent:
         return
+    notes: list[str] = []
+    yield from _fetch_descendants(session, top, notes)
+    yield from (Line(each, "note") for each in notes[:NOTES_MAX])
+    if len(notes) > NOTES_MAX:
+        yield Line(f"and so for {len(notes) - NOTES_MAX} more children", "note")
+
+
+def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iterator[Line]:
+    """Fetch breadth first, and yield the progress. Add to ``notes`` what is left out, first any reason to give up."""
+    run = session.run
+    count = 0
     entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
     queue = _requests(top)
     for number, (parent, request) in enumerate(queue):
@@ -61,26 +71,33 @@ def fetch_children(session: Session, top: History) -> Iterator[Line]:
             notes.insert(0, f"the limit is {CHILDREN_MAX} children; `open KEY` fetches another")
             break
         old = parent.children.get(request.path)
-        if old is None or not (old.has_ended or old in entered):
+        needs_fetch = old is None or not (old.has_ended or old in entered)
+        if needs_fetch:
             if count % PROGRESS_EVERY == 0:
                 yield Line(f"fetching child {number + 1} of {len(queue):,}", "note")
             count += 1
-            try:
-                reason = _fetch(session, parent, request)
-            except Unavailable as error:
-                notes.insert(0, f"cannot fetch the children: {error}")
+            if not _try_fetch(session, parent, request, notes):
                 break
-            except RaftoralError as error:
-                reason = "" if session.was_refused(parent, request.path) else str(error)
-            if reason:
-                notes.append(f"only the result of the child {request.id} is used: {reason}")
         if request.path in parent.children:
             queue.extend(_requests(parent.children[request.path]))
         elif request.id in run.unforkable:
             queue.extend(_requests(run.unforkable[request.id]))
-    yield from (Line(each, "note") for each in notes[:NOTES_MAX])
-    if len(notes) > NOTES_MAX:
-        yield Line(f"and so for {len(notes) - NOTES_MAX} more children", "note")
+
+
+def _try_fetch(
+    session: Session, parent: History, request: h.ChildRequested, notes: list[str]
+) -> bool:
+    """Fetch a child, or add to ``notes`` why it is left out. Return False if the cluster is unavailable."""
+    try:
+        reason = _fetch(session, parent, request)
+    except Unavailable as error:
+        notes.insert(0, f"cannot fetch the children: {error}")
+        return False
+    except RaftoralError as error:
+        reason = "" if session.was_refused(parent, request.path) else str(error)
+    if reason:
+        notes.append(f"only the result of the child {request.id} is used: {reason}")
+    return True
 
 
 def count_unfetched(top: History) -> int:

@@ -53,7 +53,13 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
         yield from _call_candidates(session, first, rest)
     if usage.strip("[]") == "EXPR" or re.search(r"\b(if|returns|fails) |[=(]", rest):
         yield from _expression_candidates(session, text)
-        return
+    else:
+        yield from _argument_candidates(session, text, usage)
+
+
+def _argument_candidates(session: Session, text: str, usage: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the files and words that may complete the last argument of a command with that ``usage``."""
+    first, space, rest = text.partition(" ")
     prefix = rest.rpartition(" ")[2]
     if first == "new" and space:
         prefix = prefix.removeprefix("@")

@@ -15,7 +15,7 @@ import re
 from collections import Counter
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.branches import describe_branch
@@ -44,9 +44,27 @@ if TYPE_CHECKING:
 
     from raftoral.ids import RunId
     from raftoral_repl.history import History
+    from raftoral_repl.recording.tree import TimedEvent
 
 
 ROUNDS_MAX: Final = 8
+
+
+class _Variant(NamedTuple):
+    """One way to write the test. The fields without a docstring are options of `RwfWriter.attempt`."""
+
+    omits: bool
+    stop: int | None
+    """One of `Tree.stop_times`."""
+    outages: Mapping[Step, Outage]
+    """See `with_outages`."""
+    replaces_errors: bool
+    timed: bool
+    """See `Tree.calls_to_mock`."""
+    by_arguments: bool
+    selects: bool
+    spread: bool
+    """See `Tree.external_events`."""
 
 
 def generate_test(history: History, title: str, file: Path | None) -> str:
@@ -54,7 +72,8 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
 
     Raises `UsageError` if mocks cannot reproduce the run.
     """
-    code, tree = history.trace.code, Tree(history)
+    code = history.trace.code
+    tree = Tree(history)
     if history.trace.problem:
         raise UsageError(
             "this code diverges from the history; type `reload` to continue on it in a fork, or `export` the run"
@@ -69,51 +88,9 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
         RwfWriter(tree, code, file) if isinstance(code, RwfCode) else PythonWriter(tree, code, file)
     )
     differences: list[tuple[int, str]] = []
-    # From the simplest test to the most specific one.
-    has_kinds = any(call.kind for call in tree.calls(tree.settled))
-    for omits, stop, outages, replaces_errors, (timed, by_arguments), selects, spread in product(
-        (False, True) if isinstance(code, RwfCode) else (False,),
-        tree.stop_times(),
-        (tree.outages, {}) if tree.outages else ({},),
-        (False, True) if has_kinds else (False,),
-        ((False, False), (True, False), (True, True)),
-        writer.child_selections(),
-        (False, True),
-    ):
-        calls = tree.calls_to_mock(timed=timed, stops=stop is not None)
-        sent, in_test = tree.external_events(spread=spread), dict[Step, Outage]()
-        expected = _outcomes(tree.settled, tree, stops=stop is not None)
-        for _ in range(ROUNDS_MAX):
-            if stop is not None and sent:
-                stop = max(stop, sent[-1].after)
-            problem, settled = writer.attempt(
-                title,
-                tree.by_name(with_outages(calls, outages, in_test)),
-                sent,
-                stop,
-                by_arguments=by_arguments,
-                selects=selects,
-                omits=omits,
-                replaces_errors=replaces_errors,
-            )
-            actual = _outcomes(settled, tree, stops=stop is not None)
-            if tree.may_go_further:
-                actual = {subject: actual[subject] for subject in expected if subject in actual}
-            if not problem and actual == expected:
-                return writer.finish()
-            differences.append(_first_difference(expected, actual, problem))
-            before, made = (calls, in_test), tree.calls(settled)
-            order = {call[:2]: at for at, call in enumerate(made)}
-            calls = sorted(calls, key=lambda call: order.get(call[:2], len(order)))
-            in_test = in_test | find_outages(made, outages) if outages else in_test
-            if (calls, in_test) != before:
-                continue
-            times = [*(each.after for each in sent), *([] if stop is None else [stop])]
-            due = tree.early_timeout(settled) if timed or tree.has_pause else None
-            if due is None or (moved := moved_before(times, due)) == times:
-                break
-            sent = [each._replace(after=at) for each, at in zip(sent, moved, strict=False)]
-            stop = stop and moved[-1]
+    for variant in _variants(tree, writer, is_rwf=isinstance(code, RwfCode)):
+        if _try_variant(variant, tree, writer, title, differences):
+            return writer.finish()
     advice = "Save it with `export FILE.rhx`, and test that file with `raftoral replay` or `raftoral.testing.replay`"
     if tree.is_parked:  # A replay passes on the faulty code.
         advice = "Correct the code, `reload`, and complete the run in the fork; then record that"
@@ -121,6 +98,96 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
         writer.find_obstacle()
         or f"mocks cannot reproduce this run: {min(differences, key=lambda each: each[0])[1]}. {advice}"
     )
+
+
+def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> Iterator[_Variant]:
+    """Yield the ways to write a test, from the simplest to the most specific one."""
+    has_kinds = any(call.kind for call in tree.calls(tree.settled))
+    for omits, stop, outages, replaces_errors, (timed, by_arguments), selects, spread in product(
+        (False, True) if is_rwf else (False,),
+        tree.stop_times(),
+        (tree.outages, {}) if tree.outages else ({},),
+        (False, True) if has_kinds else (False,),
+        ((False, False), (True, False), (True, True)),
+        writer.child_selections(),
+        (False, True),
+    ):
+        yield _Variant(omits, stop, outages, replaces_errors, timed, by_arguments, selects, spread)
+
+
+def _try_variant(
+    variant: _Variant,
+    tree: Tree,
+    writer: RwfWriter | PythonWriter,
+    title: str,
+    differences: list[tuple[int, str]],
+) -> bool:
+    """Run and adjust a test until it reproduces the history, and return whether it does.
+
+    Each round that fails adds its `_first_difference` to ``differences``.
+    """
+    stop = variant.stop
+    outages = variant.outages
+    calls = tree.calls_to_mock(timed=variant.timed, stops=stop is not None)
+    sent = tree.external_events(spread=variant.spread)
+    in_test: dict[Step, Outage] = {}
+    expected = _outcomes(tree.settled, tree, stops=stop is not None)
+    for _ in range(ROUNDS_MAX):
+        if stop is not None and sent:
+            stop = max(stop, sent[-1].after)
+        problem, settled = writer.attempt(
+            title,
+            tree.by_name(with_outages(calls, outages, in_test)),
+            sent,
+            stop,
+            by_arguments=variant.by_arguments,
+            selects=variant.selects,
+            omits=variant.omits,
+            replaces_errors=variant.replaces_errors,
+        )
+        actual = _comparable_outcomes(settled, tree, expected, stops=stop is not None)
+        if not problem and actual == expected:
+            return True
+        differences.append(_first_difference(expected, actual, problem))
+
+        # Fit the mocks to the calls that the test made. Once that changes nothing, move its messages.
+        before = calls, in_test
+        made = tree.calls(settled)
+        order = {call[:2]: at for at, call in enumerate(made)}
+        calls = sorted(calls, key=lambda call: order.get(call[:2], len(order)))
+        if outages:
+            in_test = in_test | find_outages(made, outages)
+        if (calls, in_test) != before:
+            continue
+        retimed = _before_early_timeout(tree, settled, sent, stop, timed=variant.timed)
+        if retimed is None:
+            break
+        sent, stop = retimed
+    return False
+
+
+def _comparable_outcomes(
+    settled: SettledEvents, tree: Tree, expected: Mapping[str, tuple[Any, ...]], *, stops: bool
+) -> dict[str, tuple[Any, ...]]:
+    """Return the `_outcomes` of a test. If it may go further than the history, only those that are ``expected``."""
+    actual = _outcomes(settled, tree, stops=stops)
+    if tree.may_go_further:
+        return {subject: actual[subject] for subject in expected if subject in actual}
+    return actual
+
+
+def _before_early_timeout(
+    tree: Tree, settled: SettledEvents, sent: list[TimedEvent], stop: int | None, *, timed: bool
+) -> tuple[list[TimedEvent], int | None] | None:
+    """Return ``sent`` and ``stop``, moved before a timeout that came too early in the test. None if nothing moves."""
+    times = [each.after for each in sent]
+    if stop is not None:
+        times.append(stop)
+    due = tree.early_timeout(settled) if timed or tree.has_pause else None
+    if due is None or (moved := moved_before(times, due)) == times:
+        return None
+    moved_events = [each._replace(after=at) for each, at in zip(sent, moved, strict=False)]
+    return moved_events, stop and moved[-1]
 
 
 def with_testable_children(top: History) -> History:

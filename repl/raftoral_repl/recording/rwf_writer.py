@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import Wait
     from raftoral.testing import Verdict
     from raftoral_repl.history import History
+    from raftoral_repl.recording.tree import RecordedCalls
 
 
 def _responses_in(settled: SettledEvents) -> list[list[Any]]:
@@ -232,20 +233,33 @@ class RwfWriter:
             if (callee := self._callee(plain)) is None:
                 continue  # The stub of a mocked child, or a call that the history did not reach.
             run, name, params = callee
-            names, lines = [*params], dict[str, None]()
-            counts: dict[tuple[int | str, ...], Counter[object]] = {}
-            for call in calls:
-                wanted = recorded.reproduced_arguments(call)
-                if wanted != arguments_of(call) and (difference := self._file_difference()):
-                    raise UsageError(difference)
-                by_name = {names[k] if isinstance(k, int) else k: v for k, v in wanted.items()}
-                if (keys := (*wanted,)) not in counts:
-                    given = map(arguments_of, calls)
-                    counts[keys] = Counter(hashable([each[key] for key in keys]) for each in given)
-                count = counts[keys][hashable([*wanted.values()])]
-                selector = _argument_list(run, params, by_name, self._inspector)
-                lines[f"expect calls({name}{selector}) == {count}"] = None
-            yield from lines | {f"expect calls({name}) == {len(calls)}": None}
+            yield from self._lines_of_callee(run, name, params, calls, recorded)
+
+    def _lines_of_callee(
+        self,
+        run: History,
+        name: str,
+        params: Mapping[str, Any],
+        calls: list[asserted.Call],
+        recorded: RecordedCalls,
+    ) -> list[str]:
+        """Return the expectations for one activity or child. They name only arguments that the history has too."""
+        names = [*params]
+        lines: list[str] = []
+        counts: dict[tuple[int | str, ...], Counter[object]] = {}
+        for call in calls:
+            wanted = recorded.reproduced_arguments(call)
+            if wanted != arguments_of(call) and (difference := self._file_difference()):
+                raise UsageError(difference)
+            by_name = {names[k] if isinstance(k, int) else k: v for k, v in wanted.items()}
+            if (keys := (*wanted,)) not in counts:
+                given = map(arguments_of, calls)
+                counts[keys] = Counter(hashable([each[key] for key in keys]) for each in given)
+            count = counts[keys][hashable([*wanted.values()])]
+            selector = _argument_list(run, params, by_name, self._inspector)
+            lines.append(f"expect calls({name}{selector}) == {count}")
+        lines.append(f"expect calls({name}) == {len(calls)}")
+        return [*dict.fromkeys(lines)]
 
     def _callee(self, plain: str) -> tuple[History, str, Mapping[str, Any]] | None:
         """Return a run that calls an activity or child, and its name and parameters in a test."""
