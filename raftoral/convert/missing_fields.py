@@ -128,7 +128,10 @@ def _agree(one: Any, other: Any, larger: set[FurtherField]) -> bool:
         one, other = _by_name(one), _by_name(other)
     if isinstance(one, dict) and isinstance(other, dict):
         for side, (own, rest) in enumerate([(one, other), (other, one)]):
+            # A field at its default is equivalent to an absent one.
             if further := dict(omit_marked(own, IMPLIED)).keys() - rest.keys():
+                # An absent key is a lost field only if its class cannot omit it. A map can omit any key, and an object
+                # its undeclared attributes.
                 if not (is_one_class and further <= dict(omit_marked(own, UNDECLARED)).keys()):
                     return False
                 larger.update(FurtherField(side, tag, name) for name in further)

@@ -204,6 +204,8 @@ class Printer:
                     if in_part and always:
                         return False
                     todo.append((broken or always, inner))
+                # These force a line break. Inside `part`, that rules out the flat form; after it, the line ends in
+                # time.
                 case Hard() | Comment() | Trail():
                     return not in_part
                 case Line(flat):

@@ -30,6 +30,7 @@ def check_calls(names: Names, visitor: Visitor) -> None:
         if not parts or has_stars or len(keywords) < len(node.keywords):
             continue
         activity = names.target(parts[0])
+        # Another decorator may change the arguments.
         if not (isinstance(activity, Function) and _is_plain_activity(activity, names)):
             continue
         try:

@@ -135,6 +135,7 @@ def _check_search(names: Names, visitor: Visitor) -> None:
     if None in top:
         return  # A key that is computed may be any of them.
     for node, name in searched:
+        # Inside a branch or a scope, a checkpoint has a longer path and is not indexed.
         if name not in top and (name in nested or is_complete):
             reason = "is inside a branch or a scope" if name in nested else "is never created"
             visitor.report(

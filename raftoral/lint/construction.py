@@ -199,6 +199,7 @@ def _causes(
     """Yield the code and the message of each reason why the results of a factory in ``owner`` differ."""
     pending, seen = [(module, factory)], set[ast.expr]()
     for module, factory in pending:  # The list grows during iteration.
+        # Check a factory once, and not once for each path between the models.
         if factory in seen:
             continue
         seen.add(factory)

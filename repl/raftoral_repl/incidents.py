@@ -94,6 +94,7 @@ def _try_fetch(
         notes.insert(0, f"cannot fetch the children: {error}")
         return False
     except RaftoralError as error:
+        # A child whose start was refused has no history, so nothing is missing.
         reason = "" if session.was_refused(parent, request.path) else str(error)
     if reason:
         notes.append(f"only the result of the child {request.id} is used: {reason}")

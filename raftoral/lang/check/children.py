@@ -26,6 +26,7 @@ CLOSE_POLICIES: Final = ("abandon", "cancel", "terminate")
 def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
     """Return the IR of a `call` or a `start`."""
     callee = resolve_workflow(checker, node)
+    # Still check the arguments and declare the name, so that its uses cause no follow-on errors.
     if callee is None:
         for arg in node.args:
             checker.expr(arg.value)

@@ -80,6 +80,7 @@ class TypeTables:
                         [case, [[name, to_ir(member), []] for name, member in fields.items()]]
                         for case, fields in outcome_cases(item).items()
                     ]
+                    # Outcomes store the fields of errors only in a program whose `outcome.Failed` patterns read some.
                     if self.errors_read:
                         rows[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
                     enums[show(kind)] = [show(kind), rows]

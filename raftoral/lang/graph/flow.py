@@ -323,6 +323,8 @@ class _Reader:
                     return [Choice("first true condition", (*alternatives, Branch("else", rest)))]
                 for arm in reversed(arms):
                     then = self.block(arm.block)
+                    # A later arm has no statement of its own. A run has reached it if it has reached the `if`, but not
+                    # this arm's block.
                     if arm is not arms[-1]:
                         rest = (
                             replace(rest[0], place=f"{self._place(stmt)} -{_first_place(then)}"),

@@ -75,6 +75,7 @@ def independent_errors(
         if not all(map(_is_complete, line_guesses))
     }
     before, after = written.text.split("\n"), repaired.text.split("\n")
+    # Errors are mapped back by line number.
     if len(before) != len(after):
         return
     # For each line, the zero-based line on which its top-level definition starts.

@@ -104,6 +104,7 @@ def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> 
     """Yield the ways to write a test, from the simplest to the most specific one."""
     has_kinds = any(call.kind for call in tree.calls(tree.settled))
     for omits, stop, outages, replaces_errors, (timed, by_arguments), selects, spread in product(
+        # `PythonWriter` has no use for `omits`.
         (False, True) if is_rwf else (False,),
         tree.stop_times(),
         (tree.outages, {}) if tree.outages else ({},),

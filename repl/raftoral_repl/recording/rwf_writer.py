@@ -249,9 +249,11 @@ class RwfWriter:
         counts: dict[tuple[int | str, ...], Counter[object]] = {}
         for call in calls:
             wanted = recorded.reproduced_arguments(call)
+            # Arguments that differ from the history's are omitted, unless the file's code differs from the run's.
             if wanted != arguments_of(call) and (difference := self._file_difference()):
                 raise UsageError(difference)
             by_name = {names[k] if isinstance(k, int) else k: v for k, v in wanted.items()}
+            # Count once for each set of keys, so that the time is proportional to the history.
             if (keys := (*wanted,)) not in counts:
                 given = map(arguments_of, calls)
                 counts[keys] = Counter(hashable([each[key] for key in keys]) for each in given)
@@ -369,6 +371,7 @@ class RwfWriter:
                 )
             ]
             for number, (text, count) in enumerate(clauses, 1):
+                # A clause without `times` answers all further calls, even those that must stay in flight.
                 repeats = number == len(clauses) and len(ended) == len(calls)
                 yield f"mock {head} {text}" if repeats else f"mock {head} {text} times {count}"
             if duration := min((call.duration for call in ended), default=NEVER_MS):
