@@ -1,10 +1,20 @@
 """Compares the interfaces of two workflow versions: inputs, result, messages, callbacks, queries and their types.
 
-A change is breaking if something that a caller could do with the old version no longer works: what it could
-send is refused, or what it could read is gone. A type that no caller reaches may change freely.
+A change is *breaking* if something that a caller could do with the old version no longer works: what it could
+*send* is refused, or what it could *read* is gone. A type that no caller reaches may change freely.
 
-A `Unit` is a compiled workflow. Its tables are lists of rows: ``[name, fields]`` for signals and records, ``[name,
-fields, result type]`` for updates, ``[name, type, ...]`` for queries and ``[name, cases]`` for enums.
+Each change has a text and one of three levels:
+
+- ``SAFE``: it breaks no caller.
+- ``WARNED``: it may break one, but earlier releases have deployed such changes, so a deploy only warns.
+- ``REFUSED``: a deploy needs ``--breaking``. Only these count as `Difference.breaks`.
+
+A `Unit` is a compiled `.rwf` workflow. Its tables are lists of rows: ``[name, fields]`` for signals and records,
+``[name, fields, result type]`` for updates, ``[name, type, ...]`` for queries and ``[name, cases]`` for enums. A field
+is ``[name, type, default]``, where the default is ``[value]``, or ``[]`` if there is none. A type is a list that starts
+with its kind, such as ``["list", item type]`` or ``["record", name]``.
+
+A text starts with its subject, as in ``signal NAME:`` or ``record NAME:``. `changed_messages` depends on that.
 """
 
 from __future__ import annotations
@@ -115,7 +125,8 @@ class _Comparison:
             self.add(f"{owner}: {name} was removed", breaks=True, level=level)
 
     def type(self, subject: str, old: Node, new: Node, level: _Level = _Level.REFUSED) -> None:
-        # What is only a warning here must not become a refusal inside a type with another name.
+        # `fits` queues records and enums for `finish`, which may refuse their changes. So skip it for a changed
+        # type that names one, where a break is only a warning.
         fits = (old == new or level == _Level.REFUSED or not _is_named(new)) and self.fits(old, new)
         if old != new:
             self.add(
@@ -151,10 +162,12 @@ class _Comparison:
 
 
 def _is_required(field: Node) -> bool:
+    """Return whether a sender must give a field: it has no default, and its type is not optional."""
     return not field[2] and field[1][0] != "optional"
 
 
 def _is_named(kind: Node) -> bool:
+    """Return whether a type is a record or an enum, perhaps inside lists, maps and optionals."""
     return (
         _is_named(kind[1])
         if kind[0] in ("list", "map", "optional")
@@ -165,7 +178,7 @@ def _is_named(kind: Node) -> bool:
 def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
     """Return the noun and the name of each signal and update that is removed, or whose payload has a breaking change.
 
-    That may be in a record or an enum inside it.
+    The change may be in a record or an enum that the payload contains.
     """
     breaking = {each.text for each in differences(old, new) if each.breaks}
     tables = _by_name([*old.records, *old.enums])
@@ -173,6 +186,7 @@ def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
     kept = {"signal": _by_name(new.signals), "update": _by_name(new.updates)}
     rows = [("signal", row) for row in old.signals] + [("update", row) for row in old.updates]
     for noun, (name, fields, *_) in rows:
+        # Collect how the texts of changes begin, for the message and for each record and enum that it reaches.
         prefixes, seen, todo = [f"{noun} {name}:"], set[str](), [fields]
         while todo:
             match todo.pop():

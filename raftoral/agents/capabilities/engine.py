@@ -1,7 +1,20 @@
 """Presents an activity to Pydantic AI as a durable engine, which stores only operations and waits.
 
+A *durable engine* is the capability to which Pydantic AI dispatches the *operations* of the other capabilities (their
+``@durable_operation`` methods, and calls of the workspace) and their waits for external events. Here a *run*, or
+*turn*, is one run of an agent, and a *part* is a stored intermediate result of the activity.
+
+Two capabilities enclose the application's:
+
+- `OperationScope` is the outermost. It creates the run's `Operations`, which holds the run's state.
+- `StoredCapabilities`, the engine, is the innermost. It tells `Operations` when the model or a tool is called, and
+  gives the run the same id in each attempt.
+
+Outside an activity, they store nothing.
+
 `Durable` itself stores responses and tool results. An engine that did so would buffer streams and refuse
-``ctx.cancel``, so this one wraps neither the model nor the toolsets.
+``ctx.cancel``, so this one wraps neither the model nor the toolsets. Its model hooks override those of the base
+class, which would replace the request's model with a durable wrapper.
 """
 
 from __future__ import annotations
@@ -60,10 +73,10 @@ class OperationScope(AbstractCapability[Any]):
 
     def __init__(self, id_of: Callable[[RunContext[Any]], str] | None) -> None:
         self._id_of = id_of
-        """Returns the id that ``by`` names, if the agent has that."""
+        """Returns the turn's id, as ``Durable(by=...)`` defines it. None without ``by``."""
 
     def get_ordering(self) -> CapabilityOrdering:
-        """Run first."""
+        """Place this capability outside all others."""
         return CapabilityOrdering(position="outermost")
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
@@ -117,7 +130,10 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         return conversation_id_from_run_id(run_id) if is_in_attempt() else None
 
     async def for_run(self, ctx: RunContext[Any]) -> AbstractCapability[Any]:
-        """Bind an engine that was given to the run. Register a model that was, since operations find it by its id."""
+        """Return a bound copy if the engine or the model was given to the run, and not to the agent.
+
+        The copy registers the run's model, since operations find a model by its id.
+        """
         if ctx.agent is None or not isinstance(ctx.model, Model) or not is_in_attempt():
             return self
         if self.agent is not None and (ctx.model is ctx.agent.model or ctx.model_id):
@@ -127,7 +143,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
 
     @property
     def has_on_event(self) -> bool:
-        """False, so that `on_event` does not make a run stream. Another listener does."""
+        """False, since a listener makes a run stream. `on_event` matters only if there is another listener."""
         return False
 
     async def on_event(self, ctx: RunContext[Any], *, event: object) -> None:
@@ -144,17 +160,17 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: Any, handler: Any
     ) -> Any:
-        """Note the context of the request, and keep its model."""
+        """Note the context of the request. Unlike the base class, do not wrap its model."""
         if operations := _operations_of(ctx):
             operations.note_request()
         return await handler(request_context)
 
     async def before_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
-        """Keep the model."""
+        """Return the request unchanged. The base class would wrap its model."""
         return request_context
 
     async def prepare_model_request(self, ctx: RunContext[Any], request_context: Any) -> Any:
-        """Note that the model is called, and keep it."""
+        """Note that the model is called. Unlike the base class, do not wrap it."""
         if operations := _operations_of(ctx):
             operations.note_model_call()
         return request_context
@@ -220,7 +236,7 @@ class _BoundOperation:
 
 
 class _Waiter(ExternalEventWaiter):
-    """Waits as the code would in ``outside``, the context without this waiter."""
+    """Stores the outcome of each wait. The wait itself runs in ``outside``, a context that lacks this waiter."""
 
     def __init__(self, outside: Context) -> None:
         self._outside = outside

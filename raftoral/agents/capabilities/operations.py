@@ -1,11 +1,20 @@
 """Stores the operations of one agent run, and forgets those that have led to its error.
 
-The part of an operation is ``~operation.NAME.ARGUMENTS.NUMBER``, inside the tool call that made it, or else the
-latest request. So a forgotten response takes its operations with it. Before the first request, it is inside
-``AGENT~start.DIGEST``. The operation's code does not run inside that part: its idempotency key and the parts that it
-remembers are the same with and without ``stored_capabilities``.
+An *operation* is a call of a capability's ``@durable_operation`` method or of the workspace, or a wait for an external
+event. Its result is stored as a *part*, an intermediate result of the activity that a later attempt reuses. Parts
+nest, and forgetting one makes the next attempt repeat its work. A *request* goes to the model, a *call* goes to a
+tool, and the *turn* is the whole agent run.
 
-An operation is *pending* until the agent acts on it, by calling the model or a tool. Only pending ones are forgotten.
+The part of an operation is ``~operation.NAME.ARGUMENTS.NUMBER``. It lies in the operation's *scope*: the call that
+made it, or else the latest request. So a forgotten response takes its operations with it. Before the first request,
+the scope is ``AGENT~start.DIGEST``. The operation's code does not run inside its part: its idempotency key and the
+parts that it remembers are the same with and without ``stored_capabilities``.
+
+A stored operation is in one of three states:
+
+- *pending*, from when it returns its result;
+- *kept*, once the agent has acted on it, by calling the model or a tool;
+- *forgotten*, if the turn fails while it is pending. `Operations._forget` has the exceptions.
 """
 
 from __future__ import annotations
@@ -39,7 +48,7 @@ if TYPE_CHECKING:
 LISTENER_WAIT_S: Final = 5.0
 
 running: ContextVar[Operations | None] = ContextVar("operations", default=None)
-"""Those of the innermost agent run that stores them."""
+"""The `Operations` of the innermost agent run that has any. None where operations are not stored."""
 
 
 class _Pending(NamedTuple):
@@ -111,9 +120,10 @@ class Operations:
         ]
 
     def note_tool_result(self) -> None:
-        """Record that the current call's outcome is about to be stored, and will stand for its remaining operations.
+        """Record that the current call's tool has returned. Its later operations are stored only with its result.
 
-        They get no parts, since a node that stops would end the attempt at such a part, and so repeat the tool.
+        They get no parts of their own: a node that stops would end the attempt at such a part, before the tool's
+        result is stored, and so repeat the tool.
         """
         self._returned.add(current().part)
 
@@ -138,9 +148,8 @@ class Operations:
             stored = {"inner": []}
             # A node that stops lets an operation finish, but not a wait, which may take days.
             with nullcontext() if capability is None else memory.in_progress(part):
-                memory.recall(
-                    part
-                )  # Raise before the work starts if its result could not be stored.
+                # Raise before the work starts if its result could not be stored.
+                memory.recall(part)
                 with inner_calls.collect(part, stored["inner"]):
                     stored["result"] = json.dumps(await body(), separators=(",", ":"))
         else:
@@ -152,6 +161,7 @@ class Operations:
 
     def _forget(self, error: Exception) -> None:
         """Forget the pending operations, unless the error is an outage. If a capability raised it, only its own."""
+        # A capability has raised the error if it is `self` in the traceback's innermost frame.
         *_, (frame, _) = walk_tb(error.__traceback__)
         raiser, own = frame.f_locals.get("self"), []
         if isinstance(raiser, AbstractCapability):
@@ -160,7 +170,8 @@ class Operations:
         if isinstance(error, OSError | ModelAPIError) or kind == ErrorKind.LOST:
             return
         if own or kind not in TEMPORARY:
-            with suppress(LimitExceeded):  # The latest are the likeliest causes.
+            # Forgetting may reach a limit, so start with the latest operations, which are the likeliest causes.
+            with suppress(LimitExceeded):
                 for each in reversed(own or self._pending):
                     self._outer.memory.forget_unless_handled(each.part, self._outer.part, error)
 

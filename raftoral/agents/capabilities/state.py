@@ -1,10 +1,17 @@
-"""Records the fields of `CapabilityState` values that a call and its hooks change, and restores them.
+"""Records what a tool call and its hooks change in the state of an agent's capabilities, and restores it.
+
+A later attempt of the activity reuses the stored result of a call, and runs neither the tool nor the hooks around it.
+So `StateWatch` finds the call's changes, which are stored with its result, and `restore_state` repeats them. Hooks
+outside calls run again, and rebuild the rest. A *turn* is one run of the agent.
+
+A *state* is one of these:
+
+- the value of a `CapabilityState` attribute. Its *key* is ``CLASS.ATTRIBUTE#ID``;
+- the copy that a capability's ``for_run`` returns, with the key ``CLASS#ID``. Only its scalar attributes count, since
+  the others may be shared with other runs.
 
 The *changes* of a call map each state's key to its changed fields, and each of those to its new value as JSON. A
-state that is a container has one field, whose name is empty. Hooks outside calls run again, and rebuild the rest.
-
-The copy that a capability's ``for_run`` returns is a state too, but only with its scalar attributes. Its other
-attributes may be shared with other runs.
+state that is a container has one field, whose name is empty.
 """
 
 from __future__ import annotations
@@ -40,7 +47,7 @@ Changes: TypeAlias = "Mapping[str, Mapping[str, str]]"
 
 _CONTAINERS: Final = (dict, list, set, deque)
 _SCALARS: Final = (type(None), str, Number, Enum, date)
-_DECLARATION: Final[Any] = getattr(capabilities, "CapabilityState", ())  # Release 2.82 has none.
+_DECLARATION: Final[Any] = getattr(capabilities, "CapabilityState", ())  # Not in Pydantic AI 2.82.
 _INSIDE_CALLS: Final = (
     *("get_toolset", "get_wrapper_toolset"),
     *("before_tool_execute", "wrap_tool_execute", "after_tool_execute", "on_tool_execute_error"),
@@ -71,7 +78,10 @@ def has_state(ctx: RunContext[Any]) -> bool:
 
 
 def _is_copy(ctx: RunContext[Any], capability: AbstractCapability[Any]) -> bool:
-    """Return whether a capability is a run's own copy that calls may change. The libraries' own plumbing is none."""
+    """Return whether a capability is a run's own copy that calls may change.
+
+    A copy does not count if a ``for_run`` of Pydantic AI or of Raftoral has made it.
+    """
     kind = type(capability)
     if kind.for_run.__module__.startswith(("pydantic_ai.", "raftoral.")) or not takes_part_in_calls(
         kind
@@ -127,7 +137,7 @@ def restore_state(turn: Turn, ctx: RunContext[Any], changes: Changes) -> None:
 
 
 def _read(turn: Turn, ctx: RunContext[Any]) -> dict[str, Any]:
-    """Return the values of the states. A key has the capability's id, or else its position in its class."""
+    """Return the states by key. A capability without an id is numbered among those of its class that have none."""
     values: dict[str, Any] = {}
     positions: Counter[str] = Counter()
     for each in all_capabilities(ctx) if turn.stores_capabilities else ():

@@ -1,6 +1,10 @@
 """Warns of the capabilities whose state or operations a later attempt loses without ``stored_capabilities``.
 
-It looks only at declarations. Reading a state would call its factory, which may have effects.
+A later attempt of the activity reuses the stored results of tool calls. It therefore lacks what those calls changed
+in a capability's *state*, its `CapabilityState` attributes. It also repeats the capability's *operations*, its
+``@durable_operation`` methods, whose results are not stored.
+
+This module looks only at declarations. Reading a state would call its factory, which may have effects.
 """
 
 from __future__ import annotations
@@ -25,11 +29,11 @@ if TYPE_CHECKING:
 
 @durable_operation("sample")
 async def _sample(_self: object) -> None:
-    """Stand for all operations, since their wrappers share one code object. There is no public list of them."""
+    """Provide the code object that the wrappers of all operations share. There is no public list of operations."""
 
 
 def warn_of_unstored(ctx: RunContext[Any], agent: str, at: Location | None) -> None:
-    """Name the capabilities of a run that lose something."""
+    """Warn if a later attempt would lose the state or the operations of any of a run's capabilities."""
     losses = {
         f"{type(each).__name__} ({loss})"
         for each in all_capabilities(ctx)
