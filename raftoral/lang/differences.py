@@ -112,9 +112,9 @@ class _Comparison:
         for name, row in after.items():
             is_required = self._is_sent and _is_required(row)
             if name not in before:
-                text = f"{owner}: {name} ({show(row[1])}) is new" + " and required" * _is_required(
-                    row
-                )
+                text = f"{owner}: {name} ({show(row[1])}) is new"
+                if _is_required(row):
+                    text += " and required"
                 self.add(text, breaks=is_required, level=level)
                 continue
             self.type(f"{owner}: {name}", before[name][1], row[1], level)

@@ -142,7 +142,8 @@ def _step_text(step: Awaited) -> str:
     is_named = step.kind in ("compute", "call") and "#" not in key
     if is_named and key != step.name.partition("(")[0]:
         return f"{step.kind} {key} = {step.name}{line}"
-    return f"{step.kind} {step.name}{line}{limit_text(step) * (step.kind == 'signal')}"
+    limit = limit_text(step) if step.kind == "signal" else ""
+    return f"{step.kind} {step.name}{line}{limit}"
 
 
 def _count_duplicates(texts: Iterable[str]) -> list[str]:

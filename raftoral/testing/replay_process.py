@@ -71,7 +71,8 @@ def main(argv: Sequence[str]) -> int:
             )
             if difference is not None:
                 diverged = True
-                which = f" (run {view.run_id}, generation {generation_of(view)})" * path.is_dir()
+                run = f" (run {view.run_id}, generation {generation_of(view)})"
+                which = run if path.is_dir() else ""
                 report = "\n".join(render(difference))
                 print(f"the code diverges from the history {path.stem}{which}\n{report}\n")  # noqa: T201
                 break

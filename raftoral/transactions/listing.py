@@ -82,7 +82,10 @@ def to_page(
             continue
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
-            stop = str(ended[0]) if tuple(ended[:2]) in STOPS else "Cancelled" * cancelling
+            if tuple(ended[:2]) in STOPS:
+                stop = str(ended[0])
+            else:
+                stop = "Cancelled" if cancelling else ""
         rows.append(ListedRow(row_run, generation, step, bool(has_result), stop, at))
         size += len(f"{row_run}{step}".encode())
     return Listing(table_id(database), rows, key if len(found) == PAGE_ROWS else "")

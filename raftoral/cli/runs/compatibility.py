@@ -73,7 +73,7 @@ class Shape(NamedTuple):
             return compatible_line([self])
         noun = "event" if self.steps == 1 else "events"
         detail = f"{self.example}, {self.steps} {noun}"
-        crash = "the code CRASHES: " * self.crashes
+        crash = "the code CRASHES: " if self.crashes else ""
         return f"{_subject(self.runs, [self.version], detail)} incompatible: {crash}{self.divergence[0]}"
 
 

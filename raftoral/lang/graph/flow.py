@@ -227,7 +227,7 @@ class _Reader:
         text = self._text[start:end].strip()
         if "\n" not in text:
             return text
-        plain = STRING_OR_COMMENT.sub(lambda token: token[0] * (token[0][0] != "#"), text)
+        plain = STRING_OR_COMMENT.sub(lambda token: "" if token[0][0] == "#" else token[0], text)
         return _COMMA.sub(r"\1", " ".join(plain.split()))
 
     def _balance_parentheses(self, start: int, end: int) -> tuple[int, int]:
@@ -434,6 +434,8 @@ class _Reader:
                 label += "" if arm.where is None else f" where {self.text(arm.where)}"
                 return Branch(f"on {label}", self.block(block))
             case ast.AfterArm(_, value, block):
-                return Branch(f"after {'until ' * arm.until}{self.text(value)}", self.block(block))
+                return Branch(
+                    f"after {'until ' if arm.until else ''}{self.text(value)}", self.block(block)
+                )
             case _:
                 assert_never(arm)

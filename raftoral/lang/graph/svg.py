@@ -220,7 +220,7 @@ class Canvas:
 
     def line(self, points: Sequence[tuple[float, float]], style: str = "", tip: str = "") -> None:
         """Draw a line through points, with rounded corners. ``tip`` is the attribute for an arrowhead, if any."""
-        at = f' data-at="{self.needs}"' * self._for_page
+        at = f' data-at="{self.needs}"' if self._for_page else ""
         self._lines.append(f'<path d="{_path(points)}" class="line {style}"{tip}{at}/>')
 
     def arrow(self, points: Sequence[tuple[float, float]], style: str = "") -> None:

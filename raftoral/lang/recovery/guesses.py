@@ -593,7 +593,9 @@ class UnexpectedToken:
             _edit(
                 span.start,
                 span.end + blank,
-                " " * self._text[span.start - 1 : span.end + 1].replace(word, "").isalnum(),
+                " "
+                if self._text[span.start - 1 : span.end + 1].replace(word, "").isalnum()
+                else "",
             ),
             _expected(accepted),
             is_complete=not is_value,

@@ -205,7 +205,7 @@ def _step_of(event: Event) -> Step | None:
             arguments = ChildCall(name, version, run_input, close, detached, cleanup)
             return Step("child", path, arguments, f"call {path} = {name} {short(run_input, 40)}")
         case ContinuedAsNew(run_input, newest, False):
-            text = f"restart with {short(run_input)}{' on newest' * newest}"
+            text = f"restart with {short(run_input)}{' on newest' if newest else ''}"
             return Step("end", END, ("restart", run_input, newest), text)
         case RunEnded("terminated") | ContinuedAsNew():
             return None

@@ -193,7 +193,10 @@ class Code(ABC):
 
     def call_text(self, name: str, fields: dict[str, str]) -> str:
         """Format a call with types in place of its arguments."""
-        inner = (f"{key}{self.name_separator * bool(key)}{kind}" for key, kind in fields.items())
+        inner = (
+            f"{key}{self.name_separator}{kind}" if key else f"{key}{kind}"
+            for key, kind in fields.items()
+        )
         return f"{name}({', '.join(inner)})"
 
     # -------------------------------------------------------------- expressions

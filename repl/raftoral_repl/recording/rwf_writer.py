@@ -381,7 +381,7 @@ class RwfWriter:
         event, at, trace = timed.event, f"at {format_duration(timed.after)}", timed.run.trace
         selector = self._selector(timed.run) if selects and timed.child else ""
         workflow = self._inspector.qualified_name("children", trace.code.definition.name)
-        to = f"{workflow}{selector}." * timed.child
+        to = f"{workflow}{selector}." if timed.child else ""
         if isinstance(event, h.MailReceived):
             kind: Any = _code_of(timed.run).result_type(trace.steps[event.path][1])
             fields = _literal(timed.run, Typed(event.value, kind), self._inspector)
