@@ -2,7 +2,8 @@
 
 Django's runner imports the test modules before it creates the test databases. A node that starts then, as through
 `wsgi.py`, would deliver the real outbox to its temporary cluster. The runner changes each database's name in the
-settings, so that name tells which one a connection would reach.
+settings, so that name tells which one a connection would reach. Some tests run on the real database, such as those
+of a plain `unittest.TestCase`. Once one of them has written to its outbox, the node delivers that outbox.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from django.db import OperationalError, connections
+
+from raftoral.api import roles
 
 if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
@@ -35,7 +38,16 @@ def is_avoided(alias: str) -> bool:
     return alias in _real_names
 
 
+def note_write(connection: BaseDatabaseWrapper) -> None:
+    """Stop avoiding a real database if a test has just written to its outbox."""
+    is_real = connection.settings_dict["NAME"] == _real_names.get(connection.alias)
+    if is_real and not roles.is_discovering_tests():
+        _real_names.pop(connection.alias, None)
+
+
 def refuse_if_real(connection: BaseDatabaseWrapper) -> None:
     """Raise the error of an unreachable database, which background work retries. The alias must be avoided."""
-    if connection.settings_dict["NAME"] == _real_names.get(connection.alias):
+    # A connection that has left Django's pool has a copy of the settings, which the runner does not change.
+    name = connection.settings_dict["NAME"] = connections.settings[connection.alias]["NAME"]
+    if name == _real_names.get(connection.alias):
         raise OperationalError("this node of a test waits for the test database")

@@ -38,13 +38,65 @@ class Orders(TransactionTestCase):
 """
 
 
+STARTS_WHEN_READY = """
+from django.apps import AppConfig
+
+class Shop(AppConfig):
+    name = "shop"
+
+    def ready(self):
+        from raftoral.django import node
+
+        node.start()
+"""
+
+
+def check_discovery(site, test_database):
+    """Check that the real outbox is left alone, and that of the test database is delivered."""
+    assert "Ran 1 test" in site.run("-m", "django", "test", "--noinput").stderr
+    assert {*site.read("connected").split()} - {"None", "postgres"} == {test_database}
+
+
+def enqueue_for_real(site):
+    """Leave a row in the real database's outbox."""
+    site.run("-m", "django", "migrate")
+    site.run("-m", "django", "shell", "-c", ENQUEUE)
+
+
 def test_a_node_that_starts_during_discovery_leaves_the_real_database_alone(tmp_path):
     """It still delivers the outbox of the test database."""
     site = new_site(tmp_path, settings=SETTINGS, test_orders=DISCOVERED)
+    enqueue_for_real(site)
+    check_discovery(site, "test-db")
+
+
+def test_so_does_a_node_of_app_config_that_a_test_module_uses(tmp_path):
+    """Its start is deferred until that first call."""
+    test_orders = DISCOVERED.replace("node.start()", "node.definitions()")
+    site = new_site(tmp_path, settings=SETTINGS, test_orders=test_orders)
+    enqueue_for_real(site)
+    (tmp_path / "shop/apps.py").write_text(STARTS_WHEN_READY)
+    check_discovery(site, "test-db")
+
+
+def test_so_does_a_node_with_djangos_pool(tmp_path, postgres):
+    """The outbox's connection leaves the pool before the test database exists."""
+    name = postgres.new_database()
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": name, "OPTIONS": {"pool": True}}
+    database |= {"USER": "test", "HOST": "127.0.0.1", "PORT": postgres.port}
+    settings = f"{SETTINGS}DATABASES = {{'default': {database!r}}}"
+    site = new_site(tmp_path, settings=settings, test_orders=DISCOVERED)
+    enqueue_for_real(site)
+    check_discovery(site, f"test_{name}")
+
+
+def test_a_test_on_the_configured_database_gets_its_run(tmp_path):
+    """For a plain test case, Django creates no test database."""
+    test_orders = DISCOVERED.replace("TransactionTestCase", "TestCase")
+    test_orders = test_orders.replace("from django.test", "from unittest")
+    site = new_site(tmp_path, settings=SETTINGS, test_orders=test_orders)
     site.run("-m", "django", "migrate")
-    site.run("-m", "django", "shell", "-c", ENQUEUE)
-    assert "Ran 1 test" in site.run("-m", "django", "test", "--noinput").stderr
-    assert {*site.read("connected").split()} == {"test-db"}
+    check_discovery(site, "db")
 
 
 SHARING = """
