@@ -159,6 +159,15 @@ class Excluded(BaseModel):
     note: str = Field("", exclude=True)
 
 
+class Open(BaseModel, extra="allow"):
+    """May get an extra field that has the name of its property."""
+
+    @property
+    def region(self) -> str:
+        """The extra field, if there is one."""
+        return self.model_extra.get("region", "")
+
+
 class Parcel(BaseModel):
     """Has a field that only a dump contains."""
 
@@ -185,6 +194,7 @@ class Parcel(BaseModel):
         (ByAlias, "plz", None),
         (Derived, "country", None),
         (Excluded, "note", None),
+        (Open, "region", None),
     ],
 )
 def test_a_field_that_a_result_has_under_another_name_draws_a_warning(kind, field, reason):
