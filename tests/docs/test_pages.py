@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import tomllib
 from collections import Counter
 from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.docs import api_pages, generated, moved
-from tests.docs.check import PAGES, ROOT, Block, blocks_of, run_page
+from tests.docs.check import PAGES, ROOT, Block, blocks_of, first_week, run_page
 from tests.docs.site import all_commands
 from tests.runtime.cluster.releases import LAST
 
@@ -40,6 +41,21 @@ def test_every_link_leads_somewhere_and_every_page_is_in_the_site() -> None:
         assert f'"{page.relative_to(ROOT)}"' in (ROOT / "docs/zensical.toml").read_text()
         for target in re.findall(r"\]\((?!http)([\w./-]+)[#)]", page.read_text()):
             assert (page.parent / target).exists(), (page, target)
+
+
+def test_the_menu_has_the_first_week_in_its_order() -> None:
+    """So each page's "Next" leads to the next one."""
+    nav = tomllib.loads((ROOT / "docs/zensical.toml").read_text())["project"]["nav"]
+    assert {"The first week": [str(page.relative_to(ROOT)) for page in first_week()[1:]]} in nav
+
+
+def test_the_api_names_each_guide_by_its_heading() -> None:
+    """A link's text is the heading that it leads to."""
+    for page in (ROOT / api_pages.FOLDER).glob("*.md"):
+        links = re.findall(r"Guide: \[(.*)\]\(([^#)]+)#?(.*)\)", page.read_text())
+        for text, target, anchor in links:
+            title = (page.parent / target).read_text().partition("\n")[0]
+            assert moved.anchors(f"# {text}") == ({anchor} if anchor else moved.anchors(title))
 
 
 def test_every_anchor_is_a_heading() -> None:

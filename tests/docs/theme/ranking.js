@@ -61,6 +61,8 @@ const LIST_WEIGHT = 0.8;
 // A guide has the common case, and links to the rare ones.
 const GUIDES = /^docs\/(faq|write|ship|test|integrate|operate)\b/;
 const GUIDE_WEIGHT = 1.12;
+// On these pages, a heading without text only groups the questions, and is no result.
+const QUESTIONS = /\/(faq|recipes)\.html#/;
 
 const CODE_BLOCKS = /<pre>.*?<\/pre>/gs;
 const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', "#39": "'", "#x27": "'" };
@@ -108,7 +110,7 @@ function createIndex(sections) {
 // Return a function that finds the sections for a query, best first. `items` are those of the site's search.json.
 function createSearch(items) {
   lunr.tokenizer.separator = /[^\p{L}\p{N}]+/u;
-  const sections = items.map((item) => ({
+  const sections = items.filter((item) => item.text || !QUESTIONS.test(item.location)).map((item) => ({
     location: item.location,
     path: item.path.map(plainText),
     page: plainText(item.path.at(-1) ?? ""),
