@@ -6,7 +6,6 @@ import subprocess
 import sys
 import threading
 import weakref
-from types import SimpleNamespace
 
 import pytest
 
@@ -168,18 +167,18 @@ def test_a_lagging_record_keeps_no_frame(blocked, monkeypatch):
     assert re.fullmatch(r"failed: too large\n.*in fail\n.*ValueError: too large", text, re.DOTALL)
 
 
-def test_a_dict_keeps_its_fields_and_the_text_that_it_had(blocked):
-    """The workflow changes its objects while the record waits."""
+def test_a_dict_keeps_its_fields_and_a_filter_may_redact_them(blocked):
+    """The workflow changes its list while the record waits."""
     log, gate, thread = blocked
     log.logger.name = "shop"
-    order, items = SimpleNamespace(state="declined"), ["rye"]
-    log.error({"order": order, "items": items})
-    order.state = "paid"
+    items = ["rye"]
+    log.error({"card": "4111", "items": items})
     items.clear()
     gate.is_open.set()
     thread.close()
-    assert "declined" in gate.records[1].getMessage()
-    assert gate.records[1].msg["items"] == ["rye"]
+    record = gate.records[1]
+    record.msg["card"] = "****"  # As the handler's filter would.
+    assert record.getMessage() == "{'card': '****', 'items': ['rye']}"
 
 
 def test_a_full_queue_drops_and_counts(blocked, monkeypatch, capsys):
