@@ -35,6 +35,11 @@ is_imported = "urls" in sys.modules
 assert node.run("probe", timeout=60)
 print(is_imported, sys.modules["urls"].thread == "MainThread")
 """
+UNDER_UWSGI = """
+import types
+sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: {worker})
+node.start()
+"""
 
 
 def new_site(path, **modules):
@@ -52,11 +57,13 @@ def new_site(path, **modules):
     [
         ("node.start()", "True True"),
         ("async def start(): node.start()\nasyncio.run(start())", "False False"),
+        (UNDER_UWSGI.format(worker=0), "False False"),
+        (UNDER_UWSGI.format(worker=1), "True True"),
     ],
-    ids=["a script", "an event loop"],
+    ids=["a script", "an event loop", "uWSGI's master", "its worker"],
 )
 def test_who_imports_the_urlconf(tmp_path, start, expected):
-    """On an event loop Django would refuse its queries, so there the first attempt does."""
+    """The first attempt does on an event loop, where Django would refuse its queries, and before a server's fork."""
     assert new_site(tmp_path).run("main.py", start).stdout.strip() == expected
 
 
