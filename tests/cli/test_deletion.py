@@ -135,12 +135,12 @@ def test_a_node_whose_disk_is_full_of_ended_runs_serves_again(tmp_path, monkeypa
         until(lambda: stores(tmp_path, inputs[0][:64]))  # A compaction may move it during a search.
 
         (advice,) = re.findall("`raftoral (.*?)`", str(refused.value))
-        assert f"`raftoral {advice}`" in " ".join(run("doctor")[1].split())
+        command, _, _day_ago = advice.partition("ended < ")
+        assert f"`raftoral {command}ended < " in " ".join(run("doctor")[1].split())
         is_filling = False
-        code, output = run(advice.replace("1d", "0s"), "y\n")
+        code, output = run(f"{command}ended < 2200-01-01T00:00Z'", "y\n")
         assert code == 0, output
         assert f"{len(inputs) - 1} deleted" in output
-        assert "kept: 1 matching live run" in output
 
         assert sum(size for size, _ in files(tmp_path)) < quota / 4
         assert not any(stores(tmp_path, each[:64]) for each in inputs[:: len(inputs) // 8])

@@ -250,7 +250,7 @@ def test_an_example_starts_a_cluster_and_stops_a_node(
     if example is kubernetes:
         page = (DEPLOY.parent / "docs" / "operate" / "kubernetes.md").read_text()
         lines = re.findall(r"^\$ kubectl exec orders-0 -- (.*)$", page, re.MULTILINE)
-        assert len(lines) == 2
+        assert len(lines) == 4
         for line in lines:
             here.execute(machines[0], shlex.split(line))
 
