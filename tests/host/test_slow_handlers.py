@@ -167,6 +167,23 @@ def test_a_lagging_record_keeps_no_frame(blocked, monkeypatch):
     assert re.fullmatch(r"failed: too large\n.*in fail\n.*ValueError: too large", text, re.DOTALL)
 
 
+def test_logging_a_subclass_of_list_does_not_change_it(blocked):
+    """A copy by `copy.copy` would share its attributes, and call its `append`."""
+
+    class Cart(list):
+        def append(self, item):
+            self.added.add(len(self.added))
+            super().append(item)
+
+    log, _, _ = blocked
+    log.logger.name = "shop"
+    cart = Cart()
+    cart.added = set()
+    cart.append("rye")
+    log.error({"cart": cart})
+    assert cart.added == {0}
+
+
 def test_a_dict_keeps_its_fields_and_a_filter_may_redact_them(blocked):
     """The workflow changes its list while the record waits."""
     log, gate, thread = blocked
