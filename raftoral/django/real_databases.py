@@ -51,9 +51,3 @@ def refuse_if_real(connection: BaseDatabaseWrapper) -> None:
     name = connection.settings_dict["NAME"] = connections.settings[connection.alias]["NAME"]
     if name == _real_names.get(connection.alias):
         raise OperationalError("this node of a test waits for the test database")
-    # There a poll locks its table against the tests, which then fail instead of waiting.
-    if connection.vendor == "sqlite" and connection.is_in_memory_db():  # type: ignore[attr-defined]
-        raise OperationalError(
-            "a node that has started during test discovery does not use a database in memory; "
-            "give the test database a file as its NAME"
-        )

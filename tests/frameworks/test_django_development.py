@@ -90,17 +90,6 @@ def test_so_does_a_node_with_djangos_pool(tmp_path, postgres):
     check_discovery(site, f"test_{name}")
 
 
-def test_a_test_database_in_memory_is_not_polled(tmp_path):
-    """A poll would lock the outbox's table against the tests."""
-    test_orders = DISCOVERED.partition("        while")[0] + (
-        "        time.sleep(3)  # Time for a poll, which must not happen.\n"
-        "        self.assertEqual(node.list(), [])"
-    )
-    settings = f"{SETTINGS}del DATABASES['default']['TEST']"
-    site = new_site(tmp_path, settings=settings, test_orders=test_orders)
-    assert "Ran 1 test" in site.run("-m", "django", "test", "--noinput").stderr
-
-
 def test_a_test_on_the_configured_database_gets_its_run(tmp_path):
     """For a plain test case, Django creates no test database."""
     test_orders = DISCOVERED.replace("TransactionTestCase", "TestCase")
