@@ -86,6 +86,12 @@ class Member:
             time.sleep(0.02)
         raise AssertionError(f"node {self.number} does not serve:\n{self.log.read_text()}")
 
+    def describe(self) -> str:
+        """Return its exit code, if it has exited, and the end of its log."""
+        code = self.process and self.process.poll()
+        state = "has not exited" if code is None else f"has exited with code {code}"
+        return f"node {self.number} {state}. Its log ends:\n{self.log.read_text()[-8000:]}"
+
     def kill(self) -> float:
         """Kill -9; return when, on the monotonic clock."""
         assert self.process is not None
@@ -211,7 +217,11 @@ class Cluster:
 
     def get(self, member: Member, path: str) -> Any:
         """Return the JSON that a node answers."""
-        answer = self.client.get(member.url + path)
+        try:
+            answer = self.client.get(member.url + path)
+        except httpx.ConnectError as error:
+            error.add_note(member.describe())
+            raise
         assert answer.status_code == 200, answer.text
         return answer.json()
 

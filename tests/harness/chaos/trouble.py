@@ -52,9 +52,16 @@ class Trouble:
             while time.monotonic() < end:
                 begun = time.monotonic()
                 self.strike()
+                self._assert_all_run()
                 if self.proxy is not None and len(self.blows) >= 3 * self.proxy_kills:
                     self._kill_proxy(self.proxy)
                 time.sleep(max(0.0, begun + EVERY_SECONDS - time.monotonic()))
+
+    def _assert_all_run(self) -> None:
+        """Fail if a node has exited by itself. A later kill and restart would hide that."""
+        for member in self.cluster.members:
+            assert member.process is not None
+            assert member.process.poll() is None, member.describe()
 
     def _kill_proxy(self, proxy: Nginx) -> None:
         """Cut every tunnel at once, for less or more than an election timeout."""
