@@ -66,7 +66,9 @@ class Machines:
         """Start a machine's service, and wait for its probe."""
         own, join, serve = (command for (command,) in SERVICE.commands())
         own = own.replace("node-1", f"node-{machine}").replace("0.0.1", f"0.0.{machine}")
-        script = serve if alone else f"{own}\n{join}\n{serve}"
+        # A node without settings would listen on the default port, which a parallel test may hold.
+        free_port = f"export RAFTORAL_LISTEN=127.0.0.1:{next_port()}"
+        script = f"{free_port}\n{serve}" if alone else f"{own}\n{join}\n{serve}"
         if machine == 3:
             script = re.search("ExecStart=(.*)", UNIT.text.replace("\\\n", ""))[1]
         (self.project / f"disk{machine}").mkdir(exist_ok=True)
