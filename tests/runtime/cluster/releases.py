@@ -29,8 +29,8 @@ EARLIER = {
     8: "d09777d8d6d89a8b2dc3b290e8cfbb60d9468117",
 }
 """The commit of the first release of each format."""
-LAST = "a143e0f34a533f95a1fb30e11275bbbfb65cd2a1"
-LAST_NAME, LAST_FORMAT = "1.1.0", 8
+LAST = "e5b3147930f3a2961f6d3ccefce805ba11625d46"
+LAST_NAME, LAST_FORMAT = "1.2.0", 8
 """The last release, from which the rolling upgrade in CI starts."""
 ROOT = Path(__file__).parents[3]
 
