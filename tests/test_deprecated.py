@@ -45,14 +45,14 @@ def test_a_star_import_has_the_old_names_and_does_not_warn() -> None:
 
 
 APP = """
-from raftoral import Call, Receive, Registry, Restart, Start, workflow
+from raftoral import Call, Receive, Registry, Restart, Start, durable
 
-@workflow("kid", version=1)
+@durable
 def kid(n: int):
     yield from ()
     return n + 1
 
-@workflow("old", version=1)
+@durable
 def old(n: int):
     if n == 0:
         yield from Restart(1)
@@ -297,7 +297,7 @@ def test_the_first_client_still_drives_a_node() -> None:
             assert client.schedules() == []
 
 
-@raftoral.workflow("pinned", version=2)
+@raftoral.durable("pinned", version=2, since=2)
 def pinned() -> raftoral.Flow[None]:
     """Wait."""
     yield from raftoral.Sleep("1h")

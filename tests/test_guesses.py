@@ -59,7 +59,7 @@ def failure_of(guess):
         ("Registry().activity(bind=True)", TypeError, "current_attempt()"),
         ("durable(edition=2)", TypeError, "always has edition 2"),
         ("workflow(welcome)", TypeError, "write `@durable`"),
-        ("workflow('a', version=1, cron='@daily')", TypeError, "put_schedule"),
+        ("durable('a', cron='@daily')", TypeError, "put_schedule"),
         ("Registry(raftoral)", TypeError, "Registry.of(module"),
         ("Registry.of(workflows=[welcome])", TypeError, "by position"),
         ("Queue('mails', limit=2)", TypeError, "takes name, concurrency"),
@@ -186,7 +186,7 @@ def test_workflow_code_reads_the_released_text_for_a_row(in_branch):
         except Exception as error:
             return str(error)
 
-    @raftoral.workflow("notify", version=1)
+    @raftoral.durable("notify")
     def notify():
         if in_branch:
             return (yield from raftoral.Parallel("all", refusal()))[0]

@@ -12,7 +12,7 @@ from pydantic_ai import capabilities
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
-from raftoral import Compute, Registry, activity, current_attempt, workflow
+from raftoral import Compute, Registry, activity, current_attempt, durable
 from raftoral.replay.activity.context import ActivityContext, attempt_context
 from raftoral.replay.activity.remembered import Memory
 from raftoral.replay.history import Remembered, encode
@@ -32,7 +32,7 @@ def world_of(function, attempts=3):
     async def work() -> object:
         return await function()
 
-    @workflow("w", version=1)
+    @durable
     def w():
         return (yield from Compute("work", work).retry(attempts))
 

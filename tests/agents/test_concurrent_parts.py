@@ -8,7 +8,7 @@ import runpy
 import pytest
 from pydantic_ai import Agent
 
-from raftoral import Compute, Flow, Registry, WorkflowFailed, activity, remember, workflow
+from raftoral import Compute, Flow, Registry, WorkflowFailed, activity, durable, remember
 from raftoral.agents import Durable
 from raftoral.runtime.remembering import FINISH_S
 from raftoral.testing import run
@@ -46,7 +46,7 @@ async def embed(seconds: float, delay: float) -> None:
     await asyncio.gather(remember("refused", refused_once), other())
 
 
-@workflow("index", version=1, since=1, edition=2)
+@durable
 def index(seconds: float, delay: float = 0, limit: str = "1h", is_read: bool = False) -> Flow[None]:
     step = Compute("embed", embed, seconds, delay).timeout(limit)
     yield from step.best_effort() if is_read else step

@@ -14,8 +14,8 @@ from raftoral import (
     UsageError,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.agents import Durable
 from raftoral.agents.digested import hazards
@@ -40,7 +40,7 @@ async def look() -> None:
 def crash_everywhere(function):
     """Crash a workflow whose only step is ``function``."""
 
-    @workflow("w", version=1)
+    @durable
     def w():
         return (yield from Compute("work", activity("work")(function)))
 

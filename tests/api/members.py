@@ -3,12 +3,12 @@
 from pathlib import Path
 from typing import Any
 
-from raftoral import Flow, Node, ReceiveSignal, Registry, workflow
+from raftoral import Flow, Node, ReceiveSignal, Registry, durable
 
 LISTEN = "127.0.0.1:0"
 
 
-@workflow("echo", version=1)
+@durable
 def echo(text: str) -> Flow[str]:
     """Wait for a signal, and return the text with it."""
     return text + (yield from ReceiveSignal("go", str))

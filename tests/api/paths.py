@@ -15,7 +15,7 @@ from raftoral import (
     Registry,
     Update,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 
 PATHS = ("node", "client", "worker")
@@ -35,35 +35,35 @@ class Weight:
     kilograms: float = 0.1
 
 
-@workflow("keep", version=1, search=("kept",))
+@durable(search=("kept",))
 def keep(value: Any = None) -> Flow[Any]:
     """Return the input, by which the run can be found."""
     yield from Checkpoint("kept", value)
     return value
 
 
-@workflow("mirror", version=1)
+@durable
 def mirror(value: Any) -> Flow[Any]:
     """Return the input."""
     yield from ()
     return value
 
 
-@workflow("send", version=1)
+@durable
 def send(parcel: Parcel) -> Flow[str]:
     """Take one object."""
     yield from ()
     return parcel.sku
 
 
-@workflow("label", version=1)
+@durable
 def label(sku: str, weight: Weight | None = None) -> Flow[str]:
     """Take the fields of that object."""
     yield from ()
     return sku
 
 
-@workflow("idle", version=1)
+@durable
 def idle() -> Flow[Any]:
     """Return the payload of a signal."""
     return (yield from ReceiveSignal("go"))
@@ -76,13 +76,13 @@ def choose(seat: str) -> str:
     return seat
 
 
-@workflow("seat", version=1)
+@durable
 def seat() -> Flow[str]:
     """Wait for an update."""
     return (yield from Update("choose", str, choose))
 
 
-@workflow("lease", version=1)
+@durable
 def lease(room: str, timeout: int = 30, id: str = "none", version: int = 0) -> Flow[Any]:
     """Have parameters that are named like options."""
     yield from ()

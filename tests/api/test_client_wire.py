@@ -10,7 +10,7 @@ import threading
 import httpx
 import pytest
 
-from raftoral import AsyncClient, BlockingNode, Client, Flow, Registry, RunParked, workflow
+from raftoral import AsyncClient, BlockingNode, Client, Flow, Registry, RunParked, durable
 from raftoral.client import clients, connection
 from raftoral.client.wire import iter_blocking
 from raftoral.convert import to_json
@@ -114,7 +114,7 @@ def node(tmp_path_factory):
         yield node
 
 
-@workflow("buggy", version=1)
+@durable
 def buggy() -> Flow[int]:
     """Is parked."""
     yield from ()

@@ -13,7 +13,7 @@ import httpx
 import pydantic
 import pytest
 
-from raftoral import BlockingNode, Flow, Money, ReceiveSignal, Registry, workflow
+from raftoral import BlockingNode, Flow, Money, ReceiveSignal, Registry, durable
 from tests.values.samples import EVERYTHING, carrying, holder
 
 pytestmark = pytest.mark.long
@@ -59,7 +59,7 @@ class Order:
     view: RunView | None = None
 
 
-@workflow("shop.buy", version=1)
+@durable("shop.buy")
 def buy(order: Order) -> Flow[Order]:
     """Wait for a corrected order."""
     return (yield from ReceiveSignal("correct", Order)) or order

@@ -1,14 +1,14 @@
 import httpx
 import pytest
 
-from raftoral import BlockingNode, Client, Registry, Sleep, workflow
+from raftoral import BlockingNode, Client, Registry, Sleep, durable
 from raftoral.codec import MEDIA_TYPE
 from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.control.existing_runs import ExistingRuns
 from tests.waiting import until as eventually
 
 
-@workflow("nap", version=1, edition=2)
+@durable
 def nap():
     """Stay live."""
     yield from Sleep("1h")
@@ -34,7 +34,7 @@ def test_a_start_of_an_earlier_client_has_no_time_to_wait(monkeypatch):
     assert timeouts[:3] == [1, 0, 10_000]
 
 
-@workflow("lease", version=1, edition=2)
+@durable
 def lease():
     """Take an hour to clean up."""
     try:

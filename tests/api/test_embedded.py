@@ -24,8 +24,8 @@ from raftoral import (
     Node,
     Registry,
     activity,
+    durable,
     errors,
-    workflow,
 )
 from raftoral.api.app import application
 from raftoral.api.server import listen_at, serve
@@ -46,7 +46,7 @@ async def send(to: str) -> str:
     return f"sent to {to}"
 
 
-@workflow("welcome", version=1)
+@durable
 def welcome(name: str) -> Flow[str]:
     """Greet somebody."""
     return (yield from Compute("greeting", send, name))
@@ -206,13 +206,13 @@ def test_a_script_without_a_main_guard_is_told_about_it(tmp_path: Path) -> None:
     done = run_script(
         tmp_path,
         """
-from raftoral import BlockingNode, Compute, Flow, Registry, activity, workflow
+from raftoral import BlockingNode, Compute, Flow, Registry, activity, durable
 
 @activity("square", process=True)
 def square(number: int) -> int:
     return number * number
 
-@workflow("squares", version=1)
+@durable
 def squares(number: int) -> Flow[int]:
     return (yield from Compute("square", square, number))
 

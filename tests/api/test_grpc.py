@@ -9,7 +9,7 @@ import grpc
 import httpx
 import pytest
 
-from raftoral import BlockingNode, Compute, Flow, Registry, Update, WorkflowFailed, emit, workflow
+from raftoral import BlockingNode, Compute, Flow, Registry, Update, WorkflowFailed, durable, emit
 from raftoral.api import proto
 from raftoral.api.grpc import ERROR_KEY, MESSAGE_BYTES_MAX, WARNING_KEY
 
@@ -28,7 +28,7 @@ def refuse(reason: str) -> str:
     raise WorkflowFailed("Refused", reason, {"reason": reason})
 
 
-@workflow("desk", version=1)
+@durable
 def desk() -> Flow[str]:
     """Emit two items, and never end."""
     yield from Compute("first", emit, 1)
@@ -36,7 +36,7 @@ def desk() -> Flow[str]:
     return (yield from Update("ask", str, refuse))
 
 
-@workflow("label", version=1)
+@durable
 def label(given: Label) -> Flow[str]:
     """Emit the text and return it."""
     yield from Compute("say", emit, given.text)

@@ -15,7 +15,7 @@ from raftoral import (
     Registry,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.api import proto
 from raftoral.cli import main
@@ -33,7 +33,7 @@ def read() -> dict:
     return current_attempt().labels
 
 
-@workflow("labelled", version=1)
+@durable
 def labelled():
     """Return its labels after a signal."""
     yield from ReceiveSignal("go")

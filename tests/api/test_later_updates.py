@@ -14,7 +14,7 @@ from raftoral import (
     Registry,
     Update,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.api import proto
 from raftoral.cli import main
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 ANYWHERE = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
 
 
-@workflow("desk", version=1)
+@durable
 def desk(mode: str):
     """Treat one update as the input says."""
     if mode == "run_ended":

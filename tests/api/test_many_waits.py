@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import httpx
 import pytest
 
-from raftoral import AsyncClient, Client, Flow, Node, Registry, Update, errors, workflow
+from raftoral import AsyncClient, Client, Flow, Node, Registry, Update, durable, errors
 from raftoral.api import server
 from raftoral.client import traffic
 from raftoral.runtime.visibility.waited_runs import WaitedRuns
@@ -17,7 +17,7 @@ from tests.api.members import echo, member
 from tests.waiting import until_async
 
 
-@workflow("asked", version=1)
+@durable
 def asked() -> Flow[None]:
     """Respond to one update."""
     yield from Update("double", int, lambda number: 2 * number)

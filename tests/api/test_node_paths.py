@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raftoral import AsyncClient, Compute, Node, Registry, errors, workflow
+from raftoral import AsyncClient, Compute, Node, Registry, durable, errors
 from raftoral.registry.apps import load_file
 from raftoral.runtime.config import NodeConfig
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
@@ -79,7 +79,7 @@ def test_a_key_ring_reloads_its_own_file(folders):
     assert ring.ids() == KeyRing(here / "keys").ids()
 
 
-@workflow("elsewhere", version=1)
+@durable
 def elsewhere():
     """Call an activity that runs in a worker process."""
     return (yield from Compute("count", "paths.count"))

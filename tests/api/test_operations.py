@@ -14,7 +14,7 @@ from types import MappingProxyType
 import httpx
 import pytest
 
-from raftoral import Client, Flow, Interceptor, Money, Queue, errors, workflow
+from raftoral import Client, Flow, Interceptor, Money, Queue, durable, errors
 from raftoral.codec import unpack
 from raftoral.interface.operations import OPERATIONS
 from raftoral.runtime.handlers import Handlers
@@ -266,7 +266,7 @@ def test_a_token_that_may_only_act_starts_runs(callers, new):
 
 
 # ------------------------------------------------------------------ workers
-@workflow("mirror", version=1)
+@durable("mirror")
 def edited(value: object) -> Flow[str]:
     """Other code under a version that is deployed."""
     yield from ()

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from raftoral import Flow, Node, ReceiveSignal, Registry, Unavailable, UsageError, workflow
+from raftoral import Flow, Node, ReceiveSignal, Registry, Unavailable, UsageError, durable
 from raftoral.api import workers
 from raftoral.storage.folder import Claim, last_command
 
 
-@workflow("echo", version=1)
+@durable
 def echo() -> Flow[str]:
     """Return the payload of a signal."""
     return (yield from ReceiveSignal("go", str))

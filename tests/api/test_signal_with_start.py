@@ -7,7 +7,7 @@ import grpc
 import httpx
 import pytest
 
-from raftoral import BlockingNode, Client, Forbidden, Queue, ReceiveSignal, Registry, workflow
+from raftoral import BlockingNode, Client, Forbidden, Queue, ReceiveSignal, Registry, durable
 from raftoral.api import proto
 from raftoral.cli import main
 from raftoral.replay import history as h
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.processes
 ANYWHERE = dict.fromkeys(("listen", "http", "grpc"), "127.0.0.1:0")
 
 
-@workflow("note", version=1)
+@durable
 def note(parcel: Parcel):
     """Return the input with the payload of one signal."""
     return f"{parcel.sku} {(yield from ReceiveSignal('text', str))}"

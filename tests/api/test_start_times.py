@@ -10,7 +10,7 @@ import httpx
 import pytest
 import sqlalchemy as sa
 
-from raftoral import BlockingNode, Client, Node, ReceiveSignal, Registry, Worker, activity, workflow
+from raftoral import BlockingNode, Client, Node, ReceiveSignal, Registry, Worker, activity, durable
 from raftoral.api import proto
 from raftoral.cli import main
 from raftoral.cli.runs import bulk
@@ -34,7 +34,7 @@ def square(n: int = 3) -> int:
     return n * n
 
 
-@workflow("waits", version=1, since=1, edition=2)
+@durable
 def waits():
     """Wait for a signal."""
     yield from ReceiveSignal("go")

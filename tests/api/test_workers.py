@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral import AsyncClient, Node, Registry, errors, workflow
+from raftoral import AsyncClient, Node, Registry, durable, errors
 from raftoral.cli import main
 from raftoral.transport import unix
 from raftoral.transport.tcp import TcpTransport
@@ -124,8 +124,8 @@ def test_callers_learn_why_a_successor_cannot_start(
 
 def test_a_newer_worker_is_told_which_process_lacks_its_workflows(tmp_path: Path) -> None:
     """A mistake of the caller does not blame that process."""
-    newer = workflow("echo", version=2)(echo.function)
-    added = workflow("added", version=1)(echo.function)
+    newer = durable("echo", version=2, since=2)(echo.function)
+    added = durable("added")(echo.function)
     registry = Registry(workflows=[echo, newer, added])
     blame = f"but process {os.getpid()} is the node"
 

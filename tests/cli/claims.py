@@ -15,7 +15,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 
 RWF = """
@@ -58,21 +58,21 @@ def steps(*, is_broken):
     yield from Compute("pay", add, f"pay {zero}")
 
 
-@workflow("claim_py", version=1)
+@durable("claim_py")
 def first():
     """Work."""
     yield from Saga(steps(is_broken=False))
     return 1
 
 
-@workflow("claim_py", version=2)
+@durable("claim_py", version=2, since=2)
 def second():
     """Fail."""
     yield from Saga(steps(is_broken=True))
     return 2
 
 
-@workflow("claim_py", version=3)
+@durable("claim_py", version=3, since=3)
 def third():
     """Work again."""
     yield from Saga(steps(is_broken=False))

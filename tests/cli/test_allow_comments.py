@@ -105,7 +105,7 @@ def test_the_example_of_every_warning_can_be_silenced_at_its_line(library):  # n
 
 
 CONTRACT = "workflow elsewhere version 1 () -> int"
-CALLER = "workflow w version 1 edition 2 () -> int {\n  call n = PREFIXelsewhere() LIMIT\n  return n\n}\n"
+CALLER = "workflow w version 1 () -> int {\n  call n = PREFIXelsewhere() LIMIT\n  return n\n}\n"
 
 
 @pytest.mark.long

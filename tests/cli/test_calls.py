@@ -15,7 +15,7 @@ from raftoral.system.assets import asset
 pytestmark = pytest.mark.long
 
 APP = """
-from raftoral import Flow, ReceiveSignal, Registry, durable, workflow
+from raftoral import Flow, ReceiveSignal, Registry, durable
 
 @durable
 def fine(patron: str, cents: int) -> Flow[str]:
@@ -26,7 +26,7 @@ def fine(patron: str, cents: int) -> Flow[str]:
 registry = Registry.of(__name__)
 """
 NOTICE = """
-workflow notice version 1 edition 2 (patron: string, cents: int) -> string {
+workflow notice version 1 (patron: string, cents: int) -> string {
   signal waive()
   if cents == 0 { await waive }
   return patron
@@ -35,7 +35,7 @@ workflow notice version 1 edition 2 (patron: string, cents: int) -> string {
 CALLER = """
 workflow CHILD version 1 (patron: string, cents: int) -> string takes { signal waive() }
 
-workflow NAME version 1 edition 2 () {
+workflow NAME version 1 () {
   signal go()
   await go
   call CHILD("ann", 5)
@@ -190,7 +190,7 @@ def test_a_version_that_changes_or_goes_names_its_callers(library):
     """A caller without a share counts while it has live runs."""
     library.node.deploy(caller("loan", "notice"))
     library.node.start("loan", id="a")
-    library.node.deploy("workflow loan version 2 edition 2 () { log 1 }")
+    library.node.deploy("workflow loan version 2 () { log 1 }")
     assert "notice@1 is called by loan@1 (1 live run)" in library.run("versions")[1]
     listed = json.loads(library.run("versions", "--name", "notice", "--json")[1])
     assert [each["live_runs"] for each in listed[0]["called_by"]] == [1]

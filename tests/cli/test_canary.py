@@ -10,7 +10,7 @@ from zlib import crc32
 import httpx
 import pytest
 
-from raftoral import BlockingNode, Client, Registry, WorkflowFailed, workflow
+from raftoral import BlockingNode, Client, Registry, WorkflowFailed, durable
 from raftoral.cli import main
 from raftoral.errors import DefinitionRefused, InvalidInput
 from raftoral.machines import commands
@@ -144,7 +144,7 @@ def test_a_share_of_nothing_leaves_a_version_to_those_who_name_it(node, tmp_path
 def test_a_python_version_gets_its_share(node):
     """It is a draft first, and never takes all runs."""
 
-    @workflow("price", version=2)
+    @durable(version=2, since=2)
     def price(bad: bool):
         yield from ()
         raise WorkflowFailed("Broken")

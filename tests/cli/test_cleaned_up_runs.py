@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import BlockingNode, Compute, Registry, RunParked, activity, workflow
+from raftoral import BlockingNode, Compute, Registry, RunParked, activity, durable
 from raftoral.cli import main
 
 pytestmark = pytest.mark.long
@@ -13,7 +13,7 @@ def pay(what: str) -> None:
     """Do nothing."""
 
 
-@workflow("rental", version=1, edition=2)
+@durable
 def rental(days: int):
     """Alert on every exception."""
     yield from Compute("hold", pay, "hold")

@@ -22,7 +22,7 @@ from raftoral import (
     Registry,
     ResultExpired,
     StartWorkflow,
-    workflow,
+    durable,
 )
 from raftoral.cli import main
 from raftoral.console import actions
@@ -33,20 +33,20 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 
 
-@workflow("keep", version=1)
+@durable
 def keep(data: bytes) -> Flow[int]:
     """Only store its input."""
     yield from ()
     return len(data)
 
 
-@workflow("waits", version=1)
+@durable
 def waits() -> Flow[str]:
     """Wait for a signal."""
     return (yield from ReceiveSignal("go", str))
 
 
-@workflow("order", version=1, search=["customer"])
+@durable(search=["customer"])
 def order(customer: str, leaves: bool = False) -> Flow[int]:
     """Have a child, and perhaps leave another one that waits."""
     yield from Checkpoint("customer", customer)

@@ -75,7 +75,7 @@ def test_a_test_notes_its_lines_without_effect(tmp_path, capsys):
     """It still passes."""
     (tmp_path / "w.rwf").write_text("""error No { code: int }
 activity pay() raises No timeout 1s
-workflow w version 1 edition 2 () {
+workflow w version 1 () {
   signal go()
   await go timeout 1h else { return none }
   compute pay()

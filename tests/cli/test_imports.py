@@ -44,7 +44,7 @@ def test_help_imports_nothing_heavy():
 def test_commands_for_files_import_no_runtime(command, tmp_path):
     """A `.rwf` file needs none of the effects."""
     file = tmp_path / "greet.rwf"
-    file.write_text('workflow greet version 1 edition 2 () -> string {\n  return "hi"\n}\n')
+    file.write_text('workflow greet version 1 () -> string {\n  return "hi"\n}\n')
     heavy = {*NETWORK, *SERVER, *STATE_MACHINES, "raftoral.replay.effects", "rich"}
     assert not imported_by(command, file) & heavy
 

@@ -16,20 +16,20 @@ if TYPE_CHECKING:
 TEXT = """\
 import time
 
-from raftoral import Flow, Log, Registry, workflow
+from raftoral import Flow, Log, Registry, durable
 
 
 def stamp() -> float:
     return time.time()
 
 
-@workflow("late", version=1)
+@durable
 def late(name: str) -> Flow[float]:
     yield from Log(name)
     return stamp()
 
 
-@workflow("good", version=1)
+@durable
 def good(name: str) -> Flow[None]:
     yield from Log(f"{len(name):.1f}")
 

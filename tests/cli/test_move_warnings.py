@@ -14,7 +14,7 @@ from raftoral import (
     RunConflict,
     Update,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.cli import main
 from raftoral.cli.runs.compatibility import live_histories, replay_by_shape
@@ -44,7 +44,7 @@ def posting(url):
     return Compute("sent", post, url).retry(9, first="1h", longest="1h")
 
 
-@workflow("hook", version=1)
+@durable("hook")
 def first(waits: bool = False):
     """Use the old URL and messages."""
     yield from ReceiveSignal("go") if waits else posting("old")
@@ -52,13 +52,13 @@ def first(waits: bool = False):
     yield from Update("add", int)
 
 
-@workflow("hook", version=2)
+@durable("hook", version=2, since=2)
 def second(waits: bool = False):
     """Use another URL, and drop the messages."""
     yield from ReceiveSignal("go") if waits else posting("new")
 
 
-@workflow("hook", version=2, since=2)
+@durable("hook", version=2, since=2)
 def editable(waits: bool = False):
     """Use another URL, drop the signal and change the update."""
     if waits:

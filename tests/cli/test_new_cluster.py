@@ -52,7 +52,7 @@ class Site:
         """Return the file of `sale`, which calls a version of `settle`."""
         return self.write(
             f"workflow settle version {child} () -> int\n"
-            f"workflow sale version {version} edition 2 () -> int {{ call n = settle() return n }}\n"
+            f"workflow sale version {version} () -> int {{ call n = settle() return n }}\n"
         )
 
     @contextmanager
@@ -172,7 +172,7 @@ def test_a_stand_in_with_runs_becomes_the_release_in_place(site):
     with site.started(site.app(2)) as node:
         assert states(node) == {1: "retiring", 2: "active"}
         assert (node.run("settle"), node.history("old").version) == (2, 2)
-        node.deploy("workflow settle version 3 edition 2 () -> int { return 33 }")
+        node.deploy("workflow settle version 3 () -> int { return 33 }")
         assert node.run("settle") == 33
 
 
@@ -223,7 +223,7 @@ def test_a_deploy_compares_the_activities_of_the_nodes(site):
 
 def test_show_names_the_fork_for_an_awaited_child_that_never_started(site):
     """A retry would read the same refusal again."""
-    text = "workflow late version 1 () -> int\nworkflow w version 1 edition 2 () -> int {\n"
+    text = "workflow late version 1 () -> int\nworkflow w version 1 () -> int {\n"
     with site.started() as node:
         site.run("deploy", site.write(text + "start id = late() await late(id) as n return n }"))
         with pytest.raises(WorkflowFailed, match="StartRefused"):
@@ -255,11 +255,11 @@ registry = Registry.of(__name__)
 EXPRESS = """
 enum Speed { Slow Fast }
 workflow ship version 1 (speed: Speed) -> string
-workflow express version 1 edition 2 () -> string { call how = ship(Speed.Fast) return how }
+workflow express version 1 () -> string { call how = ship(Speed.Fast) return how }
 """
 MISTAKEN = """
 workflow wrap version 1 (gift: string) -> bool
-workflow present version 1 edition 2 () -> bool { call done = wrap("yes") return done }
+workflow present version 1 () -> bool { call done = wrap("yes") return done }
 """
 
 

@@ -19,7 +19,7 @@ from raftoral import (
     Registry,
     Sleep,
     UsageError,
-    workflow,
+    durable,
 )
 from raftoral.interface.explanations import waits_for, why
 from raftoral.interface.operations.arguments import FILTER
@@ -182,7 +182,7 @@ def test_a_view_is_described_without_paths():
 def test_a_python_race_has_the_line_of_its_statement():
     """Its branches are bare effects, which run in the library's code."""
 
-    @workflow("races", version=1)
+    @durable
     def races() -> Flow[None]:
         yield from Race(None, go=ReceiveSignal("go"), after=Sleep("1d"))
 
@@ -246,7 +246,7 @@ class Claim:
 def test_python_values_read_as_python(value, shown):
     """Stored values keep the names of their classes."""
 
-    @workflow("keeps", version=1)
+    @durable
     def keeps() -> Flow[None]:
         yield from Checkpoint("kept", value, Claim if isinstance(value, Claim) else Any)
 

@@ -123,7 +123,7 @@ def test_a_node_that_is_cut_off_names_the_outcomes_that_it_drops(tmp_path):
 
 GATED = """
 import pathlib, time
-from raftoral import Compute, Flow, Registry, activity, workflow
+from raftoral import Compute, Flow, Registry, activity, durable
 
 @activity("gated", remote=True)
 def gated(folder: str) -> None:
@@ -132,7 +132,7 @@ def gated(folder: str) -> None:
         time.sleep(0.005)
     pathlib.Path(folder, "done").touch()
 
-@workflow("waits", version=1)
+@durable
 def waits(folder: str) -> Flow[None]:
     yield from Compute("first", gated, folder)
 
@@ -188,9 +188,9 @@ def test_a_node_that_stops_lets_activities_end(tmp_path: Path) -> None:
 
 
 EDITED = """
-from raftoral import Flow, ReceiveSignal, workflow
+from raftoral import Flow, ReceiveSignal, durable
 
-@workflow("told", version=1)
+@durable
 def told() -> Flow[str]:
     yield from ReceiveSignal("go")
     return "one"

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 APP = """\
-from raftoral import Checkpoint, Compute, Flow, Registry, workflow
+from raftoral import Checkpoint, Compute, Flow, Registry, durable
 
 def act(x: str) -> str:
     return x
 
-@workflow("keep", version=1)
+@durable
 def keep(name: str) -> Flow[str]:
     status = yield from Checkpoint("status", "new")
     one = yield from Compute("one", act, name)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, Registry, workflow
+from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, Registry, durable
 from raftoral.cli import main
 from raftoral.cli.deploy import replay as command
 from raftoral.cli.runs import compatibility
@@ -66,13 +66,13 @@ def test_a_missing_folder_is_not_mistaken_for_a_file(capsys: pytest.CaptureFixtu
     assert "give the files first" in capsys.readouterr().err
 
 
-@workflow("approval", version=1)
+@durable
 def approval() -> Flow[str]:
     """Wait for a signal."""
     return (yield from ReceiveSignal("approved", str))
 
 
-@workflow("loop", version=1)
+@durable("loop")
 def branching(step: str, activity: str, text: str) -> Flow[str]:
     """Take the step that the input names, then wait for a child."""
     yield from Compute(step, activity, text)

@@ -18,7 +18,7 @@ from raftoral import (
     RunHeld,
     UsageError,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.api import proto
 from raftoral.cli import main
@@ -118,7 +118,7 @@ def test_a_transactional_step_commits_once(tmp_path):
             raise errors.pop()
         return connection.execute(text("select count(*) from paid")).scalar_one()
 
-    @workflow("book", version=1, edition=2)
+    @durable
     def book():
         return (yield from Compute("s", insert))
 
@@ -190,7 +190,7 @@ def test_resume_reports_what_happened(node, capsys):
     node.deploy(
         "activity absent() timeout 1s\n"
         "workflow lacking version 1 () { compute absent() }\n"
-        "workflow buggy version 1 edition 2 (n: int = 0) { log 1 / n }\n"
+        "workflow buggy version 1 (n: int = 0) { log 1 / n }\n"
         "workflow idle version 1 () { sleep 1d }"
     )
     for name in ("lacking", "buggy"):

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from raftoral import BlockingNode, Queue, ReceiveSignal, Registry, workflow
+from raftoral import BlockingNode, Queue, ReceiveSignal, Registry, durable
 from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.storage.disk_space import free_space_advice
@@ -13,7 +13,7 @@ from raftoral.storage.disk_space import free_space_advice
 pytestmark = pytest.mark.long
 
 
-@workflow("metered", version=1, retention="90d", id_retention="90d")
+@durable(retention="90d", id_retention="90d")
 def metered():
     """Stay live until a signal."""
     yield from ReceiveSignal("go")

@@ -20,8 +20,8 @@ from raftoral import (
     Node,
     Registry,
     Run,
+    durable,
     errors,
-    workflow,
 )
 from raftoral.api.server import serve
 from raftoral.interface.blocking import BlockingRun
@@ -73,7 +73,7 @@ def test_values_come_back_as_what_they_are() -> None:
     """Money, instants, spans, floats and bytes cross as they are stored, in both directions."""
     node = FakeNode()
 
-    @workflow("order", version=1)
+    @durable
     def order(value: dict[str, Any]) -> Flow[dict[str, Any]]:
         yield from ()
         return value
@@ -118,7 +118,7 @@ def test_an_error_has_its_details() -> None:
 def test_code_belongs_to_nodes() -> None:
     """A Python workflow cannot be deployed through a client, and the error says where it belongs."""
 
-    @workflow("here", version=1)
+    @durable
     def here() -> Flow[None]:
         yield from ()
 

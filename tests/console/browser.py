@@ -442,7 +442,7 @@ def test_a_payment_in_doubt_is_not_attempted_with_harmless_ones(page: Page, day:
     day.down.touch()
     day.client.deploy(
         "activity bank.take(status: int) -> string timeout 5s\n"
-        "workflow travel version 1 edition 2 (status: int) {\n  compute payment = bank.take(status)\n  log payment\n}"
+        "workflow travel version 1 (status: int) {\n  compute payment = bank.take(status)\n  log payment\n}"
     )
     for run_id, status in (("t-1", 401), ("t-2", 503), ("t-3", 401)):
         day.client.wait(day.client.start("travel", status, id=run_id).id, or_parked=True)

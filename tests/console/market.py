@@ -11,7 +11,7 @@ from raftoral import (
     Saga,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 
@@ -58,7 +58,7 @@ def pay(purchase: Purchase) -> Flow[dict | None]:
     return (yield from post(purchase.customer.name, purchase.cents))
 
 
-@workflow("checkout", version=1, queries={"state": lambda checkpoints: {**checkpoints}})
+@durable(queries={"state": lambda checkpoints: {**checkpoints}})
 def checkout(purchase: Purchase) -> Flow[dict | None]:
     """Send two mails, and pay in a saga."""
     yield from Checkpoint("cents", purchase.cents)

@@ -18,8 +18,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.registry.apps import load_file
 from tests.examples import FIXED_EXAMPLES
@@ -85,7 +85,7 @@ def tell(text: str) -> None:
     raise ValueError("no channel")
 
 
-@workflow("buggy", version=1)
+@durable
 def buggy(key: str) -> Flow[int]:
     """Have a bug."""
     prices = {"tea": (yield from Compute("price", echo, 1))}

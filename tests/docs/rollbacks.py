@@ -24,7 +24,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from raftoral import Checkpoint, Compute, Flow, ForEach, Log, ReceiveSignal, Registry, Saga
-from raftoral import activity, run_version, workflow
+from raftoral import activity, run_version, durable
 from tests.docs.rollbacks import attempt
 
 class Plan(Enum):
@@ -57,7 +57,7 @@ def enrol(customer):
     yield from ReceiveSignal("on", unattended=True)
     yield from Compute("two", keep, replace(customer, name=kept.name * 2))
 
-@workflow("trial", version=1, since=1)
+@durable
 def trial(customer: Customer) -> Flow[str]:
     yield from ReceiveSignal("on")
     yield from ForEach("checks", "xy", lambda text: mail("check", text), limit=2)

@@ -16,7 +16,7 @@ PAGE = ROOT / "docs/ship/changes.md"
 APP = """
 from dataclasses import dataclass
 
-from raftoral import Compute, Flow, ForEach, Log, ReceiveSignal, Registry, activity, run_version, workflow
+from raftoral import Compute, Flow, ForEach, Log, ReceiveSignal, Registry, activity, run_version, durable
 
 @dataclass
 class Customer:
@@ -29,7 +29,7 @@ def send(text: str) -> str:
 def mail(step, text):
     return (yield from Compute(step, send, text).retry(2))
 
-@workflow("trial", version=1, since=1)
+@durable
 def trial(customer: Customer) -> Flow[str]:
     yield from ForEach("checks", "xy", lambda text: mail("check", text), limit=2)
     sent = yield from mail("first", "a")

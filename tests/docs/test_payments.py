@@ -229,7 +229,7 @@ def test_a_subscriber_pays_once_for_each_month_after_the_trial(ledger, tmp_path,
         return moment.astimezone(UTC) + timedelta(days=30 * months)
 
     (receipt := tmp_path / "receipt.rwf").write_text(
-        "workflow billing.receipt version 1 edition 2 (customer: string, invoice: string) {}"
+        "workflow billing.receipt version 1 (customer: string, invoice: string) {}"
     )
     world = World(
         definitions=[rwf(EXAMPLES / "subscription.rwf"), rwf(receipt)],

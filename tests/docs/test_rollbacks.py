@@ -28,7 +28,7 @@ def in_new_class(members, **uses):
 class Client:
 {members}
 
-@workflow("trial", version=2, since=2)
+@durable("trial", version=2, since=2)
 def later(client: Client) -> Flow[None]:
     for number in range(5):
         yield from ReceiveSignal("go" if number == 3 else "on")

@@ -18,7 +18,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     cli,
-    workflow,
+    durable,
 )
 from raftoral.sqlalchemy import Transactions
 from tests.waiting import until
@@ -31,13 +31,13 @@ def _steps(name, refund, credit):
     yield from Compute("credit", credit, f"{name} credit")
 
 
-@workflow("transfer", version=1)
+@durable
 def transfer(name: str, refund: str = "post", credit: str = "post") -> Flow[None]:
     """Debit, and then credit or refund with the activities that have these names."""
     yield from Saga(_steps(name, refund, credit))
 
 
-@workflow("once", version=1)
+@durable
 def once(name: str) -> Flow[None]:
     """Debit, and credit in one attempt at most."""
     yield from Compute("debit", "post", f"{name} debit")
@@ -49,7 +49,7 @@ def _post(text):
     yield from Compute("post", "post", text)
 
 
-@workflow("batch", version=1)
+@durable
 def batch(name: str, sizes: list[int], rounds: int = 1) -> Flow[None]:
     """Post groups of entries in parallel, each group after a signal if its size is negative."""
     for number, size in enumerate(sizes):

@@ -14,8 +14,8 @@ from raftoral import (
     Registry,
     Sleep,
     SleepUntil,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.owner import decisions
 from raftoral.transactions import outbox
@@ -24,7 +24,7 @@ from tests.waiting import until
 GO = ReceiveSignal("go", str)
 
 
-@workflow("wait", version=1, since=1, edition=2)
+@durable
 def wait(kind: str) -> Flow[str | None]:
     """Return the signal if it beats a short timer of this kind."""
     if kind == "race":
@@ -43,7 +43,7 @@ def _note(order, effect):
     order.append((yield from effect))
 
 
-@workflow("collect", version=1, since=1, edition=2)
+@durable
 def collect(ends: datetime) -> Flow[list[str]]:
     """Return the signals that come before a date."""
     bids = []
@@ -56,7 +56,7 @@ def collect(ends: datetime) -> Flow[list[str]]:
     return bids
 
 
-@workflow("nap", version=1, since=1, edition=2)
+@durable
 def nap() -> Flow[None]:
     """Sleep."""
     yield from Sleep("1ms")

@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.db import connection
 
 import raftoral.django as app
-from raftoral import BlockingNode, Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import BlockingNode, Compute, Flow, ReceiveSignal, Registry, activity, durable
 from raftoral.django import project
 from raftoral.transactions import loss_report, purging
 from tests.waiting import until
@@ -30,7 +30,7 @@ def post() -> None:
     """Commit nothing but the step's row."""
 
 
-@workflow("transfer", version=1)
+@durable
 def transfer(once: bool) -> Flow[None]:
     """Make two steps, with a signal between them."""
     yield from Compute("debit", post)

@@ -35,7 +35,6 @@ from raftoral import (
     WorkflowFailed,
     activity,
     durable,
-    workflow,
 )
 from raftoral.api import host_signals, roles, workers
 from raftoral.django import nodes, project, recording
@@ -395,7 +394,7 @@ def test_the_node_is_a_client_until_it_is_started(project_node, capsys):
 def test_replay_check_finds_the_project(project_node, tmp_path, monkeypatch, capsys):
     """It needs no pyproject.toml."""
 
-    @workflow("edited", version=1, since=1)
+    @durable
     def edited() -> Flow[None]:
         yield from ()
 
@@ -406,13 +405,13 @@ def test_replay_check_finds_the_project(project_node, tmp_path, monkeypatch, cap
     assert "edited: 0 of 0 runs continue" in capsys.readouterr().out
 
 
-@workflow("report", version=1)
+@durable("report")
 def old_report() -> Flow[None]:
     """The version of the old release, which has no parameter."""
     yield from ()
 
 
-@workflow("report", version=2)
+@durable(version=2, since=2)
 def report(day: int) -> Flow[int]:
     """The version of the new release."""
     yield from ()
@@ -464,7 +463,7 @@ def test_a_node_that_never_hands_over_is_named(project_node, tmp_path, monkeypat
 def test_a_query_in_workflow_code_parks_at_its_line_with_advice():
     """Django's own advice, a thread, would be wrong."""
 
-    @workflow("counting", version=1)
+    @durable
     def counting() -> Flow[int]:
         yield from ()
         return apps.get_model("raftoral", "Message").objects.count()

@@ -13,20 +13,20 @@ from raftoral import (
     Registry,
     activity,
     cli,
-    workflow,
+    durable,
 )
 from raftoral.runtime.cluster import manager
 from raftoral.transactions import relay
 from tests.waiting import until
 
 
-@workflow("credit", version=1)
+@durable
 def credit(text: str) -> Flow[None]:
     """Write one entry."""
     yield from Compute("post", "post", f"+{text}")
 
 
-@workflow("payment", version=1, retention="1ms", id_retention="1ms")
+@durable(retention="1ms", id_retention="1ms")
 def payment(text: str) -> Flow[None]:
     """Write an entry, and after a signal another in a child. The last step is repeated whenever the run is."""
     yield from Compute("post", "post", f"-{text}")

@@ -23,7 +23,7 @@ from raftoral import (
     Saga,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.runtime.execution.driver.fences import Fences
 from raftoral.runtime.execution.restores.restored_paths import RestoredPaths, Verdict
@@ -64,7 +64,7 @@ def posting(transfer: int, kind: str, account: int, cents: int) -> Compute[None]
     return step.compensate(post, transfer, f"undo {kind}", account, -cents)
 
 
-@workflow("credit", version=1)
+@durable
 def credit(transfer: int, account: int, cents: int) -> Flow[None]:
     """Credit an account."""
     yield from Saga(posting(transfer, "credit", account, cents))
@@ -76,7 +76,7 @@ def move(transfer: int, source: int, target: int, cents: int) -> Flow[None]:
     yield from CallWorkflow("credit", credit, transfer, target, cents)
 
 
-@workflow("transfer", version=1)
+@durable
 def transfer(number: int, source: int, target: int, cents: int) -> Flow[None]:
     """Move money, or nothing."""
     yield from Saga(move(number, source, target, cents))

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_attempt, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_attempt, durable
 from raftoral.sqlalchemy import Transactions
 
 engine = sa.create_engine(os.environ.get("SCHOOL_URL", "sqlite://"))
@@ -32,7 +32,7 @@ def call_and_book(entry: str) -> Flow[None]:
     yield from Compute(None, book, entry)
 
 
-@workflow("enrolment", version=1, since=1, edition=2)
+@durable
 def enrolment(student: int) -> Flow[None]:
     """Take a deposit, and then the rest or a refund."""
     yield from call_and_book(f"deposit {student}")
@@ -40,7 +40,7 @@ def enrolment(student: int) -> Flow[None]:
     yield from call_and_book(f"{choice} {student}")
 
 
-@workflow("reminder", version=1, since=1, edition=2)
+@durable
 def reminder(student: int) -> Flow[None]:
     """Send one mail."""
     yield from call_and_book(f"reminder {student}")

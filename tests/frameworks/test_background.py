@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only
 
-from raftoral import BlockingNode, Flow, Registry, workflow
+from raftoral import BlockingNode, Flow, Registry, durable
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import abandoned, background_calls, locks, outbox, relay
@@ -21,7 +21,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.xdist_group("frameworks")
 
 
-@workflow("note", version=1)
+@durable
 def note() -> Flow[None]:
     """Do nothing."""
     yield from ()

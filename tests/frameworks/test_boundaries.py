@@ -17,8 +17,8 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
@@ -40,7 +40,7 @@ class Item(Base):
     name = sa.Column(sa.String(20), nullable=False, unique=True)
 
 
-@workflow("order", version=1)
+@durable
 def order(attempts: int = 1) -> Flow[None]:
     """Make one step."""
     yield from Compute("write", "write").retry(attempts, first="1ms")

@@ -38,7 +38,7 @@ FILES = {
             pass
     """,
     "shop/workflows.py": """
-        from raftoral import Compute, Flow, ReceiveSignal, activity, workflow
+        from raftoral import Compute, Flow, ReceiveSignal, activity, durable
         from django.conf import settings
         from raftoral.django import node, transactional
         from shop.models import Order
@@ -49,7 +49,7 @@ FILES = {
             await Order.objects.acreate()
             return await Order.objects.acount()
 
-        @workflow("count", version=1)
+        @durable
         def count(timed: bool) -> Flow[int]:
             yield from ReceiveSignal("go")
             step = Compute("add", add)
@@ -60,7 +60,7 @@ FILES = {
             runs = [each.id for each in node.list() if each.id in ("real", "first")]
             return [settings.EMAIL_BACKEND.split(".")[-2], str(settings.MEDIA_ROOT), *runs]
 
-        @workflow("looking", version=1)
+        @durable
         def looking() -> Flow[list[str]]:
             return (yield from Compute("look", look))
     """,

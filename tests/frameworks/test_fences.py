@@ -16,7 +16,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.attempt_outcomes import step_outcomes
@@ -52,13 +52,13 @@ def debit(limit: str) -> Flow[None]:
         raise WorkflowFailed("Later")
 
 
-@workflow("pay", version=1)
+@durable
 def pay(limit: str) -> Flow[None]:
     """Debit in a saga."""
     yield from Saga(debit(limit))
 
 
-@workflow("plain", version=1)
+@durable
 def plain(attempts: int = 1, timeout: str = "60s") -> Flow[None]:
     """Post an entry without a saga."""
     yield from (
@@ -182,7 +182,7 @@ def test_a_terminated_run_is_replayed_for_its_bars(
     create_ring(tmp_path / "keys")
     keys = tmp_path / "keys" if is_encrypted else None
 
-    @workflow("patient", version=1)
+    @durable
     def patient(cents: int) -> Flow[None]:
         yield from Compute("debit", "post", cents).retry(2, first="1h", longest="1h")
 

@@ -19,7 +19,7 @@ from raftoral import (
     Worker,
     activity,
     cli,
-    workflow,
+    durable,
 )
 from raftoral.advice import slips
 from raftoral.cli.runs import bulk
@@ -38,7 +38,7 @@ __all__ = ["shop"]
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
 
 
-@workflow("member", version=1, since=1, edition=2)
+@durable
 def member(name: str, form: str = "timeout") -> Flow[object]:
     """Wait for two hours, in one of several forms, between two entries."""
     yield from post(f"{name}-joined")
@@ -124,7 +124,7 @@ def test_a_timer_does_not_fire_after_sql_that_preceded_it(
         assert [node.wait(id).result for id in left] == ["left", None]
 
 
-@workflow("tickets", version=1, since=1, edition=2)
+@durable
 def tickets() -> Flow[None]:
     """Write an entry, and another for each true signal."""
     number = 0
@@ -274,7 +274,7 @@ def test_a_world_warns_that_it_delivers_no_row(shop):
         # raftoral: allow RPY38 because the test reads the row
         shop.sql.signal(connection, "a", "leave")
 
-    @workflow("invitation", version=1)
+    @durable
     def invitation():
         yield from Compute("invite", invite)
 

@@ -19,8 +19,8 @@ from raftoral import (
     Worker,
     activity,
     cli,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.transactions.lost_runs import LostRuns
 from tests.frameworks.contract import follow_advice
@@ -30,40 +30,40 @@ from tests.waiting import until, until_async
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
 
 
-@workflow("steps", version=1)
+@durable
 def steps(names: str, called: str = "post") -> Flow[None]:
     """Take a step for each letter."""
     for name in names:
         yield from Compute(name, called, name)
 
 
-@workflow("fan", version=1)
+@durable
 def fan(names: str) -> Flow[None]:
     """Take a step for each letter, all at once."""
     yield from ForEach("each", [*names], lambda name: Compute("post", "post", name), by=str)
 
 
-@workflow("till", version=1)
+@durable
 def till(is_stamped: bool = False) -> Flow[None]:
     """Post one signal."""
     text = yield from ReceiveSignal("pay", str)
     yield from Compute("post", "post", f"{text} {(yield from Now())}" if is_stamped else text)
 
 
-@workflow("counter", version=1)
+@durable
 def counter() -> Flow[None]:
     """Post one update."""
     text = yield from Update("pay", str)
     yield from Compute("post", "post", text)
 
 
-@workflow("sender", version=1)
+@durable
 def sender() -> Flow[None]:
     """Start another run by a signal."""
     yield from RunRef("a").signal("pay", "5", start=till)
 
 
-@workflow("brief", version=1, retention="1ms", id_retention="1ms")
+@durable(retention="1ms", id_retention="1ms")
 def brief() -> Flow[None]:
     """Post, and free the id at once."""
     yield from Compute("post", "post", "brief")

@@ -25,7 +25,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     cli,
-    workflow,
+    durable,
 )
 from raftoral.interface.explanations import headline
 from raftoral.replay import history
@@ -203,7 +203,7 @@ def test_a_restore_of_the_cluster_repeats_the_lost_steps(bank, compare, tmp_path
     assert bank.ledger() == ["a credit", "a debit"]
 
 
-@workflow("mailed", version=1)
+@durable
 def mailed() -> Flow[None]:
     """Do plain work between two entries."""
     yield from Compute("debit", "post", "debit")
@@ -268,7 +268,7 @@ def _purchase(name):
     yield from Compute("issue", "post", f"{name} issue")
 
 
-@workflow("purchase", version=1)
+@durable
 def purchase(name: str, loops: bool = False) -> Flow[None]:
     """Buy in a saga, and apologize if that fails. The next generation only waits."""
     try:
@@ -344,7 +344,7 @@ def test_a_run_continues_once_its_saga_has_compensated(bank, compare, loops):
     assert (bank.wired, bank.ledger()) == (["a charge", "a refund"], ["a apology"])
 
 
-@workflow("monthly", version=1)
+@durable
 def monthly(name: str) -> Flow[None]:
     """Debit once, and then only wait in each generation."""
     if name:
@@ -437,7 +437,7 @@ def test_every_node_shows_a_loss(bank, tmp_path):
         until(lambda: len(bank.warnings()) == 1)
 
 
-@workflow("debits", version=1)
+@durable
 def debits(name: str, depth: int) -> Flow[None]:
     """Debit in this run, or in a descendant."""
     if depth:
@@ -446,7 +446,7 @@ def debits(name: str, depth: int) -> Flow[None]:
         yield from Compute("debit", "post", f"{name} debit")
 
 
-@workflow("family", version=1)
+@durable
 def family(name: str, depth: int = 0, width: int = 1, credit: str = "post") -> Flow[None]:
     """Credit what descendants have debited."""
 
@@ -489,7 +489,7 @@ def test_no_parent_builds_on_a_lost_commit_of_a_descendant(bank, watches):
     assert bank.ledger() == ["child credit", "child debit", "kept credit", *["kept debit"] * 2]
 
 
-@workflow("calling", version=1)
+@durable
 def calling(name: str, waits: bool) -> Flow[None]:
     """Transfer in a child, or after a child has completed."""
     if waits:
@@ -652,7 +652,7 @@ def test_a_function_that_is_not_registered_is_watched(bank):
         yield from Compute("plain", plain)
         yield from Compute("renamed", renamed)
 
-    bank.workflows.append(workflow("direct", version=1)(direct))
+    bank.workflows.append(durable("direct")(direct))
     with bank.running() as node:
         restore = bank.dump()
         node.run("direct")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import BlockingNode, ReceiveSignal, Registry, UsageError, workflow
+from raftoral import BlockingNode, ReceiveSignal, Registry, UsageError, durable
 from raftoral.registry.apps import load_file
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import outbox, relay
@@ -16,14 +16,14 @@ shop = test_restores.shop
 RELEASE = """
 from dataclasses import dataclass
 from typing import Literal
-from raftoral import ReceiveSignal, workflow
+from raftoral import ReceiveSignal, durable
 
 @dataclass
 class Box:
     size: Literal[{sizes}] = "s"
     {field}
 
-@workflow("ship", version={version}, since=1)
+@durable(version={version})
 def ship(box: Box{parameter}):
     first = yield from ReceiveSignal("add", Box)
     second = yield from ReceiveSignal({signal!r}, Box)
@@ -92,7 +92,7 @@ def test_a_mistaken_row_holds_up_its_run_only_for_a_while(shop, monkeypatch, pag
 def test_invalid_rows_can_be_refused_at_once(shop):
     """The next signal then does not wait, as in release 0.5."""
 
-    @workflow("confirm", version=1)
+    @durable
     def confirm():
         return (yield from ReceiveSignal("code", int))
 

@@ -8,7 +8,7 @@ from typing import Literal
 import pytest
 import sqlalchemy as sa
 
-from raftoral import BlockingNode, Flow, Registry, UsageError, workflow
+from raftoral import BlockingNode, Flow, Registry, UsageError, durable
 from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.transactional import Barred, ListQuery, StepInfo
 from raftoral.runtime.execution.activities.results import PlainResults
@@ -167,7 +167,7 @@ def test_a_restored_run_finds_escaped_rows(new_backend, run_id):
         backend.upgrade()
 
 
-@workflow("paint", version=1)
+@durable
 def paint(colour: Literal["red"]) -> Flow[None]:
     """Accept one input."""
     yield from ()

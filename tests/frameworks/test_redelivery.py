@@ -17,8 +17,8 @@ from raftoral import (
     Worker,
     activity,
     cli,
+    durable,
     run_version,
-    workflow,
 )
 from raftoral.owner import decisions
 from raftoral.security.keys import create_ring
@@ -52,7 +52,7 @@ def remind_once() -> Flow[str]:
 
 def in_edition(function, edition):
     """Return a function as a workflow."""
-    return workflow("rental", version=1, since=1, edition=edition)(function)
+    return durable("rental")(function)
 
 
 def send(shop, *message):
@@ -113,7 +113,7 @@ def test_a_signal_keeps_its_place_between_overdue_timers(
 
 
 REMIND_ONCE = """
-workflow rental version 1 edition 2 () -> string {
+workflow rental version 1 () -> string {
   signal back(item: string)
   await back as early timeout 1ms else {
     await back as late
@@ -209,7 +209,7 @@ def lose_a_coupon(shop):
 def test_a_run_that_is_parked_before_a_signal_can_migrate(shop):
     """The move does not count as a resume."""
     backup = lose_a_coupon(shop)
-    shop.workflows = [second := workflow("rental", version=2, since=1, edition=2)(with_discounts)]
+    shop.workflows = [second := durable("rental", version=2)(with_discounts)]
     with shop.node(backup, pause_timers=True) as node:
         until(lambda: takes_new_runs(node, second))
         assert "sent at" in parked(node, "a")
@@ -240,9 +240,7 @@ def with_cleaning() -> Flow[None]:
         yield from post("cleaning")
 
 
-FIRST, SECOND, THIRD = (
-    workflow("rental", version=version, since=1, edition=2)(with_cleaning) for version in (1, 2, 3)
-)
+FIRST, SECOND, THIRD = (durable("rental", version=version)(with_cleaning) for version in (1, 2, 3))
 
 
 def takes_new_runs(node, code):
@@ -296,9 +294,7 @@ def test_a_start_waits_for_a_version_that_was_lost(shop, tmp_path, remedy):
 
 def test_a_restored_cluster_can_roll_back(shop, tmp_path):
     """Its node is new, but the cluster has run that code. Runs of the later version park."""
-    first, second = (
-        workflow("rental", version=version, since=1, edition=2)(remind_once) for version in (1, 2)
-    )
+    first, second = (durable("rental", version=version)(remind_once) for version in (1, 2))
     for code in (first, second):
         shop.workflows = [code]
         with shop.node(data=tmp_path / "lost") as node:

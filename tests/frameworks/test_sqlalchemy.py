@@ -14,7 +14,7 @@ import sqlmodel
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from raftoral import Compute, Flow, UsageError, WorkflowFailed, activity, remember, workflow
+from raftoral import Compute, Flow, UsageError, WorkflowFailed, activity, durable, remember
 from raftoral.replay.activity.context import ActivityContext, attempt_context
 from raftoral.replay.rules import EARLIER
 from raftoral.replay.transactional import StepInfo
@@ -309,7 +309,7 @@ def test_what_is_recorded_is_what_was_committed(local):
         returned.append([account])
         return returned[-1]
 
-    @workflow("open", version=1)
+    @durable("open")
     def opening() -> Flow[list[tuple[int, int]]]:
         return [(each.id, each.balance) for each in (yield from Compute("open", open_account))]
 
@@ -347,7 +347,7 @@ def test_functions_join_only_if_their_engines_agree(request, difference):
     assert counts == {"nothing": [1, 0], "other option": [0, 0]}.get(difference, [0, 1])
 
 
-@workflow("once", version=1)
+@durable
 def once(item: str) -> Flow[str]:
     """Write one item in one attempt at most."""
     return (yield from Compute("write", "write", item).at_most_once())
@@ -441,7 +441,7 @@ import os
 from dataclasses import dataclass
 from decimal import Decimal
 import sqlalchemy as sa
-from raftoral import BlockingNode, Compute, Flow, Registry, activity, current_attempt, workflow
+from raftoral import BlockingNode, Compute, Flow, Registry, activity, current_attempt, durable
 from raftoral.sqlalchemy import Transactions
 
 engine = sa.create_engine("sqlite:///db")
@@ -465,7 +465,7 @@ def pay(total: Decimal) -> Receipt:
         os._exit(1)
     return receipt
 
-@workflow("order", version=1)
+@durable
 def order() -> Flow[Receipt]:
     return (yield from Compute("pay", pay, Decimal("4111.10")).retry(2))
 
@@ -483,7 +483,7 @@ def vary() -> None:
     (write if current_attempt().attempt == 1 else erase)(Decimal(1))
     raise ValueError
 
-@workflow("other", version=1)
+@durable
 def other(name: str) -> Flow[None]:
     yield from Compute(name, name).retry(2, first="1ms")
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import pytest
 import sqlalchemy as sa
 
-from raftoral import Compute, Flow, Node, Registry, Worker, workflow
+from raftoral import Compute, Flow, Node, Registry, Worker, durable
 from raftoral.runtime.execution.driver import pending_bars
 from raftoral.runtime.execution.remote import sessions
 from raftoral.sqlalchemy import Transactions
@@ -23,7 +23,7 @@ from tests.waiting import until_async
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
 
 
-@workflow("deposit", version=1)
+@durable
 def deposit(cents: int, once: bool = False) -> Flow[None]:
     """Post an amount."""
     step = Compute("post", "post", cents)

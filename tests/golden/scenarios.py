@@ -165,7 +165,7 @@ def _updated(world: World) -> None:
 
 HELD: Final = """
 activity pay() -> int timeout 5s
-workflow held version 1 edition 2 () {
+workflow held version 1 () {
   signal go()
   compute first = pay()
   await go timeout 1m else { log "{first}" }

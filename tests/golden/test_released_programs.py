@@ -15,7 +15,7 @@ from raftoral import (
     Registry,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.convert.exact import _warn_unconverted
 from raftoral.errors import InvalidInput, UsageError
@@ -26,7 +26,7 @@ from raftoral.testing import World, run
 DAY = "2030-05-06"
 
 
-@workflow("twice", version=1)
+@durable
 def twice(name: str, given):
     """Call an activity by name, two times."""
     yield from Compute(None, name, given)
@@ -132,7 +132,7 @@ def weigh(weight: Grams) -> Grams:
     return weight
 
 
-@workflow("carry", version=1)
+@durable
 def carry(weight: Grams, legs: int):
     """Pass a converted value to an activity and to the next generations."""
     if legs:
@@ -140,7 +140,7 @@ def carry(weight: Grams, legs: int):
     return weight
 
 
-@workflow("post", version=1)
+@durable
 def post(parcel: Parcel):
     """Pass a converted value to a child."""
     extra = yield from ReceiveSignal("extra", Grams)

@@ -49,7 +49,7 @@ APP = """
 from dataclasses import dataclass
 import tripwires
 from tripwires import computed, described, intercepted, lazy, model, module, request, wrapped
-from raftoral import Checkpoint, Compute, Flow, ReceiveSignal, Registry, Update, activity, durable, workflow
+from raftoral import Checkpoint, Compute, Flow, ReceiveSignal, Registry, Update, activity, durable
 
 @dataclass
 class Order:
@@ -82,7 +82,7 @@ def flow(count: int) -> Flow[int]:
             unused()
         assert count != -3
 
-@workflow("fixed", version=1)
+@durable
 def fixed():
     return (yield from Compute("double", double, Order(1)))
 """
@@ -217,7 +217,7 @@ def test_the_guard_sees_through_a_tracing_proxy(tmp_path):
 
 TAXED = """
 import wrapt
-from raftoral import Compute, ReceiveSignal, activity, durable, run_version, workflow
+from raftoral import Compute, ReceiveSignal, activity, durable, run_version
 
 @wrapt.decorator
 def _with_tax(wrapped, instance, args, kwargs):
@@ -248,7 +248,7 @@ RELEASE_THAT_SKIPS_PROXIES = "fe7b4b3c"
 
 @pytest.mark.parametrize(
     "decorator",
-    ["@durable", pytest.param('@workflow("quote", version=1)', marks=pytest.mark.release)],
+    ["@durable", pytest.param('@durable("quote")', marks=pytest.mark.release)],
 )
 def test_the_release_check_names_the_runs_that_a_kept_decorator_changes(tmp_path, decorator):
     """Release 1.0.0 skipped it. With `__wrapped__` for their version they continue, and new runs are right."""

@@ -27,7 +27,7 @@ from raftoral import (
     StartWorkflow,
     Update,
     Workflow,
-    workflow,
+    durable,
 )
 from raftoral.errors import WorkflowFailed
 from raftoral.replay.effects import activity, scope, undo_now
@@ -691,7 +691,7 @@ def twin(python: str) -> Workflow[..., Any]:
     }  # fmt: skip
     exec(compile(python, "twin", "exec"), names)
 
-    @workflow("w", version=1)
+    @durable
     def w(n: int, round: int = 0) -> Any:
         return (yield from names["w"]({"n": n, "round": round}))
 

@@ -107,7 +107,7 @@ def test_the_advice_for_a_race_names_its_cost(declared, advice):
     """Only a step that is safe to repeat is offered a `retry`."""
     text = (
         f"activity mail() timeout 1s {declared}\n"
-        "workflow w version 1 edition 2 () { race { branch a { compute mail() } after 1h {} } }"
+        "workflow w version 1 () { race { branch a { compute mail() } after 1h {} } }"
     )
     program = compile_source(Source("w.rwf", text))
     assert advice in render_all(program.diagnostics, program.source)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import ReceiveSignal, Registry, Update, workflow
+from raftoral import ReceiveSignal, Registry, Update, durable
 from raftoral.errors import CorruptionError, Unanswered
 from raftoral.lang import verify
 from raftoral.lang.compile import Source, compile_source
@@ -129,7 +129,7 @@ class Seat:
     number: int
 
 
-@workflow("desk", version=1, since=1)
+@durable
 def desk(size: int):
     """Take a single value, a record and a signal without a payload."""
     who = yield from Update("book", str, lambda _: Seat(size))

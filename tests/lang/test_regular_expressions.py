@@ -6,7 +6,7 @@ from raftoral.lang.source import STRING_OR_COMMENT, Source
 
 def test_a_string_with_an_open_brace_ends_at_its_quote():
     """The brace after it closes the block."""
-    text = 'workflow w version 1 edition 2 () {\n  if true { log "{" }\n}\n'
+    text = 'workflow w version 1 () {\n  if true { log "{" }\n}\n'
     assert STRING_OR_COMMENT.findall(text) == ['"{"']
     found = parse_and_check(Source("w.rwf", text), None).diagnostics.all()
     assert [each.code for each in found] == ["RWF0007"]

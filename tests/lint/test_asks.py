@@ -10,7 +10,7 @@ from raftoral import *
 
 POOL = RunRef("pool")
 
-@workflow("w", version=1)
+@durable
 def w():
     {}
     yield from Sleep("1s")

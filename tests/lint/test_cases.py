@@ -78,12 +78,12 @@ def test_the_workflows_of_a_file_are_found(checked: tuple[Path, Checked]) -> Non
 def test_a_helper_that_calls_itself_is_read_once(tmp_path: Path) -> None:
     """With three calls of itself it took minutes to register, with ten for ever."""
     (tmp_path / "trees.py").write_text(
-        "from raftoral import Compute, workflow\n"
+        "from raftoral import Compute, durable\n"
         "def follow(tree):\n"
         "    yield from Compute(tree[0], len, tree)\n"
         "    yield from follow(tree[1])\n"
         "    yield from follow(tree[2])\n"
-        "@workflow('trees', version=1)\n"
+        "@durable('trees')\n"
         "def trees(tree: list):\n"
         "    yield from follow(tree)\n"
     )
@@ -114,10 +114,10 @@ def test_a_module_that_imports_itself_is_read(tmp_path: Path) -> None:
     path.write_text(
         "import loopy\n"
         "from loopy import a, b as b\n"
-        "from raftoral import Flow, Log, workflow\n"
+        "from raftoral import Flow, Log, durable\n"
         "x = loopy.y\n"
         "y = loopy.x\n"
-        '@workflow("l", version=1)\n'
+        '@durable("l")\n'
         "def l() -> Flow[None]:\n"
         '    yield from Log("x")\n'
         "    loopy.loopy.a(b, x, y)\n"

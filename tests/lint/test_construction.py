@@ -11,7 +11,7 @@ from functools import partial
 from typing import Annotated
 from uuid import UUID, uuid4
 from pydantic import BaseModel, Field, field_validator
-from raftoral import Compute, workflow
+from raftoral import Compute, durable
 
 def new_id(): return uuid4().hex
 
@@ -32,7 +32,7 @@ class Future(BaseModel):
 @dataclass
 class Plain: id: str = field(default_factory=lambda: str(uuid4()))
 
-@workflow("w", version=1, edition={})
+@durable
 def w(x):
     yield from Compute("s", "send", {})
 """

@@ -24,7 +24,7 @@ def failing():
     yield from Compute("s", plain)
     raise WorkflowFailed("No")
 
-@workflow("w", version=1, edition={})
+@durable
 def w(name):
     {}
 """

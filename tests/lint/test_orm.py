@@ -31,11 +31,11 @@ class Cart:
 """
 
 WORKFLOW = """
-from raftoral import Compute, workflow
+from raftoral import Compute, durable
 from raftoral.django import node, start_in_transaction
 from shop import Cart, Order, Stamped
 
-@workflow("w", version=1)
+@durable
 def w():
     yield from Compute("first", "f")
     {}

@@ -5,7 +5,7 @@ from textwrap import indent
 
 import pytest
 
-from raftoral import Compute, ContinueAsNew, Registry, workflow
+from raftoral import Compute, ContinueAsNew, Registry, durable
 from raftoral.lint.check import check_paths
 from raftoral.testing import run
 
@@ -23,12 +23,12 @@ def kitchen():
 def advance(to, cell):
     yield from cell.set(to)
 
-@workflow("child", version=1)
+@durable
 def child():
     yield from Checkpoint("status", "")
     return (yield from ContinueAsNew())
 
-@workflow("w", version=1{})
+@durable(version=1{}, since=1{})
 def w(other):
 {}
 """
@@ -68,7 +68,7 @@ def test_continuing_as_new_inside_clean_up_or_a_saga(body, warns, tmp_path):
 def test_a_lock_can_be_held_across_generations(caplog):
     """Only the last generation runs its `finally`, and registration warns of that."""
 
-    @workflow("holder", version=1)
+    @durable
     def holder(left: int):
         try:
             if left:

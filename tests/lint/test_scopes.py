@@ -10,7 +10,7 @@ from raftoral.registry.definition import python_definition
 
 SOURCE = """\
 import time
-from raftoral import Compute, ForEach, workflow
+from raftoral import Compute, ForEach, durable
 for day in ["A"]:
     pass
 LIMIT = 3
@@ -21,7 +21,7 @@ def stamp():
     return time.time()
 def fill(ROWS):
     ROWS.append(1)
-@workflow("m", version=1)
+@durable
 def m(keys: list[str]):
     seen = set(keys)
     yield from ForEach("a", keys, lambda id: Compute("c", "load", id, ROWS, NAMES), by=KEY)
@@ -74,9 +74,9 @@ def test_settings_are_not_advised_to_become_a_constant(tmp_path, value, advice):
     """Their values would change with the environment, unnoticed."""
     path = tmp_path / "app.py"
     path.write_text(
-        "from raftoral import Log, workflow\nfrom pydantic_settings import BaseSettings\n"
+        "from raftoral import Log, durable\nfrom pydantic_settings import BaseSettings\n"
         f"class Settings(BaseSettings): fee: int = 1\ndef load(): return Settings()\nconfig = {value}\n"
-        '@workflow("m", version=1)\ndef m():\n    yield from Log(str(config))\n'
+        "@durable\ndef m():\n    yield from Log(str(config))\n"
     )
     (error,) = check_paths([path]).reports[0].errors
     assert advice in error.help[0]

@@ -9,7 +9,7 @@ import random
 from datetime import date
 from typing import Annotated
 from pydantic import BaseModel, Field, PlainSerializer, computed_field, field_serializer, model_serializer
-from raftoral import Compute, workflow
+from raftoral import Compute, durable
 
 def today(): return date.today()
 
@@ -39,7 +39,7 @@ class Pure(BaseModel):
     def year(self) -> int: return self.born.year
     def age(self): return today().year - self.year
 
-@workflow("w", version=1, edition={})
+@durable
 def w(x: {}, y):
     yield from Compute("s", "send", x.{})
 """
@@ -71,7 +71,7 @@ def test_only_edition_2_refuses_and_only_what_is_certain(tmp_path, use):
 def test_related_models_are_not_read_along_every_path(tmp_path, use):
     """The 40 models have about a trillion paths, and the last one's clock is still found."""
     lines = ["from datetime import date", "from pydantic import BaseModel, Field, computed_field"]
-    lines += ["from raftoral import Compute, workflow", "class M40(BaseModel):"]
+    lines += ["from raftoral import Compute, durable", "class M40(BaseModel):"]
     lines += ["    at: date = Field(default_factory=lambda: date.today())"]
     lines += ["    @computed_field", "    def now(self) -> date: return date.today()"]
     for number in reversed(range(40)):
@@ -80,7 +80,7 @@ def test_related_models_are_not_read_along_every_path(tmp_path, use):
         lines += [
             f"    {name}: {inner} = Field(default_factory=lambda: {inner}())" for name in "ab"
         ]
-    lines += ["@workflow('w', version=1)", "def w(x: M0):"]
+    lines += ["@durable('w')", "def w(x: M0):"]
     (tmp_path / "w.py").write_text(
         "\n".join([*lines, f"    yield from Compute('s', 'send', {use})"])
     )

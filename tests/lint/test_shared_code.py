@@ -13,7 +13,7 @@ from raftoral.registry.apps import load_file
 SHARED = """
 import time
 from dataclasses import dataclass
-from raftoral import Checkpoint, Compute, Flow, ReceiveSignal, Saga, workflow
+from raftoral import Checkpoint, Compute, Flow, ReceiveSignal, Saga, durable
 
 RATES = (lambda each: each + 1,)
 
@@ -43,7 +43,7 @@ def pong() -> Flow[None]:
     yield from ping()
 """
 TRIP = """
-@workflow("trip{0}", version=1, search=["state"])
+@durable("trip{0}", search=["state"])
 def trip{0}() -> Flow[None]:
     try:
         yield from Saga({1})

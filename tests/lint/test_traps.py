@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from raftoral import TIMED_OUT, Flow, ReceiveSignal, Registry, workflow
+from raftoral import TIMED_OUT, Flow, ReceiveSignal, Registry, durable
 from raftoral.lint.check import check_paths
 from raftoral.testing import Signal, crash_at_every_event, run
 
@@ -27,12 +27,12 @@ def check(card):
 def pay(card) -> Flow[str]:
     return (yield from Compute("pay", charge, card))
 
-@workflow("child", version=1)
+@durable
 def child():
     yield from ()
     raise Refusal("Refusal")
 
-@workflow("w", version=1)
+@durable
 def w(card, other):
 {}
 """
@@ -102,7 +102,7 @@ def test_a_handler_for_a_class_that_only_a_step_could_raise(body, caught, warns,
 def test_a_trap_is_logged_at_registration_and_the_workflow_runs(caplog):
     """Each workflow is reported once."""
 
-    @workflow("old", version=1)
+    @durable
     def old() -> Flow[bool]:
         return (yield from ReceiveSignal("cancel").timeout("14d")) is None
 
@@ -114,7 +114,7 @@ def test_a_trap_is_logged_at_registration_and_the_workflow_runs(caplog):
     assert "test_traps.py" in record.message
 
 
-@workflow("trial", version=1)
+@durable
 def trial() -> Flow[str]:
     """Wait for a signal that has no payload."""
     cancel = yield from ReceiveSignal("cancel").timeout("14d", default=TIMED_OUT)

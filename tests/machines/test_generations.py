@@ -16,7 +16,7 @@ from raftoral import (
     ReceiveSignal,
     StartWorkflow,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.codec import pack
 from raftoral.ids import Epoch, Index, Millis, Position, RunId, Version
@@ -479,7 +479,7 @@ def shout(name: str) -> str:
     return name.upper()
 
 
-@workflow("family", version=1)
+@durable
 def family(n: int) -> Flow[str]:
     """Start a child and call another, use the id of the first, then fail or not."""
     cell = yield from Checkpoint("id", "")

@@ -19,7 +19,7 @@ from raftoral import (
     Saga,
     Sleep,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.ids import RunId
 from raftoral.machines import commands
@@ -34,7 +34,7 @@ class Outage:
     """A world in which the steps whose names start with `bank` fail until it is over."""
 
     def __init__(self, body, *others, message="down", takes="1s"):
-        flow = workflow("main", version=1)(body)
+        flow = durable("main")(body)
         self.message, self.takes, self.is_over = message, takes, False
         self.done = Counter()
         self.world = World(Registry(workflows=[flow, *others]), mocks={"call": self._call})
@@ -70,7 +70,7 @@ def call(name):
     return Compute(name, "call", name)
 
 
-@workflow("child", version=1)
+@durable
 def child(name: str) -> Flow[str]:
     """Take one step."""
     return (yield from call(name))

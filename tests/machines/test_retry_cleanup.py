@@ -18,7 +18,7 @@ from raftoral import (
     StartWorkflow,
     WorkflowFailed,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.ids import RunId
 from raftoral.machines import commands
@@ -32,7 +32,7 @@ class Service:
     """A world with one service. Calls that start with `bad` fail until the retry; `slow` ones take an hour."""
 
     def __init__(self, body, *others):
-        flow = workflow("main", version=1)(body)
+        flow = durable("main")(body)
         self.is_down, self.calls = True, []
         self.world = World(Registry(workflows=[flow, *others]), mocks={"call": self._call})
         self.world.start(flow)
@@ -75,7 +75,7 @@ def call(name):
     return Compute(name, "call", name)
 
 
-@workflow("sweep", version=1)
+@durable
 def sweep():
     """Clean up in a child."""
     yield from call("delete")
@@ -209,7 +209,7 @@ def test_failed_cleanup_is_attempted_again_with_its_key():
     assert service.keys("bad") == ["run/0/bad"] * 2
 
 
-@workflow("watch", version=1)
+@durable
 def watch(fails: bool):
     """Wait for an hour, unless the first step fails."""
     if fails:

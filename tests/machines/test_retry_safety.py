@@ -17,7 +17,7 @@ from raftoral import (
     Sleep,
     UsageError,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.codec import VALUE_BYTES_MAX, pack_record
 from raftoral.machines.commands import RetryRun
@@ -41,7 +41,7 @@ def steps(*names):
         yield from step(name)
 
 
-@workflow("errand", version=1)
+@durable
 def errand(names: list[str], depth: int = 0):
     """Call services in order, in a descendant at ``depth``."""
     yield from CallWorkflow("inner", errand, names, depth - 1) if depth else steps(*names)
@@ -75,7 +75,7 @@ class Shipping:
     """A run that has failed. Services that are ``down`` fail alike; ``silent`` ones lose their first response."""
 
     def __init__(self, body, down, silent=""):
-        flow = workflow("main", version=1)(body)
+        flow = durable("main")(body)
         self.down, self.silent, self.done = down.split(), silent.split(), []
         self.world = World(Registry(workflows=[flow, errand]), mocks={"serve": self._serve})
         self.world.start(flow)

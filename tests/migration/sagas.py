@@ -1,6 +1,6 @@
 """Sagas whose compensations fail, alone and in branches. `record_histories` has run them: do not edit."""
 
-from raftoral import RESULT, Compute, Log, Parallel, Race, Saga, Sleep, WorkflowFailed, workflow
+from raftoral import RESULT, Compute, Log, Parallel, Race, Saga, Sleep, WorkflowFailed, durable
 
 
 def add(one: int, other: int) -> int:
@@ -40,25 +40,25 @@ def logged(flow):
         yield from Log(f"{type(error).__name__} {error}")
 
 
-@workflow("alone", version=1)
+@durable
 def alone(n: int):
     """One saga."""
     yield from logged(Saga(booking(n % 3, n)))
 
 
-@workflow("beside", version=1)
+@durable
 def beside(n: int):
     """Three at once."""
     yield from logged(Parallel("p", *(Saga(booking(ending, n)) for ending in range(3))))
 
 
-@workflow("racing", version=1)
+@durable
 def racing(n: int):
     """Losers are compensated."""
     yield from logged(Race("p", booking(2, n), booking(2, n), booking(n % 3, n), Sleep("1s")))
 
 
-@workflow("nested", version=1)
+@durable
 def nested(n: int):
     """A saga around branches, whose error ends the run."""
 

@@ -15,11 +15,11 @@ from raftoral.replay.effects import (
     Saga,
     Sleep,
     Update,
-    workflow,
+    durable,
 )
 
 
-@workflow("order", version=1)
+@durable
 def order() -> Flow[str]:
     """Two steps with a checkpoint in between."""
     status = yield from Checkpoint("status", "new")
@@ -29,7 +29,7 @@ def order() -> Flow[str]:
     return str(receipt)
 
 
-@workflow("either", version=1)
+@durable
 def either() -> Flow[Any]:
     """A signal or an update, twice."""
     first = yield from Race("one", ReceiveSignal("say", str), Update("ask", str))
@@ -37,7 +37,7 @@ def either() -> Flow[Any]:
     return [first.value, second.value]
 
 
-@workflow("trip", version=1)
+@durable
 def trip() -> Flow[str]:
     """Book in time or not at all."""
     booked = Compute("room", "rooms.book").compensate("rooms.cancel")
@@ -45,25 +45,25 @@ def trip() -> Flow[str]:
     return str(won.name)
 
 
-@workflow("both", version=1)
+@durable
 def both() -> Flow[Any]:
     """A step beside a signal."""
     return (yield from Parallel("all", Compute("work", "work"), ReceiveSignal("say", str)))
 
 
-@workflow("copying", version=1)
+@durable
 def copying() -> Flow[Any]:
     """One long step that is attempted again and again."""
     return (yield from Compute("copy", "files.copy").retry(99, first="1s", longest="1s"))
 
 
-@workflow("queued", version=1)
+@durable
 def queued() -> Flow[Any]:
     """A step that waits in a queue, tried twice."""
     return (yield from Compute("mail", "mails.send").retry(2, first="1s").queue("emails"))
 
 
-@workflow("single", version=1)
+@durable
 def single() -> Flow[Any]:
     """A booking that may be attempted only once."""
     room = Compute("room", "rooms.book").at_most_once().compensate("rooms.cancel")

@@ -12,8 +12,8 @@ from raftoral import (
     Registry,
     Update,
     WorkflowFailed,
+    durable,
     run_version,
-    workflow,
 )
 from raftoral.codec import pack
 from raftoral.errors import NonDeterminismError
@@ -35,7 +35,7 @@ R = RunId("r")
 sizes = pytest.mark.parametrize("size", [1, CHECKED_ITEMS_MAX])
 
 
-@workflow("cloakroom", version=1)
+@durable
 def cloakroom(size: int):
     """Hand out two tickets."""
     hooks, tickets, coats = [[] for _ in range(size)], iter(range(100)), defaultdict(list)
@@ -100,7 +100,7 @@ def test_no_replay_calls_a_handler_that_changes_nothing(make_state, read_only):
     """So it may read a flag that changes, as in release 0.5."""
     flags = {"sales": True}
 
-    @workflow("booking", version=1)
+    @durable
     def booking():
         state = make_state()
         yield from Update(
@@ -121,7 +121,7 @@ def test_no_replay_calls_a_handler_that_changes_nothing(make_state, read_only):
 def test_a_read_only_handler_may_not_change_a_variable():
     """No replay would repeat the change."""
 
-    @workflow("booking", version=1)
+    @durable
     def booking():
         seats = []
         yield from Update("book", int, seats.append, read_only=True).later()
@@ -146,7 +146,7 @@ def test_refusals_still_cannot_fill_the_history(size, monkeypatch):
 def test_code_whose_handler_refuses_a_recorded_change_does_not_replay():
     """It would lose that change."""
 
-    @workflow("cloakroom", version=1)
+    @durable("cloakroom")
     def closed(size: int):
         yield from Update("take", str, int)
 
@@ -155,7 +155,7 @@ def test_code_whose_handler_refuses_a_recorded_change_does_not_replay():
         advance(R, start_of(closed), runs.history(world.reader, R))
 
 
-@workflow("guestbook", version=1)
+@durable
 def guestbook(size: int):
     """Take an entry while another branch writes one."""
     entries = [None] * size

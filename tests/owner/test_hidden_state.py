@@ -17,7 +17,7 @@ from uuid import UUID
 
 import pytest
 
-from raftoral import Money, Now, Parallel, Registry, RunRef, Update, WorkflowFailed, workflow
+from raftoral import Money, Now, Parallel, Registry, RunRef, Update, WorkflowFailed, durable
 from raftoral.owner import capacity
 from raftoral.owner.snapshot import Change, Snapshot
 from raftoral.replay.effects import AcceptedUpdate
@@ -105,7 +105,7 @@ def test_only_a_change_that_was_seen_is_reported():
     assert snapshot.revert() == Change("pairs", reverted=False)
 
 
-@workflow("dealer", version=1)
+@durable
 def dealer():
     """Deal three cards. A refused player uses one up."""
     cards = delegating()
@@ -138,7 +138,7 @@ def test_a_run_keeps_exactly_the_changes_in_its_history(crashes, monkeypatch):
 def test_busy_branches_share_an_unreadable_state():
     """Each handler's call counts once."""
 
-    @workflow("table", version=1)
+    @durable
     def table():
         cards = delegating()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import Compute, RunHeld, WorkflowFailed, workflow
+from raftoral import Compute, RunHeld, WorkflowFailed, durable
 from raftoral.testing import InTurn, Takes, run
 from tests.runtime.control.hold_flows import Declined, keyed, work
 
@@ -19,7 +19,7 @@ STEPS = {
 }
 
 
-@workflow("one", version=1, edition=2)
+@durable
 def one(kind: str):
     """Take one of those steps."""
     yield from STEPS[kind]()

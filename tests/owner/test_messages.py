@@ -19,7 +19,7 @@ from raftoral import (
     Sleep,
     Update,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
@@ -34,7 +34,7 @@ from tests.runtime import executors
 R = RunId("r")
 
 
-@workflow("ordered", version=1)
+@durable
 def ordered():
     """Take four messages in races, once opened."""
     yield from ReceiveSignal("open")
@@ -51,19 +51,19 @@ def ordered():
     return "".join(taken)
 
 
-@workflow("waiting", version=1)
+@durable
 def waiting():
     """Wait for a signal with a timeout."""
     return (yield from ReceiveSignal("a").timeout("1s"))
 
 
-@workflow("racing", version=1)
+@durable
 def racing():
     """Race a signal against a timer."""
     return (yield from Race(None, late=Sleep("1s"), a=ReceiveSignal("a"))).value
 
 
-@workflow("cart", version=1)
+@durable
 def cart():
     """Collect two items, with a handler that changes state for some."""
     items = []
@@ -153,7 +153,7 @@ def test_the_changes_of_a_handler_stay():
 async def test_a_run_is_replayed_after_a_change_that_cannot_be_reverted():
     """Beside nodes of 0.5 the update is refused, and the code does not see that its generator was advanced."""
 
-    @workflow("numbered", version=1)
+    @durable
     def numbered():
         numbers = (each for each in range(3))
         yield from Race(None, u=Update("u", int, lambda _: next(numbers)), end=ReceiveSignal("end"))
@@ -174,7 +174,7 @@ def test_a_handler_runs_once_and_may_use_what_is_older_than_the_run():
     """The closure of the workflow's function is not the run's state."""
     calls = []
 
-    @workflow("counted", version=1)
+    @durable
     def counted():
         yield from Update("add", int, lambda value: calls.append(value))
 
@@ -323,7 +323,7 @@ def handlers_of(street):
 def test_a_handler_that_tries_to_take_a_step_is_refused(name):
     """The sender is not told that a change was made, and the run keeps waiting."""
 
-    @workflow("address", version=1)
+    @durable
     def address():
         street = yield from Checkpoint("street", "old")
         yield from Update("change", str, handlers_of(street)[name])

@@ -14,8 +14,8 @@ from raftoral import (
     Sleep,
     SleepUntil,
     Update,
+    durable,
     testing,
-    workflow,
 )
 from tests.runtime import executors
 from tests.runtime.virtual_node import virtual_node
@@ -24,7 +24,7 @@ ARRIVALS_MS = range(100, 8_000, 400)
 """Six of them precede the date, and eight the first race after it."""
 
 
-@workflow("desk", version=1, since=1)
+@durable
 def desk(shape: str, served: int = 0, closes: datetime | None = None):
     """Serve one ticket a second, and return their number at closing time."""
     closes = closes or (yield from Now()) + timedelta(seconds=2.3)
@@ -38,7 +38,7 @@ def desk(shape: str, served: int = 0, closes: datetime | None = None):
             yield from ContinueAsNew(shape, served, closes)
 
 
-plain_desk = workflow("plain_desk", version=1)(desk.function)
+plain_desk = durable("plain_desk")(desk.function)
 
 DESK = """
 workflow counter version 1 (shape: string) -> int {
@@ -98,7 +98,7 @@ async def test_a_date_yields_to_one_backlog_on_a_node(name, shape, served):
 def test_a_polling_loop_gets_every_message(limit):
     """A zero timeout ends only at an empty mailbox, and a date that has fired yields to the next backlog."""
 
-    @workflow("polling", version=1, since=1)
+    @durable
     def polling():
         opened, taken = (yield from Now()), []
         for _ in range(len(ARRIVALS_MS) + 5):

@@ -21,8 +21,8 @@ from raftoral import (
     UpdateRefused,
     Uuid,
     WorkflowFailed,
+    durable,
     testing,
-    workflow,
 )
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
@@ -50,7 +50,7 @@ def collect(bids):
         bids.append((yield from Update("bid", int, positive)))
 
 
-@workflow("lot", version=1)
+@durable
 def lot(shape: str):
     """Return the bids that are accepted within a second."""
     bids = []
@@ -142,7 +142,7 @@ async def test_a_stream_of_refused_updates_does_not_keep_a_timer_from_firing(eac
         assert len(cluster.history(R)) < 20
 
 
-@workflow("single", version=1)
+@durable
 def single():
     """Return the first bid that is accepted."""
     return (yield from Update("bid", int, positive))
@@ -222,7 +222,7 @@ def spin():
         yield from Uuid()
 
 
-@workflow("stamped", version=1)
+@durable
 def stamped(value: str):
     """Take two bids in parallel, beside a branch that never catches up."""
     yield from Parallel(None, record("a", value), record("b", value), spin())
@@ -258,7 +258,7 @@ async def test_a_response_follows_the_checkpoints_after_a_recorded_value(value):
 async def test_a_timeout_says_that_the_run_is_stopped(stop):
     """Waiting longer would not help."""
 
-    @workflow("stopped", version=1)
+    @durable
     def stopped():
         assert stop != "parked"
         return (yield from Update("bid", int))
@@ -279,7 +279,7 @@ def test_a_timer_does_not_fire_before_a_time_with_microseconds(kind):
     """It fires at the next whole millisecond."""
     clock, span = datetime(2027, 1, 1, tzinfo=UTC), timedelta(seconds=1, microseconds=500)
 
-    @workflow("nap", version=1)
+    @durable
     def nap():
         waits = {"until": SleepUntil(clock + span), "sleep": Sleep(span)}
         yield from waits.get(kind) or ReceiveSignal("s", int).timeout(span)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import BlockingNode, ReceiveSignal, Registry, workflow
+from raftoral import BlockingNode, ReceiveSignal, Registry, durable
 from tests.harness.bench import app
 from tests.harness.bench.processes import free_port
 from tests.playground.chromium import BUILD, browsing
@@ -29,7 +29,7 @@ INSTALL = """async ([micropip, wheel, others]) => {
 }"""
 
 
-@workflow("approval", version=1)
+@durable
 def approval(amount: Decimal, blob: bytes, big: int):
     """Return values that JSON would change."""
     return [amount * 2, blob, big + 1, (yield from ReceiveSignal("approve", str))]

@@ -165,7 +165,7 @@ def test_a_draft_is_fixed_and_run_by_hand(page):
 
 def test_a_held_step_is_resolved_and_recorded(page):
     """The test that this adds has the verdict, in the colours of keywords."""
-    source = "activity pay() -> int timeout 5s\nworkflow w version 1 edition 2 () {\n  compute pay()\n}\n"
+    source = "activity pay() -> int timeout 5s\nworkflow w version 1 () {\n  compute pay()\n}\n"
     visit(page, link(source))
     command(page, "new w()")
     assert "is held" in command(page, "answer fails Timeout")

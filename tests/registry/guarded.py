@@ -20,7 +20,7 @@ from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from raftoral import Compute, Flow, Log, workflow
+from raftoral import Compute, Flow, Log, durable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,7 +64,7 @@ def logged(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-@workflow("uses", version=1)
+@durable
 def uses(what: str) -> Flow[Any]:
     """Use one forbidden thing."""
     yield from Log(what)
@@ -113,7 +113,7 @@ def uses(what: str) -> Flow[Any]:
             return ctime()
 
 
-@workflow("helpers", version=1)
+@durable
 def helpers(which: str) -> Flow[Any]:
     """Go through helpers of the module."""
     if which == "plain":
@@ -129,7 +129,7 @@ def helpers(which: str) -> Flow[Any]:
     return (yield from flow_helper(which))
 
 
-@workflow("decorated", version=1)
+@durable("decorated")
 @logged
 def decorated(name: str) -> Flow[Any]:
     """Run under a decorator of the application."""
@@ -137,7 +137,7 @@ def decorated(name: str) -> Flow[Any]:
     return time.time()
 
 
-@workflow("fine", version=1)
+@durable
 def fine(name: str) -> Flow[Any]:
     """Do everything that a guard could break by mistake."""
     item = Item(name)
@@ -191,21 +191,21 @@ def counter() -> Callable[[], int]:
 add = counter()
 
 
-@workflow("closure", version=1)
+@durable
 def closure(name: str) -> Flow[int]:
     """Use a closure of the module, whose cell both share."""
     yield from Log(name)
     return add()
 
 
-@workflow("allowed", version=1)
+@durable
 def allowed(name: str) -> Flow[float]:
     """Use a clock where a comment allows it."""
     yield from Log(name)
     return time.monotonic()  # raftoral: allow RPY10 because the test is about the comment
 
 
-@workflow("changes", version=1)
+@durable
 def changes(name: str) -> Flow[None]:
     """Change a module, and a global."""
     global RATE
@@ -215,7 +215,7 @@ def changes(name: str) -> Flow[None]:
     RATE = 4
 
 
-@workflow("stops", version=1)
+@durable
 def stops(name: str) -> Flow[str]:
     """Stop in the debugger."""
     text = name.upper()

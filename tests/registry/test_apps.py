@@ -47,8 +47,8 @@ def test_a_workflow_that_is_refused_is_told_as_ever(tmp_path: Path) -> None:
     """What the lint refuses has its own report, with the line in it."""
     path = tmp_path / "clock.py"
     path.write_text(
-        "import time\n\nfrom raftoral import Flow, Registry, Sleep, workflow\n\n\n"
-        "@workflow('w', version=1)\ndef w() -> Flow[None]:\n    time.time()\n"
+        "import time\n\nfrom raftoral import Flow, Registry, Sleep, durable\n\n\n"
+        "@durable\ndef w() -> Flow[None]:\n    time.time()\n"
         "    yield from Sleep('1s')\n\n\nregistry = Registry(workflows=[w])\n"
     )
     with pytest.raises(DefinitionRefused, match="RPY10"):
@@ -56,12 +56,12 @@ def test_a_workflow_that_is_refused_is_told_as_ever(tmp_path: Path) -> None:
 
 
 WORKFLOW = """
-from raftoral import Flow, Registry, Sleep, activity, workflow
+from raftoral import Flow, Registry, Sleep, activity, durable
 
 @activity("mail.send")
 def send() -> None: ...
 
-@workflow("nap", version=1)
+@durable
 def nap() -> Flow[None]:
     yield from Sleep("1s")
 """

@@ -11,7 +11,7 @@ from typing import Annotated, Any, TypedDict
 import pydantic
 import pytest
 
-from raftoral import Flow, Money, ReceiveSignal, Registry, workflow
+from raftoral import Flow, Money, ReceiveSignal, Registry, durable
 from raftoral.errors import InvalidInput
 from raftoral.lang.boundary import Decoder, TypeMismatch, decode_input
 from raftoral.lang.calls import Call, checked_calls
@@ -124,7 +124,7 @@ def registry_taking(hint):
 
     child.__annotations__ = {"x": hint, "return": Flow[hint]}
     with unchecked():
-        return Registry(workflows=[workflow("child", version=1)(child)])
+        return Registry(workflows=[durable("child")(child)])
 
 
 def accepts(function, *arguments):
@@ -213,7 +213,7 @@ def test_an_annotation_is_compared_as_far_as_it_decides(kind, hint, is_result, t
     assert bool(text) == bool(found)
 
 
-@workflow("cart", version=1)
+@durable
 def cart(owner: str, limit: int = 3) -> Flow[int]:
     """Take three kinds of payload."""
     yield from ReceiveSignal("add", Count)

@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from raftoral import Flow, Registry, activity, register_type, workflow
+from raftoral import Flow, Registry, activity, durable, register_type
 from raftoral.lang.calls import checked_calls
 from raftoral.lang.read import parse_and_check
 from raftoral.lang.source import Source
@@ -171,11 +171,11 @@ def check_and_run(folder, kind, hint, value, is_sent):
         return 0 if is_sent else value
 
     child.__annotations__ = {"x": hint} if is_sent else {"return": Flow[hint]}
-    registry = Registry(workflows=[workflow("child", version=1)(child)])
+    registry = Registry(workflows=[durable("child")(child)])
     sent, result = (kind, "int") if is_sent else ("int", kind)
     text = (
         f"{RECORDS}workflow child version 1 (x: {sent}) -> {result}\n"
-        f"workflow parent version 1 edition 2 () -> {result} {{\n"
+        f"workflow parent version 1 () -> {result} {{\n"
         f"  call y = child({VALUES[sent]})\n  return y\n}}\n"
     )
     (path := folder / "parent.rwf").write_text(text)
@@ -207,7 +207,7 @@ def test_an_activity_may_return_a_generic_class_and_take_a_stored_name():
 
     text = (
         f"{RECORDS}activity box(value: Count) -> Count timeout 5s idempotent\n"
-        "workflow w version 1 edition 2 () -> int {\n  compute x = box(Count(n: 1))\n  return x.n\n}\n"
+        "workflow w version 1 () -> int {\n  compute x = box(Count(n: 1))\n  return x.n\n}\n"
     )
     (unit,) = parse_and_check(Source("w.rwf", text), None).units
     assert breaches(unit, Registry.of(box)) == []

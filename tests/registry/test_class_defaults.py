@@ -26,10 +26,10 @@ from raftoral.testing import World, rwf
 TARGETS = """
 record Box { label: string }
 record Loose { label: string  wieght: int = 0 }
-workflow one version 1 edition 2 (box: Box) -> string { return box.label }
-workflow many version 1 edition 2 (box: map<string, list<Box?>>) -> string { return "many" }
-workflow loose version 1 edition 2 (box: Loose) -> string { return box.label }
-workflow desk version 1 edition 2 () -> string {
+workflow one version 1 (box: Box) -> string { return box.label }
+workflow many version 1 (box: map<string, list<Box?>>) -> string { return "many" }
+workflow loose version 1 (box: Loose) -> string { return box.label }
+workflow desk version 1 () -> string {
   signal put(box: Box)
   signal name(label: string)
   await put as first

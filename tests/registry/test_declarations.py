@@ -61,7 +61,7 @@ def program(function, signature, arguments="", types="", form="converted"):
     """Return a workflow that returns the result of an activity, and the registry of that."""
     text = f"""{types}
         activity step{signature} timeout 5s
-        workflow w version 1 edition 2 () -> {signature.rpartition("-> ")[2]} {{
+        workflow w version 1 () -> {signature.rpartition("-> ")[2]} {{
           compute result = step({arguments})
           return result
         }}"""
@@ -217,7 +217,7 @@ def test_a_computed_field_of_a_child_draws_a_warning():
 
     text = """record Parcel { grams: int  stamps: int = 0 }
         workflow weigh version 1 () -> Parcel
-        workflow w version 1 edition 2 () -> int { call parcel = weigh() return parcel.stamps }"""
+        workflow w version 1 () -> int { call parcel = weigh() return parcel.stamps }"""
     (found,) = findings(text, Registry.of(weigh))
     assert found.startswith("RWF0707")
     assert "`result.stamps` always gets its default" in found

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftoral import Flow, Money, ReceiveSignal, Registry, workflow
+from raftoral import Flow, Money, ReceiveSignal, Registry, durable
 from raftoral.errors import InvalidInput
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
@@ -29,7 +29,7 @@ class Line:
         assert self.price.adjusted() < 7_000
 
 
-@workflow("pay", version=1)
+@durable
 def pay(
     amount: Decimal | None = None,
     lines: list[Line] | None = None,

@@ -14,7 +14,7 @@ from tests.harness.bench.processes import free_port
 
 SOURCE = """\
 from dataclasses import dataclass
-from raftoral import Compute, workflow
+from raftoral import Compute, durable
 FEE = 5
 @dataclass
 class Bill:
@@ -23,7 +23,7 @@ class Bill:
         return 2 * FEE
 def greeting():
     return "Dear"
-@workflow("m", version=1)
+@durable
 def m():
     yield from Compute("mail", "send", greeting(), Bill().total(), Bill().days)
 """

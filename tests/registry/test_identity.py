@@ -12,7 +12,7 @@ from raftoral.errors import UsageError
 from raftoral.registry.app import Registry
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import Interface, describe_changes, python_definition
-from raftoral.replay.effects import workflow
+from raftoral.replay.effects import durable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
 
 APP = '''
-from raftoral import Checkpoint, Compute, Flow, Registry, activity, workflow
+from raftoral import Checkpoint, Compute, Flow, Registry, activity, durable
 from shop_rules import RATE, Receipt, total
 
 
@@ -34,7 +34,7 @@ def count(cells):
     return len(cells)
 
 
-@workflow("order", version=1, queries={"count": count}, search=("status",))
+@durable(queries={"count": count}, search=("status",))
 def order(amounts: list[int]) -> Flow[str]:
     """Take an order."""
     status = yield from Checkpoint("status", "new")
@@ -207,7 +207,7 @@ def test_a_file_that_changed_before_its_workflow_was_registered_is_refused(tmp_p
     function = load_file(path).late
     path.write_text("")
     with pytest.raises(UsageError, match="restart the program"):
-        Registry(workflows=[workflow("late", version=1)(function)])
+        Registry(workflows=[durable("late")(function)])
 
 
 def test_an_application_without_its_source_is_told_to_ship_it(tmp_path: Path) -> None:
@@ -217,4 +217,4 @@ def test_an_application_without_its_source_is_told_to_ship_it(tmp_path: Path) ->
     function = load_file(path).compiled
     path.unlink()
     with pytest.raises(UsageError, match=r"is missing: ship the \.py files"):
-        Registry(workflows=[workflow("compiled", version=1)(function)])
+        Registry(workflows=[durable("compiled")(function)])

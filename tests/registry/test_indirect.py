@@ -16,9 +16,9 @@ from raftoral.registry.definition import Definition, Interface, describe_changes
 FLOW = """
 import operator
 import shop
-from raftoral import Compute, Flow, ReceiveSignal, workflow
+from raftoral import Compute, Flow, ReceiveSignal, durable
 
-@workflow("order", version=1)
+@durable
 def order(order: shop.Order) -> Flow[int]:
     go = yield from ReceiveSignal("go", shop.Approval)
     quote = yield from Compute("quote", shop.quote)

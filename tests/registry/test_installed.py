@@ -25,7 +25,7 @@ def postage(grams):
     return 1000 // grams
 """
 FLOWS = """
-from raftoral import Now, workflow
+from raftoral import Now, durable
 from tariffs.rates import Item, postage{allow}
 
 class Letter(Item):
@@ -34,7 +34,7 @@ class Letter(Item):
 class Parcel(Item):
     pass
 
-@workflow("post", version=1)
+@durable
 def post(grams: int, letter: Letter | None = None):
     yield from Now()
     return postage(Parcel(grams).grams)

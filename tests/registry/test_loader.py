@@ -13,7 +13,7 @@ from raftoral.lang.source import Source
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, Interface, python_definition, rwf_definition
 from raftoral.registry.loader import Loader
-from raftoral.replay.effects import Activity, Compute, Flow, workflow
+from raftoral.replay.effects import Activity, Compute, Flow, durable
 from raftoral.replay.history import ActivityEnded, RunEnded, RunStarted, decode, encode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waits import ComputeWait
@@ -33,7 +33,7 @@ def double(number: int) -> int:
     return 2 * number
 
 
-@workflow("doubled", version=1, search=("found",))
+@durable(search=("found",))
 def doubled(number: int) -> Flow[int]:
     """Do the same in Python."""
     return (yield from Compute("twice", DOUBLE, number))

@@ -18,7 +18,7 @@ from raftoral import (
     Saga,
     Sleep,
     Update,
-    workflow,
+    durable,
 )
 from raftoral.errors import InvalidInput
 from raftoral.registry.definition import python_definition
@@ -43,7 +43,7 @@ def waits(step: Effect[Any]) -> Flow[Any]:
 def registered() -> Registry:
     """Return workflows that take signals, registered before the type `Late` is there."""
 
-    @workflow("plain", version=1)
+    @durable
     def plain() -> Flow[None]:
         yield from approvals.approval()
         yield from ReceiveSignal("late", Late)
@@ -53,18 +53,18 @@ def registered() -> Registry:
         yield from ForEach("each", [1, 2], lambda _: ReceiveSignal("many", list[int | None]))
         yield from Update("add", kind=int)
 
-    @workflow("computed", version=1)
+    @durable
     def computed(name: str) -> Flow[None]:
         yield from ReceiveSignal("typed", int)
         yield from ReceiveSignal(f"approve-{name}", approvals.Approval)
 
-    @workflow("handed", version=1)
+    @durable
     def handed(count: int) -> Flow[None]:
         steps = [approvals.approval] * count
         yield from waits(Compute("none", print))
         yield from Parallel("all", *(step() for step in steps))
 
-    @workflow("said", version=1, signals={"approve-1": approvals.Approval}, updates={})
+    @durable(signals={"approve-1": approvals.Approval}, updates={})
     def said(name: str) -> Flow[None]:
         yield from ReceiveSignal("typed", int)
         yield from ReceiveSignal(f"approve-{name}", Any)

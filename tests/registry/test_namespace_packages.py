@@ -11,10 +11,10 @@ from raftoral.lint.check import check_paths, check_workflows
 from raftoral.registry.definition import describe_changes, python_definition
 
 FLOW = """
-from raftoral import Now, workflow
+from raftoral import Now, durable
 {imports}
 
-@workflow("crossing", version=1)
+@durable
 def crossing():
     yield from Now()
     return {call}()

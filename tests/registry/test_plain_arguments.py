@@ -14,13 +14,13 @@ from uuid import UUID
 
 import pydantic
 import pytest
+from raftoral.registry.deprecated import arguments_by_name, plain_parameters
 
-from raftoral import BlockingNode, Compute, Registry, WorkflowFailed, activity, workflow
+from raftoral import BlockingNode, Compute, Registry, WorkflowFailed, activity, durable
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.lang.verify import decode
 from raftoral.registry.contracts import breaches, mismatch
-from raftoral.registry.deprecated import arguments_by_name, plain_parameters
 from raftoral.replay.effects.activities import invocation_of
 from raftoral.testing import run, rwf
 
@@ -291,7 +291,7 @@ def test_a_program_of_release_0_4_deploys_and_runs_with_one_warning(tmp_path, ca
     assert caplog.text.count("which is deprecated") == 1
 
 
-@workflow("by_name", version=1)
+@durable
 def by_name():
     """Call an activity with raw data."""
     yield from Compute("step", "shop.later", {"size": "L", "items": 2})
@@ -337,7 +337,7 @@ def slotted(box: Box) -> int:
     return box.items
 
 
-@workflow("three_calls", version=1)
+@durable
 def three_calls():
     """Call an activity by name, with raw data."""
     for n in range(3):

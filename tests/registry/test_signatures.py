@@ -11,7 +11,7 @@ from uuid import UUID
 import pydantic
 import pytest
 
-from raftoral import Flow, Money, Registry, WorkflowFailed, activity, workflow
+from raftoral import Flow, Money, Registry, WorkflowFailed, activity, durable
 from raftoral.errors import RaftoralError
 from raftoral.lang.read import parse_and_check
 from raftoral.lang.source import Source
@@ -174,9 +174,9 @@ def exchange(folder, target, kind, hint, value, is_sent=False):
         registry, verb = Registry.of(activity("f")(function)), "compute"
         head = f"activity f(x: {given}) -> {result} timeout 5s idempotent"
     else:
-        registry, verb = Registry(workflows=[workflow("f", version=1)(child)], lint=False), "call"
+        registry, verb = Registry(workflows=[durable("f")(child)], lint=False), "call"
         head = f"workflow f version 1 (x: {given}) -> {result}"
-    text = f"{head}\nworkflow w version 1 edition 2 (x: {given}) -> {result} {{ {verb} y = f(x) return y }}\n"
+    text = f"{head}\nworkflow w version 1 (x: {given}) -> {result} {{ {verb} y = f(x) return y }}\n"
     messages, outcome = check_and_run(folder, text, registry, value if is_sent else 0)
     return messages, seen[0] if is_sent and outcome == 0 else outcome
 
@@ -297,7 +297,7 @@ def raising(target, declares):
 
     if target == "activity":
         return Registry.of(activity("f", raises=declares)(function))
-    return Registry(workflows=[workflow("f", version=1, raises=declares)(child)], lint=False)
+    return Registry(workflows=[durable("f", raises=declares)(child)], lint=False)
 
 
 @pytest.mark.long
@@ -329,7 +329,7 @@ def test_the_errors_of_a_function_are_compared(tmp_path, target, declares, liste
         if target == "activity"
         else (f"workflow f version 1 () -> int {raises}", "call y = f()")
     )
-    source = f"{head}\nworkflow w version 1 edition 2 () -> int {{ {step} return y }}\n"
+    source = f"{head}\nworkflow w version 1 () -> int {{ {step} return y }}\n"
     messages, _ = check_and_run(tmp_path, source, raising(target, declares))
     assert text in messages
     assert bool(text) == bool(messages)

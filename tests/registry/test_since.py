@@ -15,9 +15,9 @@ from raftoral import (
     Workflow,
     WorkflowFailed,
     activity,
+    durable,
     run_version,
     undo_now,
-    workflow,
 )
 from raftoral.codec import unpack
 from raftoral.errors import UnknownDefinition
@@ -39,7 +39,7 @@ def echo(value: int) -> int:
     return value
 
 
-@workflow("ranged", version=3, since=2)
+@durable(version=3, since=2)
 def ranged():
     """Use the version in a branch and in a compensation."""
 
@@ -61,7 +61,7 @@ def test_a_test_takes_the_highest_version_or_the_pinned_one():
 def test_children_and_handlers_know_their_own_versions():
     """A parent's version is not its child's."""
 
-    @workflow("parent", version=7)
+    @durable(version=7, since=7)
     def parent():
         yield from Update("ask", int, lambda _: run_version())
         return (
@@ -208,7 +208,7 @@ def test_queries_serve_the_versions_below_since():
 
     queries = {"left": lambda cells: cells["left"]}
     old, current, new = (
-        workflow("stock", version=n, since=n, queries=queries)(stock) for n in (1, 2, 3)
+        durable("stock", version=n, since=n, queries=queries)(stock) for n in (1, 2, 3)
     )
     loader = Loader(Registry(workflows=[current]))
     assert loader.evaluate_query(python_definition(old), "left", {"left": 4}) == 4

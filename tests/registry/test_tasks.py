@@ -20,7 +20,7 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.registry.accepted import identity_of
 from raftoral.registry.apps import load_code
@@ -70,7 +70,7 @@ class Shop:
         return f"{self.prefix}{n}"
 
 
-@workflow("parent", version=1, edition=2)
+@durable
 def parent():
     """Call a task as a child."""
     return (yield from CallWorkflow("child", send.task, Mail("kid"))).to
@@ -116,7 +116,7 @@ async def test_a_mistaken_start_names_the_cure():
     """None of them starts a run."""
 
     class Flows:
-        @workflow("method", version=1)
+        @durable
         def method(self, x: int):
             yield from ()
 

@@ -11,7 +11,7 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 
@@ -57,7 +57,7 @@ def court(name: str) -> str:
     return {"west": "booked"}[name]
 
 
-@workflow("rating", version=1, edition=2)
+@durable
 def rating(count: int) -> Flow[int]:
     """Mail the mean score."""
     found = yield from Compute("found", scores, count)
@@ -66,7 +66,7 @@ def rating(count: int) -> Flow[int]:
     return mean
 
 
-@workflow("share", version=1, edition=2)
+@durable
 def share(count: int) -> Flow[int]:
     """Split a fee."""
     yield from Compute("sent", mail, "the fee follows")
@@ -74,7 +74,7 @@ def share(count: int) -> Flow[int]:
     return part * (yield from ReceiveSignal("fee", int))
 
 
-@workflow("dues", version=1, edition=2)
+@durable
 def dues(member: Member, month: int) -> Flow[Member]:
     """Charge a member each month, until they leave."""
     try:
@@ -92,14 +92,14 @@ def doubled(n: int) -> int:
     return 2 * n
 
 
-@workflow("invite", version=1, edition=2)
+@durable
 def invite(millis: int) -> Flow[str]:
     """Wait for a guest."""
     comes = yield from ReceiveSignal("comes", bool).timeout(f"{millis}ms")
     return "withdrawn" if comes is None else "confirmed"
 
 
-@workflow("booking", version=1, edition=2)
+@durable
 def booking(name: str) -> Flow[str]:
     """Book a court, or else the west one."""
     try:
@@ -108,7 +108,7 @@ def booking(name: str) -> Flow[str]:
         return (yield from Compute("second", court, "west"))
 
 
-@workflow("lesson", version=1, edition=2)
+@durable
 def lesson() -> Flow[int]:
     """Book a court whose step is held, and then read the mailbox."""
     yield from Compute("court", court, "north")

@@ -13,7 +13,7 @@ from raftoral import (
     Saga,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 
@@ -65,7 +65,7 @@ def _flash_wave(wave: Wave) -> Flow[Report]:
         return Report(wave, "skipped")
 
 
-@workflow("wave", version=1, since=1, edition=2, raises=(Bricked,))
+@durable("wave", raises=(Bricked,))
 def one_wave(wave: Wave) -> Flow[Report]:
     """Flash one wave."""
     return (yield from Saga(_flash_wave(wave)))
@@ -81,7 +81,7 @@ def _all_waves(waves: list[Wave]) -> Flow[str]:
     return first.state
 
 
-@workflow("rollout", version=1, since=1, edition=2)
+@durable
 def rollout(waves: list[Wave]) -> Flow[str]:
     """Flash one wave, and then two more at once."""
     try:

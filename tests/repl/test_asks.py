@@ -7,7 +7,7 @@ import pytest
 from tests.repl.workbench import opened, typed
 
 SOURCE = """
-from raftoral import RESULT, RunRef, Saga, ThisRun, workflow
+from raftoral import RESULT, RunRef, Saga, ThisRun, durable
 
 POOL = RunRef("pool")
 
@@ -19,7 +19,7 @@ def steps():
     return (yield from POOL.result(int))
 
 
-@workflow("job", version=1)
+@durable
 def job():
     return (yield from Saga(steps()))
 """

@@ -14,19 +14,19 @@ activity charge() -> int timeout 1h
 activity refund() timeout 1h
 activity release() timeout 1h
 
-workflow limited version 1 edition 2 () -> string {
+workflow limited version 1 () -> string {
   try { compute charge() deadline 4s } catch DeadlineExceeded { return "invoice" }
   return "paid"
 }
 workflow patient version 1 () { compute charge() retry 12 }
-workflow undone version 1 edition 2 () { saga { compute charge() compensate refund() } }
-workflow buggy version 1 edition 2 (n: int) {
+workflow undone version 1 () { saga { compute charge() compensate refund() } }
+workflow buggy version 1 (n: int) {
   saga {
     compute charge() compensate refund()
     try { log 1 / n } finally { compute release() }
   }
 }
-workflow beside version 1 edition 2 (n: int) {
+workflow beside version 1 (n: int) {
   parallel {
     branch a { sleep 1s log 1 / n }
     branch b { compute charge() compute refund() }

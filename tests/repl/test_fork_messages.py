@@ -9,10 +9,10 @@ from raftoral.replay import history as h
 from tests.repl.workbench import opened, typed
 
 SOURCE = """
-from raftoral import ContinueAsNew, Race, ReceiveSignal, Update, workflow
+from raftoral import ContinueAsNew, Race, ReceiveSignal, Update, durable
 
 
-@workflow("gather", version=1)
+@durable
 def gather(generations: int):
     if generations > 1:
         yield from ReceiveSignal("go", int)
@@ -57,10 +57,10 @@ def test_a_command_after_a_signal_keeps_that_signal(command, status):
 
 
 TICKETS = """
-from raftoral import Parallel, ReceiveSignal, Update, workflow
+from raftoral import Parallel, ReceiveSignal, Update, durable
 
 
-@workflow("tickets", version=1)
+@durable
 def tickets():
     numbers = iter(range(9))
     yield from ReceiveSignal("go", int)

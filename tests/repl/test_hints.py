@@ -18,7 +18,7 @@ from enum import Enum
 from typing import Any, Literal, TypedDict
 from uuid import UUID
 
-from raftoral import Compute, Flow, Money, ReceiveSignal, activity, workflow
+from raftoral import Compute, Flow, Money, ReceiveSignal, activity, durable
 
 class Plan(Enum):
     BASIC = "basic"
@@ -44,12 +44,12 @@ class Even:
 def work() -> KIND:
     raise OSError
 
-@workflow("calls", version=1)
+@durable
 def calls() -> Flow[str]:
     yield from Compute("step", work)
     return "done"
 
-@workflow("waits", version=1)
+@durable
 def waits() -> Flow[str]:
     yield from ReceiveSignal("change_plan", KIND)
     return "done"

@@ -34,14 +34,14 @@ workflow parent version 1 () -> int {
 workflow desk version 1 () { update ask(n: int) -> int await ask as a answer half(a.n) }
 workflow fan version 1 () { for key in [3, 2, 1] by key parallel { call lib.inner(key) } }
 """
-DESK = """from raftoral import Update, WorkflowFailed, workflow
+DESK = """from raftoral import Update, WorkflowFailed, durable
 
 def half(n):
     if n % 2:
         raise WorkflowFailed("Odd")
     return n // 2
 
-@workflow("desk", version=1)
+@durable
 def desk():
     yield from Update("ask", int, half)
 """

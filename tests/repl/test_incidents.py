@@ -20,16 +20,16 @@ RWF = """
 error Declined
 activity pay.take(trip: string) -> string raises Declined timeout 10s
 
-workflow travel version 1 edition 2 (trip: string) -> string {
+workflow travel version 1 (trip: string) -> string {
   try { compute payment = pay.take(trip) POLICY
     return "booked {payment}" } catch { return "invoice" }
 }
 """
 PYTHON = """
-from raftoral import Compute, Flow, WorkflowFailed, workflow
+from raftoral import Compute, Flow, WorkflowFailed, durable
 
 
-@workflow("travel", version=1, edition=2)
+@durable
 def travel(trip: str) -> Flow[str]:
     try:
         payment = yield from Compute("payment", "pay.take", trip).raises("Declined")POLICY

@@ -9,7 +9,7 @@ from tests.repl.workbench import opened, typed
 pytestmark = pytest.mark.usefixtures("_folder")
 
 SOURCE = """
-from raftoral import Race, ReceiveSignal, Sleep, Update, WorkflowFailed, workflow
+from raftoral import Race, ReceiveSignal, Sleep, Update, WorkflowFailed, durable
 
 
 def serve():
@@ -22,7 +22,7 @@ def serve():
         yield from say.respond(say.value.upper())
 
 
-@workflow("desk", version=1)
+@durable
 def desk():
     yield from Race(None, serve(), Sleep("1h"))
 """

@@ -267,7 +267,7 @@ def test_an_outage_that_time_has_ended_becomes_a_test(seed, times, expected):
     """The history has another jitter than the test, and lacks most attempts of a day."""
     text = (
         "activity a.book() -> int timeout 1h idempotent\n"
-        "workflow w version 1 edition 2 () -> int {\n  compute n = a.book()\n  return n\n}\n"
+        "workflow w version 1 () -> int {\n  compute n = a.book()\n  return n\n}\n"
     )
     world = World(definitions=compiled(text), mocks={"a.book": ConnectionRefusedError}, seed=seed)
     with closing(world):
@@ -281,7 +281,7 @@ def test_a_step_in_flight_stays_so_in_its_test():
     """Its activity has returned once before."""
     Path("w.rwf").write_text(
         "activity a.step(n: int) -> int timeout 1h idempotent\n"
-        "workflow w version 1 edition 2 () -> int {\n"
+        "workflow w version 1 () -> int {\n"
         "  compute one = a.step(1)\n  compute two = a.step(2)\n  return one + two\n}\n"
     )
     text = typed(opened("w.rwf"), "new w()", "answer result = 5", 'record-test "it"')
@@ -292,7 +292,7 @@ def test_the_advice_for_a_compensated_step_omits_best_effort():
     """A step cannot have both."""
     Path("w.rwf").write_text(
         "activity a.book() -> int timeout 1h\nactivity a.free() timeout 1h idempotent\n"
-        "workflow w version 1 edition 2 () {\n  saga { compute a.book() compensate a.free() }\n}\n"
+        "workflow w version 1 () {\n  saga { compute a.book() compensate a.free() }\n}\n"
     )
     output = typed(opened("w.rwf"), "new w()", "answer fails Broken")
     assert "declare Broken in `raises`. " in output

@@ -9,10 +9,10 @@ from raftoral.replay import history as h
 from tests.repl.workbench import opened, typed
 
 PYTHON = """
-from raftoral import Checkpoint, HistoryIsLong, workflow
+from raftoral import Checkpoint, HistoryIsLong, durable
 
 
-@workflow("w", version=1)
+@durable
 def w(pages: int):
     cell = yield from Checkpoint("page", "")
     for _ in range(pages):

@@ -162,7 +162,7 @@ def test_each_ignored_queue_is_named(lab):
     output = typed(lab, "answer result = None", "answer result = 1")
     assert all(f"the queue {name} may" in output for name in ("bench", "fridge", "shift"))
     Path("w.rwf").write_text(
-        "activity lab.spin() timeout 1m\nworkflow w version 1 edition 2 () { compute lab.spin() }\n"
+        "activity lab.spin() timeout 1m\nworkflow w version 1 () { compute lab.spin() }\n"
     )
     lab.sources.app = "lab.py"
     assert "the queue bench may be full" in typed(lab, "open w.rwf", "new w()")

@@ -22,7 +22,7 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.runtime.history.rhx import read_rhx, write_rhx
 from raftoral.testing import World, replay
@@ -78,7 +78,7 @@ def check(name: str) -> None:
     raise WorkflowFailed("Unknown", name.upper(), {"initials": name[:3]})
 
 
-@workflow("admit", version=1)
+@durable
 def admit(patient: Patient, name: str):
     """Pass secrets to activities and to the handler of an update."""
 
@@ -95,7 +95,7 @@ def admit(patient: Patient, name: str):
     return patient.born.year
 
 
-@workflow("split", version=1)
+@durable
 def split(name: str):
     """Fail on the dummy value."""
     yield from Sleep("1s")
@@ -198,14 +198,14 @@ def test_rwf_keeps_the_fields_of_records_and_replaces_cases_and_keys(export):
     assert not [each for each in (b"Negative", b"Positive", b"Insulin") if each in events]
 
 
-@workflow("echo", version=1)
+@durable
 def echo(text: str):
     """Return the input."""
     yield from Sleep("1s")
     return text
 
 
-@workflow("derive", version=1)
+@durable
 def derive(name: str):
     """Get derived values back from an activity, a child and a reader of a checkpoint."""
     long = name.lower() * 500

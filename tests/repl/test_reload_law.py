@@ -32,9 +32,9 @@ FILES = {
 workflow pot version 1 (n: int) -> int {{\n{}\n  return n\n}}
 workflow batch version 1 (n: int) -> int {{\n{}\n  return n\n}}\n""",
     "py": """from raftoral import *
-@workflow("pot", version=1)
+@durable
 def pot(n: int) -> Flow[int]:\n{}\n  return n
-@workflow("batch", version=1)
+@durable
 def batch(n: int) -> Flow[int]:\n{}\n  return n\n""",
 }
 

@@ -30,7 +30,7 @@ registry = Registry.of(__name__)
 
 def tariff(version):
     """Return a child that gives its version."""
-    return f'workflow tariff version {version} edition 2 () -> int {{\n  log "x"\n  return {version}\n}}\n'
+    return f'workflow tariff version {version} () -> int {{\n  log "x"\n  return {version}\n}}\n'
 
 
 @pytest.fixture
@@ -134,7 +134,7 @@ def test_a_fork_omits_the_undeclared_defaults_that_a_node_omits(raftoral, monkey
     with BlockingNode(load_app("boxed.py"), data="data", listen="127.0.0.1:0", groups=1) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
         node.deploy(
-            "record Box { n: int } workflow tax version 1 edition 2 (box: Box) -> int { return box.n }"
+            "record Box { n: int } workflow tax version 1 (box: Box) -> int { return box.n }"
         )
         node.start("resale", 1, "", id="a")
         assert node.wait("a", 30).result == 1

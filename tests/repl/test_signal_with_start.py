@@ -12,10 +12,10 @@ from tests.repl.workbench import opened, typed
 pytestmark = pytest.mark.usefixtures("_folder")
 
 PYTHON = """
-from raftoral import ReceiveSignal, Sleep, workflow
+from raftoral import ReceiveSignal, Sleep, durable
 
 
-@workflow("take", version=1)
+@durable
 def take(base: int):
     value = yield from ReceiveSignal("item", int).timeout("1h", default=0)
     if value == 13:

@@ -10,9 +10,9 @@ from raftoral.runtime.history.rhx import read_rhx
 from raftoral.testing import InTurn, run
 
 APP = """
-from raftoral import RESULT, Compute, Saga, run_version, workflow
+from raftoral import RESULT, Compute, Saga, run_version, durable
 
-@workflow("seating", version=2, since=1)
+@durable(version=2)
 def seating(guest: str):
     seat = yield from Saga(Compute("seat", "book", guest).retry(2).compensate("free", RESULT, guest))
     yield from Compute("mail", "send", guest, "old").at_most_once()

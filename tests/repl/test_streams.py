@@ -7,7 +7,7 @@ import pytest
 from tests.repl.workbench import opened, typed
 
 APP = """
-from raftoral import Compute, Flow, activity, emit, remember, workflow
+from raftoral import Compute, Flow, activity, emit, remember, durable
 
 def think() -> None:
     emit("hm")
@@ -21,7 +21,7 @@ def talk(fails: bool) -> str:
         raise ValueError("cut")
     return "Hello"
 
-@workflow("chat", version=1)
+@durable
 def chat(fails: bool) -> Flow[str]:
     return (yield from Compute("answer", talk, fails))
 """

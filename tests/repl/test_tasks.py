@@ -7,13 +7,13 @@ import pytest
 from tests.repl.workbench import opened, typed
 
 JOBS = """
-from raftoral import CallWorkflow, Flow, activity, workflow
+from raftoral import CallWorkflow, Flow, activity, durable
 
 @activity("mail.send", task=True)
 def send(to: str) -> str:
     return to
 
-@workflow("parent", version=1, since=1, edition=2)
+@durable
 def parent() -> Flow[str]:
     return (yield from CallWorkflow("child", send.task, "ann"))
 """

@@ -29,7 +29,7 @@ LATE = (
 PAID = (*LATE, 'answer result = Receipt("r-1")', "answer result = none")
 DESK_RWF = """
 activity note(text: string) -> string timeout 30s idempotent
-workflow desk version 1 edition 2 (days: int, who: string = "ann") -> string {
+workflow desk version 1 (days: int, who: string = "ann") -> string {
   update ask(n: int, m: int) -> int
   var stage = "open"
   await ask as a answer a.n + a.m
@@ -39,7 +39,7 @@ workflow desk version 1 edition 2 (days: int, who: string = "ann") -> string {
   stage = "closed"
   return "{who} {a.n} {text} {t}"
 }
-workflow many version 1 edition 2 (n: int) { for i in range(n) { compute note("{i}") } }
+workflow many version 1 (n: int) { for i in range(n) { compute note("{i}") } }
 workflow talker version 1 () -> int takes { signal card(n: int) }
 workflow boss version 1 () -> int {
   signal hello(n: int)

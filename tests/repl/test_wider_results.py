@@ -60,7 +60,7 @@ BODIES = {
 def test_the_test_has_only_the_declared_fields(source, raftoral, monkeypatch):
     """It passes."""
     Path("freight.py").write_text(APP)
-    text = f"{DECLARATIONS}workflow w version 1 edition 2 () -> int {{ {BODIES[source]} }}\n"
+    text = f"{DECLARATIONS}workflow w version 1 () -> int {{ {BODIES[source]} }}\n"
     (file := Path("w.rwf")).write_text(text)
     registry = load_app("freight.py")
     with BlockingNode(registry, data="data", listen="127.0.0.1:0", groups=1) as node:

@@ -41,9 +41,9 @@ from raftoral.replay.effects import (
     Update,
     Uuid,
     Workflow,
+    durable,
     scope,
     undo_now,
-    workflow,
 )
 from raftoral.replay.history import (
     AttemptClaimed,
@@ -81,7 +81,7 @@ def leg(name: str, turns: int = 1) -> Flow[str]:
     return name
 
 
-@workflow("both", version=1)
+@durable
 def both(n: int) -> Flow[list[Any]]:
     """Two named branches, a nested pair, and one that is a single effect."""
     first = yield from Parallel("got", flight=leg("f", n), hotel=leg("h"))
@@ -94,7 +94,7 @@ def both(n: int) -> Flow[list[Any]]:
     return [first, second]
 
 
-@workflow("fan", version=1)
+@durable
 def fan(n: int) -> Flow[list[int]]:
     """Fan out with a limit, by a key, with a branch that ends at once."""
 
@@ -109,7 +109,7 @@ def fan(n: int) -> Flow[list[int]]:
     return (yield from ForEach("pages", range(n + 3), one, by=lambda i: f"p-{i}", limit=2))
 
 
-@workflow("tolerant", version=1)
+@durable
 def tolerant(n: int) -> Flow[list[Any]]:
     """Some branches fail; enough of them succeed."""
 
@@ -128,7 +128,7 @@ def tolerant(n: int) -> Flow[list[Any]]:
     ]
 
 
-@workflow("broken", version=1)
+@durable
 def broken(n: int) -> Flow[str]:
     """The first error cancels the other branches, which clean up."""
 
@@ -148,7 +148,7 @@ def broken(n: int) -> Flow[str]:
     return "none"
 
 
-@workflow("race", version=1)
+@durable
 def race(n: int) -> Flow[list[Any]]:
     """A race between a signal, a timer, work that is taken back, and a child."""
 
@@ -163,7 +163,7 @@ def race(n: int) -> Flow[list[Any]]:
     return [won.index, won.name]
 
 
-@workflow("trip", version=1)
+@durable
 def trip(n: int) -> Flow[str]:
     """A saga over parallel branches; one of them fails."""
 
@@ -186,7 +186,7 @@ def trip(n: int) -> Flow[str]:
     return "paid"
 
 
-@workflow("undone", version=1)
+@durable
 def undone(n: int) -> Flow[str]:
     """Take back on purpose, inside."""
 
@@ -204,7 +204,7 @@ def balky(result: int) -> int:
     return -result
 
 
-@workflow("stubborn", version=1)
+@durable
 def stubborn(n: int) -> Flow[list[Any]]:
     """Compensations that fail again and again, some of them for good: of losers, branches, all."""
 
@@ -240,7 +240,7 @@ def stubborn(n: int) -> Flow[list[Any]]:
     return told
 
 
-@workflow("asked", version=1)
+@durable
 def asked(n: int) -> Flow[list[Any]]:
     """Callbacks that are opened and waited for in another order, children, notes, updates."""
     one = yield from Callback("one", int).timeout("1m")
@@ -261,7 +261,7 @@ def asked(n: int) -> Flow[list[Any]]:
     return [answers, kid, 0 <= dice < 6, item, called]
 
 
-@workflow("once", version=1)
+@durable
 def once(n: int) -> Flow[list[Any]]:
     """At most once, with a deadline and a heartbeat."""
     one = yield from Compute("once", add, n, 1).at_most_once()
@@ -269,7 +269,7 @@ def once(n: int) -> Flow[list[Any]]:
     return [one, two]
 
 
-@workflow("again", version=1)
+@durable
 def again(n: int) -> Flow[int]:
     """Begin anew until nothing is left."""
     yield from Checkpoint("left", n)
@@ -279,7 +279,7 @@ def again(n: int) -> Flow[int]:
     return n
 
 
-@workflow("deep", version=1)
+@durable
 def deep(n: int) -> Flow[Any]:
     """Groups in groups in groups, some of them empty."""
 
@@ -296,7 +296,7 @@ def deep(n: int) -> Flow[Any]:
     return (yield from level(2))
 
 
-@workflow("empty", version=1)
+@durable
 def empty(n: int) -> Flow[list[Any]]:
     """Fan out over nothing."""
     none = yield from ForEach("none", [], leg)

@@ -21,8 +21,8 @@ from raftoral.replay.effects import (
     Sleep,
     SleepUntil,
     Workflow,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.replay.errors.failures import failure_of
 from raftoral.replay.history import (
@@ -101,14 +101,14 @@ def half(value: float) -> float:
 
 
 # ------------------------------------------------------------------ shapes
-@workflow("nothing", version=1)
+@durable
 def nothing(n: int) -> Flow[None]:
     """Yield no effect at all."""
     if n < 0:
         yield from Log("never")
 
 
-@workflow("line", version=1)
+@durable
 def line(n: int) -> Flow[int]:
     """Compute one after the other."""
     total = n
@@ -117,7 +117,7 @@ def line(n: int) -> Flow[int]:
     return total
 
 
-@workflow("cells", version=1)
+@durable
 def cells(n: int) -> Flow[dict[str, Any]]:
     """Record values of many types, and set them again."""
     count = yield from Checkpoint("count", n)
@@ -134,7 +134,7 @@ def cells(n: int) -> Flow[dict[str, Any]]:
     return {"count": count.get(), "items": items.get(), "last": item.get(), "empty": empty.get()}
 
 
-@workflow("types", version=1)
+@durable
 def types(n: int) -> Flow[list[object]]:
     """Get typed results back."""
     item = yield from Compute("item", make_item, Colour.RED)
@@ -145,7 +145,7 @@ def types(n: int) -> Flow[list[object]]:
     return [item, parcel, parcel["weight"] + 1]
 
 
-@workflow("scopes", version=1)
+@durable
 def scopes(n: int) -> Flow[int]:
     """Loop with scopes, unnamed steps in each."""
     total = 0
@@ -167,7 +167,7 @@ def helper(number: int) -> Flow[int]:
     return two
 
 
-@workflow("helpers", version=1)
+@durable
 def helpers(n: int) -> Flow[int]:
     """Use a helper twice."""
     first = yield from helper(n)
@@ -175,7 +175,7 @@ def helpers(n: int) -> Flow[int]:
     return second
 
 
-@workflow("bare", version=1)
+@durable
 def bare(n: int) -> Flow[int]:
     """Yield effects without `from`."""
     cell: Any = yield Checkpoint("cell", n)
@@ -186,7 +186,7 @@ def bare(n: int) -> Flow[int]:
     return int(cell.get())
 
 
-@workflow("from", version=1)
+@durable("from")
 def with_from(n: int) -> Flow[int]:
     """Yield the same effects with `from`."""
     cell = yield from Checkpoint("cell", n)
@@ -197,7 +197,7 @@ def with_from(n: int) -> Flow[int]:
     return int(cell.get())
 
 
-@workflow("saga", version=1)
+@durable
 def saga(n: int) -> Flow[str]:
     """Catch a failure and undo."""
     yield from Compute("book", add, n, 1)
@@ -211,20 +211,20 @@ def saga(n: int) -> Flow[str]:
     return "paid"
 
 
-@workflow("fails", version=1, raises=(LookupError,))
+@durable(raises=(LookupError,))
 def fails(n: int) -> Flow[None]:
     """Fail by an exception of its own."""
     yield from Checkpoint("x", n)
     raise LookupError(f"no {n}")
 
 
-@workflow("uncaught", version=1)
+@durable
 def uncaught(n: int) -> Flow[Money]:
     """Fail by an activity's failure."""
     return (yield from Compute("pay", decline, Money(Decimal(n), "USD")))
 
 
-@workflow("waits", version=1)
+@durable
 def waits(n: int) -> Flow[list[object]]:
     """Wait for signals and times."""
     first = yield from ReceiveSignal("say", Item)
@@ -236,7 +236,7 @@ def waits(n: int) -> Flow[list[object]]:
     return [first.price, late, raw["colour"]]
 
 
-@workflow("floats", version=1)
+@durable
 def floats(n: int) -> Flow[float]:
     """Use floats where the code declares them."""
     cell = yield from Checkpoint("ratio", n / 4, float)
@@ -244,7 +244,7 @@ def floats(n: int) -> Flow[float]:
     return answer
 
 
-@workflow("refused", version=1)
+@durable
 def refused(n: int) -> Flow[list[str]]:
     """Ask for what cannot be, and go on."""
     seen = []
@@ -262,7 +262,7 @@ def refused(n: int) -> Flow[list[str]]:
     return seen
 
 
-@workflow("big", version=1)
+@durable
 def big(n: int) -> Flow[int]:
     """Pass long arguments, which are recorded by their digest."""
     return (yield from Compute("length", measure, "x" * 5_000 * n))

@@ -13,7 +13,7 @@ from raftoral import (
     Saga,
     Sleep,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.replay.calls.packing import call_bytes
 from raftoral.replay.rules import CURRENT, RELEASE_0_5
@@ -50,7 +50,7 @@ def _ship(how, is_ask):
     raise WorkflowFailed("Lost")
 
 
-@workflow("shipment", version=1, since=1)
+@durable
 def shipment(how: str, is_ask: bool):
     """Change the argument and the result of a step, and fail."""
     yield from Saga(_ship(how, is_ask))
@@ -84,7 +84,7 @@ def _empty(items):
     items.pop()
 
 
-@workflow("shared", version=1)
+@durable
 def shared():
     """Empty a list while another branch attempts a step with it."""
     items = [1, 2]
@@ -100,7 +100,7 @@ def test_every_attempt_has_the_recorded_arguments():
     assert [*tested.activities] == [Call("count", [1, 2])] * 3
 
 
-@workflow("twice", version=1)
+@durable
 def twice():
     """Change the result of a callback, and wait for it again."""
     pending = yield from Callback("reply")
@@ -134,7 +134,7 @@ def test_code_without_since_keeps_references(rules, is_closure):
     assert events[2].call == call_bytes(Compute(None, "unpack", [1]))
 
 
-@workflow("parcel", version=1)
+@durable
 def parcel():
     """Like `shipment`, without ``since``."""
     yield from Saga(_ship("result", is_ask=False))

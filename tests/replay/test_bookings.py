@@ -22,7 +22,7 @@ from raftoral.replay.effects import (
     Race,
     Saga,
     Sleep,
-    workflow,
+    durable,
 )
 from raftoral.testing import Takes, World
 
@@ -91,7 +91,7 @@ def plan(chance: Random, numbers: Iterator[int], depth: int = 3) -> list[Any]:
     return steps
 
 
-@workflow("trip", version=1)
+@durable
 def trip(steps: list[Any]) -> Flow[list[str]]:
     """Carry a plan out, all of it or nothing; the result is what was booked."""
     return (yield from Saga(carried_out(steps)))

@@ -18,7 +18,7 @@ from raftoral import (
     Sleep,
     StartWorkflow,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.ids import RunId
 from raftoral.registry.app import Registry
@@ -91,9 +91,9 @@ def failing_after(span):
 
 def played(body, *, cancel=(), crash=None, world_class=World):
     """Run a body or a definition; ``cancel`` and ``crash`` are times. The workflow `child` runs `with_finally`."""
-    flows = [workflow("child", version=1)(with_finally)]
+    flows = [durable("child")(with_finally)]
     if callable(body):
-        flows.append(workflow("w", version=1)(body))
+        flows.append(durable("w")(body))
     world = world_class(
         Registry(workflows=flows), definitions=[] if callable(body) else [body], mocks=MOCKS
     )

@@ -18,8 +18,8 @@ from raftoral.replay.effects import (
     ReceiveSignal,
     Sleep,
     Workflow,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.replay.history import (
     ActivityEnded,
@@ -44,7 +44,7 @@ def subtract(one: int, other: int) -> int:
 
 def made(body: Callable[[], Flow[Any]]) -> Workflow[[], Any]:
     """Return a workflow of that body."""
-    return workflow("w", version=1, raises=(LookupError,))(body)
+    return durable("w", raises=(LookupError,))(body)
 
 
 def original() -> Flow[int]:

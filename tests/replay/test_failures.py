@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftoral import Compute, WorkflowFailed, activity, workflow
+from raftoral import Compute, WorkflowFailed, activity, durable
 from raftoral.codec import pack_value
 from raftoral.replay.errors.failures import (
     as_error,
@@ -202,7 +202,7 @@ def test_a_workflows_own_error_keeps_the_activitys_as_its_cause() -> None:
     def call() -> None:
         raise shared
 
-    @workflow("job", version=1)
+    @durable
     def job():
         try:
             yield from Compute("call", call).retry(2)

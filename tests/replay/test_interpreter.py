@@ -29,8 +29,8 @@ from raftoral.replay.effects import (
     Sleep,
     Workflow,
     activity,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.replay.errors.failures import as_error, failure_of
 from raftoral.replay.history import (
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 
 def begun(body: Callable[[], Flow[Any]]) -> Replay:
     """Return a replay of a workflow that was just started."""
-    replay = Replay(RUN, start_of(workflow("w", version=1)(body)))
+    replay = Replay(RUN, start_of(durable("w")(body)))
     replay.feed(started())
     return replay
 
@@ -180,8 +180,8 @@ def test_bad_calls_are_refused_when_they_are_made() -> None:
         lambda: ReceiveSignal("a/b"),
         lambda: Checkpoint("a\nb", 1),
         lambda: activity("")(add),
-        lambda: workflow("w", version=0)(generator),
-        lambda: workflow("w", version=1)(add),  # type: ignore[arg-type]
+        lambda: durable("w", version=0, since=0)(generator),
+        lambda: durable("w")(add),  # type: ignore[arg-type]
     ]
     for make in bad:
         with pytest.raises(UsageError):
@@ -660,7 +660,7 @@ def test_owners_and_followers_see_the_same_objects() -> None:
         seen.append(cell.get())
         yield from Log("x")
 
-    flow: Workflow[[], Any] = workflow("w", version=1)(body)
+    flow: Workflow[[], Any] = durable("w")(body)
     Owner(flow).run(started())
     assert seen == [[1, 2]]
 

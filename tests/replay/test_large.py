@@ -18,7 +18,7 @@ from raftoral import (
     Sleep,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.errors import UsageError
 from raftoral.ids import RunId
@@ -60,7 +60,7 @@ def booking(how: str) -> Flow[None]:
     raise WorkflowFailed("Later", "the next step fails")
 
 
-@workflow("trip", version=1)
+@durable
 def trip(how: str) -> Flow[None]:
     yield from Saga(booking(how))
 
@@ -156,7 +156,7 @@ def item(number: int) -> Flow[int]:
     return number
 
 
-@workflow("newsletter", version=1)
+@durable
 def newsletter(count: int, limit: int) -> Flow[int]:
     group = ForEach("readers", range(count), item)
     outcomes = yield from (group.tolerate().limit(limit) if limit else group.tolerate())

@@ -18,7 +18,7 @@ from raftoral import (
     UsageError,
     Workflow,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.ids import RunId
 from raftoral.replay import history as h
@@ -69,7 +69,7 @@ def group(case, held):
             yield from ForEach(None, [1], lambda _: fails(accepts(held))).tolerate(failures=1)
 
 
-@workflow("holder", version=1)
+@durable
 def holder(case: str):
     """Respond after the group, if the sender still waits."""
     held = []
@@ -152,7 +152,7 @@ def test_a_response_that_cannot_be_stored_is_a_bug():
         run(edited(object()), updates=[Request("add", 1)])
 
 
-@workflow("pair", version=1)
+@durable
 def pair():
     """Accept two different numbers, and respond only to the second."""
     seen, held = [], []

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from raftoral import Checkpoint, Compute, Flow, Log, Workflow, workflow
+from raftoral import Checkpoint, Compute, Flow, Log, Workflow, durable
 from raftoral.ids import Millis
 from raftoral.registry.python import start_python
 from raftoral.replay.calls.packing import call_bytes
@@ -19,7 +19,7 @@ from raftoral.replay.waits import ComputeWait
 BEGAN = Millis(1_000)
 
 
-@workflow("count", version=1)
+@durable
 def count(upto: int) -> Flow[int]:
     """Work through a list that it changes in place."""
     left = list(range(upto))

@@ -23,7 +23,7 @@ from raftoral import (
     Sleep,
     Update,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.codec import pack
 from raftoral.errors import NonDeterminismError
@@ -114,7 +114,7 @@ def program(root, edition):
         yield from logs_at(f"{name}-after")
         order.append(name)  # Shared by all branches, so that any other order of execution shows.
 
-    @workflow("random", version=1)
+    @durable("random")
     def flow():
         yield from follow(root, order := [])
         return order
@@ -178,7 +178,7 @@ def knead():
     yield from Compute("knead", echo, 1).undone_by(undo)
 
 
-@workflow("bake", version=1)
+@durable
 def bake(again: bool):
     """Log in each kind of workflow code."""
     logger.warning("start %s", again)

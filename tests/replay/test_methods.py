@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from raftoral import Compute, Flow, Registry, UsageError, WorkflowFailed, activity, workflow
+from raftoral import Compute, Flow, Registry, UsageError, WorkflowFailed, activity, durable
 from raftoral.registry.definition import describe_changes, python_definition
 from raftoral.testing import run
 from raftoral.testing.world import World
@@ -67,7 +67,7 @@ class Shop:
 shop = Shop(1.5)
 
 
-@workflow("quote", version=1)
+@durable
 def quote() -> Flow[list[float]]:
     """Name the methods in every way."""
     prices = [
@@ -115,7 +115,7 @@ def test_a_method_can_be_mocked_and_cannot_have_a_process():
 
 
 APP = """
-from raftoral import Compute, activity, workflow
+from raftoral import Compute, activity, durable
 
 class Shop:
     def __init__(self, url):
@@ -127,7 +127,7 @@ class Shop:
 
 shop = Shop("one")
 
-@workflow("quote", version=1)
+@durable
 def quote():
     yield from Compute("bound", shop.price, 2)
     yield from Compute("unbound", Shop.price, 2)

@@ -16,7 +16,7 @@ import grpc
 import httpx
 import pytest
 
-from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, workflow
+from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, durable
 from raftoral.replay.errors.outcomes import (
     FAILED,
     INCONCLUSIVE,
@@ -250,7 +250,7 @@ def test_a_saga_refunds_a_charge_whose_response_was_lost(attempts, responses, re
     def refund() -> None:
         refunded.append(1)
 
-    @workflow("pay", version=1)
+    @durable
     def pay():
         yield from Saga(Compute("charge", charge).retry(attempts).compensate(refund))
 
@@ -295,7 +295,7 @@ def test_a_run_of_0_5_takes_a_conflict_for_a_refusal(monkeypatch):
         with urllib.error.HTTPError("/charges", left.pop(0), "", None, None) as error:
             raise error
 
-    @workflow("pay", version=1)
+    @durable
     def pay():
         yield from Saga(Compute("charge", charge).compensate("refund"))
 
@@ -317,7 +317,7 @@ def test_a_saga_stops_asking_a_service_that_never_tells(since, error, cycle):
         with urllib.error.HTTPError("/charges", left.pop(0), "", None, None) as error:
             raise error
 
-    @workflow("pay", version=1, since=since)
+    @durable(since=since)
     def pay():
         yield from Saga(Compute("charge", charge).compensate("refund"))
 

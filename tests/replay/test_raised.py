@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import Compute, Parallel, Registry, Saga, workflow
+from raftoral import Compute, Parallel, Registry, Saga, durable
 from raftoral.testing import replay, run
 
 
@@ -33,7 +33,7 @@ def test_an_exception_is_not_reported_as_a_removed_step_alone(shape, tmp_path):
     """The report has its type and line, and it is the cause of the assertion."""
 
     def order(fees):
-        @workflow("order", version=1)
+        @durable("order")
         def flow():
             yield from SHAPES[shape](fees)
 

@@ -7,7 +7,7 @@ from decimal import Decimal
 
 import pytest
 
-from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, current_attempt, workflow
+from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, current_attempt, durable
 from raftoral.replay.errors.outcomes import outcome_of
 from raftoral.replay.history import ActivityEnded, AttemptFailed
 from raftoral.testing import InTurn, run
@@ -33,7 +33,7 @@ def play(delay, step, failures=1):
             raise BusyError(delay)
         return "done"
 
-    @workflow("w", version=1)
+    @durable
     def w():
         return (yield from step(Compute("work", work)))
 
@@ -93,7 +93,7 @@ def test_a_delay_beyond_the_deadline_fails_the_step_at_once():
 def test_a_request_to_wait_keeps_the_doubt_about_an_earlier_attempt(delay, last):
     """The saga asks until the service responds, and then compensates."""
 
-    @workflow("w", version=1)
+    @durable
     def w():
         yield from Saga(twice(Compute("seat", "hold")).compensate("free"))
 

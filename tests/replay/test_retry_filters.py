@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from raftoral import Compute, Saga, UsageError, WorkflowFailed, activity, workflow
+from raftoral import Compute, Saga, UsageError, WorkflowFailed, activity, durable
 from raftoral.replay.effects import RetryPolicy
 from raftoral.replay.errors.failures import as_error, attempt_failure
 from raftoral.replay.rules import RELEASE_0_4
@@ -61,7 +61,7 @@ def attempts(error, **options):
 
     step = Compute("charge", charge).retry(3, **options)
 
-    @workflow("pay", version=1)
+    @durable
     def pay():
         yield from step
 
@@ -145,7 +145,7 @@ def test_a_saga_repeats_a_step_that_runs_at_most_once_only_for_its_class(only, i
         step = Compute("charge", "charge").at_most_once().retry(2, only=("Interrupted", only))
         yield from step.deadline("1ms").compensate("refund")
 
-    @workflow("pay", version=1)
+    @durable("pay")
     def order():
         yield from Saga(pay())
 

@@ -22,8 +22,8 @@ from raftoral.replay.effects import (
     Sleep,
     Uuid,
     activity,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.testing import Takes, World
 
@@ -111,7 +111,7 @@ def paying(then: Flow[Any]) -> Flow[Any]:
     return (yield from then)
 
 
-@workflow("order", version=1)
+@durable
 def order() -> Flow[str]:
     """Pay, and send."""
     return str((yield from Saga(paying(sending()))))
@@ -146,7 +146,7 @@ def test_a_compensation_is_tried_until_it_succeeds() -> None:
 def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
     """With `retry`, it ends after those attempts, and the failure has both errors."""
 
-    @workflow("given-up", version=1)
+    @durable("given-up")
     def given_up() -> Flow[Any]:
         def body() -> Flow[Any]:
             back = Compute("back", refund, "x").retry(2)
@@ -173,7 +173,7 @@ def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
 def test_after_three_failures_older_compensations_go_on() -> None:
     """The payment is refunded at once, although the room cannot be cancelled for an hour."""
 
-    @workflow("trip", version=1)
+    @durable
     def trip() -> Flow[Any]:
         def body() -> Flow[Any]:
             yield from Compute("payment", charge, 30).compensate(refund, RESULT)
@@ -202,7 +202,7 @@ def test_after_three_failures_older_compensations_go_on() -> None:
 def test_after_three_failures_the_winner_of_a_race_goes_on() -> None:
     """The steps after the race do not wait for the loser's refund; the end of the run does."""
 
-    @workflow("first", version=1)
+    @durable
     def first() -> Flow[str]:
         won = yield from Race("first", paid=paying(Sleep("1h")), late=Sleep("1s"))  # type: ignore[arg-type]
         return (yield from Compute("next", work, str(won.name)))
@@ -271,7 +271,7 @@ def test_a_test_whose_compensation_never_succeeds_says_so() -> None:
 def test_only_compensations_are_called_undo() -> None:
     """A scope of that name would make steps look like compensations."""
 
-    @workflow("scoped", version=1)
+    @durable
     def scoped() -> Flow[str]:
         with scope("undo"):
             try:
@@ -325,7 +325,7 @@ def test_an_attempt_that_was_cut_off_is_found_out(
 ) -> None:
     """Whatever ends a step whose last attempt has an unknown outcome, the card is not left charged."""
 
-    @workflow("limited", version=1)
+    @durable("limited")
     def order() -> Flow[Any]:
         step = limited(Compute("payment", charge, 30)).compensate(refund, RESULT)
         return (yield from Saga(step))
@@ -404,7 +404,7 @@ def test_what_was_never_begun_is_not_done_to_be_taken_back() -> None:
 def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
     """The step may not be repeated, so the failure names it for an operator."""
 
-    @workflow("once", version=1)
+    @durable
     def once() -> Flow[Any]:
         step = Compute("payment", charge, 30).timeout("1m").at_most_once()
         return (yield from Saga(step.compensate(refund, RESULT)))
@@ -426,7 +426,7 @@ def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
 def test_a_step_keeps_its_idempotency_key_over_a_retry() -> None:
     """The gateway charged and its response was lost; the operator's retry does not charge again."""
 
-    @workflow("plain", version=1)
+    @durable
     def plain() -> Flow[str]:
         return str((yield from Compute("payment", charge, 30).timeout("1m")))
 
@@ -445,11 +445,11 @@ def test_a_step_keeps_its_idempotency_key_over_a_retry() -> None:
 def test_a_retry_resumes_a_failed_child() -> None:
     """The child continues under its id from the failed step, and keeps its completed work."""
 
-    @workflow("shop", version=1)
+    @durable
     def shop() -> Flow[str]:
         return str((yield from CallWorkflow("order", "buy")))
 
-    @workflow("buy", version=1)
+    @durable
     def buy() -> Flow[str]:
         yield from Compute("payment", charge, 30)
         return str((yield from Compute("parcel", "send")))
@@ -486,7 +486,7 @@ def test_a_retry_does_again_what_was_taken_back() -> None:
 def test_a_retry_does_again_what_the_code_itself_made_be_taken_back() -> None:
     """The code raised inside the saga, so no step failed; a compensated step still does not count as done."""
 
-    @workflow("decides", version=1)
+    @durable
     def decides() -> Flow[str]:
         def body() -> Flow[str]:
             payment = yield from Compute("payment", charge, 30).compensate(refund, RESULT)
@@ -509,7 +509,7 @@ def test_a_retry_does_again_what_the_code_itself_made_be_taken_back() -> None:
 def test_a_retry_resumes_the_compensations_that_failed() -> None:
     """Only the failed refund is attempted again, and the first error remains."""
 
-    @workflow("two", version=1)
+    @durable
     def two() -> Flow[Any]:
         def body() -> Flow[Any]:
             yield from Compute("room", work, "room").compensate("cancel", RESULT)
@@ -537,7 +537,7 @@ def test_a_retry_resumes_the_compensations_that_failed() -> None:
 def test_a_run_whose_compensation_failed_late_gets_its_result_when_that_is_made_up_for() -> None:
     """The winner's result is not lost: the run fails only as long as the loser is not refunded."""
 
-    @workflow("first", version=1)
+    @durable
     def first() -> Flow[str]:
         def back(made: str) -> Compute[None]:
             return Compute("back", refund, made).retry(4)
@@ -562,7 +562,7 @@ def test_a_run_whose_compensation_failed_late_gets_its_result_when_that_is_made_
 def test_a_retry_does_not_do_again_what_is_done() -> None:
     """After a compensated step, work that still holds is not repeated, and random values are kept."""
 
-    @workflow("mixed", version=1)
+    @durable
     def mixed() -> Flow[Any]:
         def body() -> Flow[Any]:
             payment = yield from Compute("payment", charge, 30).compensate(refund, RESULT)
@@ -596,11 +596,11 @@ def test_a_retry_does_not_do_again_what_is_done() -> None:
 def test_new_keys_are_for_what_is_attempted_again() -> None:
     """A service that repeats its refusal for a known key is called with a new one."""
 
-    @workflow("shop", version=1)
+    @durable
     def shop() -> Flow[str]:
         return str((yield from CallWorkflow("order", "buy")))
 
-    @workflow("buy", version=1)
+    @durable
     def buy() -> Flow[str]:
         yield from Compute("payment", charge, 30)
         return str((yield from Compute("parcel", "send")))
@@ -627,7 +627,7 @@ def test_new_keys_are_for_what_is_attempted_again() -> None:
 def test_a_run_that_its_code_would_end_so_again_is_not_retried() -> None:
     """No step can be identified to repeat, so the refusal says where a fork would start."""
 
-    @workflow("goes-on", version=1)
+    @durable("goes-on")
     def goes_on() -> Flow[Any]:
         try:
             yield from order.function()

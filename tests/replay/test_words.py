@@ -15,7 +15,7 @@ from raftoral.registry.app import Registry
 from raftoral.replay.checking.divergence import compare, explain
 from raftoral.replay.checking.steps import Step, recorded_steps, yielded_steps
 from raftoral.replay.display.describe import describe
-from raftoral.replay.effects import Flow, Workflow, workflow
+from raftoral.replay.effects import Flow, Workflow, durable
 from raftoral.replay.history import RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import advance
 from raftoral.testing import World
@@ -31,7 +31,7 @@ TRANSCRIPT = Path(__file__).parent / "transcripts" / "divergence.txt"
 
 def made(body: Callable[..., Flow[Any]], name: str = "w") -> Workflow[Any, Any]:
     """Return a function as a workflow."""
-    return workflow(name, version=1)(body)
+    return durable(name)(body)
 
 
 def recorded(body: Callable[[], Flow[Any]]) -> list[bytes]:

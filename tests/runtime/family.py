@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raftoral import CallWorkflow, Compute, Flow, Parallel, Registry, activity, workflow
+from raftoral import CallWorkflow, Compute, Flow, Parallel, Registry, activity, durable
 
 
 @activity("family.add")
@@ -12,13 +12,13 @@ async def add(number: int) -> int:
     return number + 1
 
 
-@workflow("family.child", version=1)
+@durable("family.child")
 def child(number: int) -> Flow[int]:
     """Add one."""
     return (yield from Compute("one", add, number))
 
 
-@workflow("family.parent", version=1)
+@durable("family.parent")
 def parent(number: int) -> Flow[int]:
     """Have two children at a time add one each, again and again."""
     total = number

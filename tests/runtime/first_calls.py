@@ -5,7 +5,7 @@ import sys
 import threading
 from pathlib import Path
 
-from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, workflow
+from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, durable
 from raftoral.interface.operations.definitions import Definition
 from raftoral.runtime.execution.threads import NODE_THREAD
 
@@ -33,7 +33,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@workflow("note", version=1)
+@durable
 def note() -> Flow[str]:
     """Wait for a signal."""
     yield from Checkpoint("n", 1)

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_attempt, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_attempt, durable
 
 
 @activity("note")
@@ -14,13 +14,13 @@ async def note() -> int:
     return os.getpid()
 
 
-@workflow("quick", version=1)
+@durable
 def quick() -> Flow[int]:
     """Take one step."""
     return (yield from Compute("note", note))
 
 
-@workflow("patient", version=1)
+@durable
 def patient() -> Flow[int]:
     """Take one step after a signal."""
     yield from ReceiveSignal("go")

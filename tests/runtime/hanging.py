@@ -14,7 +14,7 @@ from raftoral import (
     Saga,
     Sleep,
     activity,
-    workflow,
+    durable,
 )
 
 SLOW = Queue("slow", rate=1, per="2s")
@@ -27,7 +27,7 @@ async def echo(text: str, seconds: float = 0) -> str:
     return text
 
 
-@workflow("counter", version=1)
+@durable
 def counter(count: int = 0) -> Flow[int]:
     """Set a checkpoint first, and continue on the newest version twice."""
     yield from Checkpoint("count", count)
@@ -38,14 +38,14 @@ def counter(count: int = 0) -> Flow[int]:
     return (yield from ContinueAsNew(count + 1).on_newest())
 
 
-@workflow("job", version=1)
+@durable
 def job() -> Flow[str]:
     """Set a checkpoint first, and take one step."""
     yield from Checkpoint("stage", "new")
     return (yield from Compute("work", echo, "done"))
 
 
-@workflow("silent", version=1)
+@durable
 def silent(timeout: str = "1s", heartbeat: str = "1s") -> Flow[str]:
     """Wait for a callback with two time limits, and clean up in two steps."""
     reply = yield from Callback("reply", str).timeout(timeout).heartbeat(heartbeat)
@@ -58,7 +58,7 @@ def silent(timeout: str = "1s", heartbeat: str = "1s") -> Flow[str]:
     return (yield from Saga(body()))
 
 
-@workflow("patient", version=1)
+@durable
 def patient(seconds: float = 0) -> Flow[str]:
     """Take a step and sleep for ``seconds`` each, then wait for a signal."""
     first = yield from Compute("first", echo, "before ", seconds)

@@ -12,8 +12,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.owner import capacity
 from raftoral.replay.history import AttemptFailed, Remembered
@@ -25,7 +25,7 @@ def world_of(work, flow=None):
     """Return a world whose run calls ``work`` with three attempts, or else runs ``flow``."""
     step = activity("work")(work)
 
-    @workflow("only", version=1)
+    @durable
     def only() -> Flow[object]:
         return (yield from (flow(step) if flow else Compute("work", step).retry(3)))
 

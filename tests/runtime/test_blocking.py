@@ -16,7 +16,7 @@ from raftoral import (
     Node,
     ReceiveSignal,
     Registry,
-    workflow,
+    durable,
 )
 from raftoral.errors import NodeStopped, UnknownRun, UsageError, WorkflowFailed
 from raftoral.replay.history import decode
@@ -36,7 +36,7 @@ async def doubled(number: int) -> int:
     return 2 * number
 
 
-@workflow("blocking", version=1)
+@durable
 def blocking(number: int) -> Flow[int]:
     """Wait for another number, and add."""
     cell = yield from Checkpoint("number", number)

@@ -21,8 +21,8 @@ from raftoral import (
     Registry,
     Sleep,
     activity,
+    durable,
     settings,
-    workflow,
 )
 from raftoral.advice import slips
 from raftoral.cli import main
@@ -31,7 +31,7 @@ from raftoral.runtime.unused_settings import node_warnings
 from raftoral.testing import World
 
 keyed, plain = Queue("keyed", per_key=1), Queue("plain", concurrency=9)
-PLAN = "workflow plan version 1 edition 2 () {\n  sleep until self.started + 1d\n}\n"
+PLAN = "workflow plan version 1 () {\n  sleep until self.started + 1d\n}\n"
 
 
 @activity("ping", task=True, idempotent=True)
@@ -39,7 +39,7 @@ def ping() -> None:
     """Do nothing."""
 
 
-@workflow("queued", version=1, edition=2)
+@durable
 def queued(how: str):
     """Use a queue in one of several ways."""
     if how == "child":
@@ -172,17 +172,17 @@ def test_a_delay_and_an_edition_of_rwf(node, found):
 def test_a_function_that_forgets_its_edition(node, found):
     """The earlier version may be registered, or only deployed."""
 
-    @workflow("nap", version=1, edition=2)
+    @durable("nap")
     def first():
         yield from Sleep("1s")
 
-    @workflow("nap", version=2)
+    @durable("nap", version=2, since=2)
     def second():
         yield from Sleep("1s")
 
     Registry(workflows=[first, second])
     Registry(workflows=[second, first])
-    node.deploy("workflow nap version 1 edition 2 () { sleep 1s }")
+    node.deploy("workflow nap version 1 () { sleep 1s }")
     node.deploy(second)
     assert has_only(found, "write `edition=2`", 3)
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftoral import Compute, Registry, UsageError, activity, current_attempt, remember, workflow
+from raftoral import Compute, Registry, UsageError, activity, current_attempt, durable, remember
 from raftoral.codec import pack
 from raftoral.machines.commands import StartRun
 from raftoral.replay.history import Remembered
@@ -21,7 +21,7 @@ def workflow_of(function):
     """Return a workflow whose only step calls ``function``."""
     work = activity("work")(function)
 
-    @workflow("w", version=1)
+    @durable
     def w():
         return (yield from Compute("work", work).retry(2))
 

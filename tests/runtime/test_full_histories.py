@@ -21,8 +21,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.interface import explanations
 from raftoral.owner import capacity
@@ -90,17 +90,17 @@ def item(kind, number):
     return (yield from steps[kind])
 
 
-@workflow("child", version=1, since=1, edition=2)
+@durable
 def child(kind: str, number: int, document: str = "") -> Flow[int]:
     return (yield from item(kind, number))
 
 
-@workflow("fan", version=1, since=1, edition=2)
+@durable
 def fan(kind: str, count: int) -> Flow[list[int]]:
     return (yield from ForEach("all", range(count), lambda number: item(kind, number), limit=4))
 
 
-@workflow("library", version=1, since=1, edition=2)
+@durable
 def library(count: int) -> Flow[list[int]]:
     def read(number):
         return CallWorkflow("read", child, "idempotent", number, "x" * 3_000_000)
@@ -108,7 +108,7 @@ def library(count: int) -> Flow[list[int]]:
     return (yield from ForEach("all", range(count), read))
 
 
-@workflow("earlier", version=1, edition=1)
+@durable
 def earlier() -> Flow[int]:
     return (yield from item("child plain", 6))
 
@@ -251,7 +251,7 @@ async def test_the_refusal_of_a_finished_part_says_that_its_work_is_done():
     async def scan_all() -> None:
         await asyncio.gather(*(remember(f"page-{number}", scan) for number in range(5)))
 
-    @workflow("scans", version=1, since=1, edition=2)
+    @durable
     def scans():
         yield from Compute("scan", scan_all)
 

@@ -16,7 +16,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.ids import NodeId
 from raftoral.replay.history import RunEnded
@@ -41,25 +41,25 @@ async def call(name: str, seconds: int = 0, failures: int = 0) -> str:
     return name
 
 
-@workflow("single", version=1)
+@durable
 def single(seconds: int = 0, failures: int = 0, attempts: int = 1):
     """Take one step."""
     return (yield from Compute("s", call, "step", seconds, failures).timeout("20s").retry(attempts))
 
 
-@workflow("limited", version=1)
+@durable
 def limited():
     """Take one step that outlasts its deadline."""
     return (yield from Compute("s", call, "step", 600).deadline("10s"))
 
 
-@workflow("kept", version=1, retention="90s")
+@durable(retention="90s")
 def kept():
     """Have a retention of its own."""
     return (yield from Compute("s", call, "step"))
 
 
-@workflow("tidy", version=1)
+@durable
 def tidy():
     """Take two steps around a signal, and clean up."""
     try:
@@ -70,7 +70,7 @@ def tidy():
         yield from Compute("clean", call, "clean")
 
 
-@workflow("once", version=1)
+@durable
 def once(seconds: int):
     """Return how a step of `Service` ended that may run only once."""
     try:

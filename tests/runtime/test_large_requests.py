@@ -19,7 +19,7 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.api import bodies
 from raftoral.api.app import application
@@ -57,7 +57,7 @@ async def publish(token: str) -> None:
     TOKENS.append(token)
 
 
-@workflow("book", version=1, since=1, edition=2)
+@durable
 def book(first: Page) -> Flow[list[Page]]:
     second = yield from ReceiveSignal("page", Page)
     third = yield from Callback("third", Page)

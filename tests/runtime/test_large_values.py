@@ -23,8 +23,8 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.interface import explanations
 from raftoral.machines import keyspace
@@ -62,41 +62,41 @@ async def research(pages: int, size: int) -> int:
     return len([await remember(f"page-{n}", make.function, size, n) for n in range(pages)])
 
 
-@workflow("keep", version=1, since=1, edition=2)
+@durable
 def keep(text: str, again: bool = False) -> Flow[str]:
     if again:
         return (yield from ContinueAsNew(text))
     return (yield from Checkpoint("text", text)).value
 
 
-@workflow("relay", version=1, since=1, edition=2)
+@durable
 def relay(text: str) -> Flow[list[str]]:
     text = yield from CallWorkflow("child", keep, (yield from Compute("echo", echo, text)), True)
     return [text, (yield from Update("update", str)), (yield from ReceiveSignal("signal", str))]
 
 
-@workflow("one", version=1, since=1, edition=2)
+@durable
 def one(size: int) -> Flow[int]:
     return len((yield from Compute("make", make, size)))
 
 
-@workflow("table", version=1, since=1, edition=2)
+@durable
 def table(count: int, width: int) -> Flow[int]:
     return len((yield from Compute("numbers", numbers, count, width)))
 
 
-@workflow("both", version=1, since=1, edition=2)
+@durable
 def both(first: int, second: int) -> Flow[int]:
     return len((yield from Compute("join", echo, "a" * first, "b" * second)))
 
 
-@workflow("mixed", version=1, since=1, edition=2)
+@durable
 def mixed() -> Flow[list[int]]:
     steps = [Compute("make", make, size, 3 * n) for n, size in enumerate((MB, 1, 100_000, 2))]
     return [*map(len, (yield from Parallel("all", *steps)))]
 
 
-@workflow("ingest", version=1, since=1, edition=2)
+@durable
 def ingest(count: int, size: int) -> Flow[int]:
     def step(number):
         return Compute("make", make, size, number)
@@ -104,12 +104,12 @@ def ingest(count: int, size: int) -> Flow[int]:
     return len((yield from ForEach("batches", [*range(count)], step, limit=3)))
 
 
-@workflow("desk", version=1, since=1, edition=2)
+@durable
 def desk(pages: int, size: int) -> Flow[int]:
     return (yield from Compute("research", research, pages, size))
 
 
-@workflow("meter", version=1, since=1, edition=2)
+@durable
 def meter(state: list[str], is_saved: bool) -> Flow[int]:
     if is_saved:
         yield from Checkpoint("state", state)
@@ -120,7 +120,7 @@ def meter(state: list[str], is_saved: bool) -> Flow[int]:
     return (yield from ContinueAsNew(state, is_saved))
 
 
-@workflow("careful", version=1)
+@durable
 def careful(again: bool = False) -> Flow[list[str]]:
     seen = []
     try:

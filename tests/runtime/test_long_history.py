@@ -22,8 +22,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.owner import capacity
 from raftoral.replay import history as h
@@ -50,7 +50,7 @@ async def read() -> None:
     await remember("page", page)
 
 
-@workflow("reader", version=1)
+@durable
 def reader(left: int, lengths: list[int]) -> Flow[list[int]]:
     """Read pages, and return how many each generation has read."""
     for count in range(1, left + 1):
@@ -60,7 +60,7 @@ def reader(left: int, lengths: list[int]) -> Flow[list[int]]:
     return [*lengths, left]
 
 
-@workflow("careless", version=1)
+@durable
 def careless(pages: int) -> Flow[None]:
     """Never check the history's length."""
     for _ in range(pages):
@@ -95,7 +95,7 @@ def test_a_run_stores_more_parts_than_one_history_holds(crashes):
 def test_it_is_true_after_5000_events(lines, expected):
     """The first of them is the start."""
 
-    @workflow("talker", version=1)
+    @durable
     def talker() -> Flow[bool]:
         for _ in range(lines):
             yield from Log("")
@@ -109,7 +109,7 @@ def test_it_is_true_after_5000_events(lines, expected):
 async def test_events_count_before_they_are_committed():
     """On a node, the code runs ahead of its history."""
 
-    @workflow("hasty", version=1)
+    @durable
     def hasty() -> Flow[list[bool]]:
         before = yield from HistoryIsLong()
         yield from fill(9)
@@ -123,11 +123,11 @@ async def test_events_count_before_they_are_committed():
 def test_branches_share_a_history_and_a_child_has_its_own():
     """The parent's history is long, and the child's is not."""
 
-    @workflow("child", version=1)
+    @durable
     def child() -> Flow[bool]:
         return (yield from HistoryIsLong())
 
-    @workflow("parent", version=1)
+    @durable
     def parent() -> Flow[tuple[bool, bool]]:
         yield from fill(9)
         return (yield from Parallel("both", HistoryIsLong(), CallWorkflow("child", child)))
@@ -147,7 +147,7 @@ async def test_a_retry_keeps_a_recorded_result_and_a_fork_decides_again(monkeypa
         if name == "flaky" and calls.count(name) == 1:
             raise ValueError(name)
 
-    @workflow("decider", version=1)
+    @durable
     def decider() -> Flow[list[bool]]:
         def other():
             try:
@@ -217,7 +217,7 @@ def test_a_refused_part_advises_it():
 def test_a_full_history_advises_it(monkeypatch, chosen):
     """Code can read the message, so under earlier rules only its display changes."""
 
-    @workflow("greedy", version=1)
+    @durable
     def greedy() -> Flow[None]:
         while True:
             yield from Compute(None, "page")
@@ -275,7 +275,7 @@ def test_in_edition_2_a_repeated_run_finds_its_history_long_at_the_same_step(
         return await run.result()
 
     async def main():
-        code = workflow("bill", version=1, edition=edition)(bill)
+        code = durable("bill")(bill)
         async with virtual_node(Registry(workflows=[code], activities=[charge])) as node:
             assert (await count(node, trouble) == await count(node, "calm")) == (edition == 2)
 

@@ -16,7 +16,7 @@ from raftoral import (
     Registry,
     UsageError,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.errors import (
     DefinitionRefused,
@@ -63,28 +63,28 @@ async def refuse(why: str) -> str:
     raise WorkflowFailed("Refused", why)
 
 
-@workflow("doubled", version=1)
+@durable
 def doubled(number: int) -> Flow[int]:
     """Double once."""
     result = yield from Compute("result", double, number)
     return result
 
 
-@workflow("refused", version=1)
+@durable
 def refused(why: str) -> Flow[str]:
     """Fail."""
     result = yield from Compute("result", refuse, why)
     return result
 
 
-@workflow("priced", version=1)
+@durable
 def priced(amount: Money, note: str) -> Flow[dict[str, object]]:
     """Give back what was given."""
     yield from Compute("result", double, 1)
     return {"amount": amount, "note": note}
 
 
-@workflow("waiting", version=1)
+@durable
 def waiting() -> Flow[int]:
     """Wait for a number."""
     number = yield from ReceiveSignal("go", int)
@@ -182,7 +182,7 @@ def test_edited_code_under_a_deployed_version_is_refused_where_a_run_is_started(
 ) -> None:
     """Nobody can run it, so the caller learns what to do; a run that is there is joined as ever."""
 
-    @workflow("doubled", version=1)
+    @durable("doubled")
     def edited(number: int) -> Flow[int]:
         result = yield from Compute("result", double, number + 1)
         return result
@@ -284,7 +284,7 @@ def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: 
 def test_a_node_that_is_no_member_resumes_a_run_that_all_members_have_refused() -> None:
     """The run is offered to the members again, which still lack its activity."""
 
-    @workflow("lacking", version=1)
+    @durable
     def lacking() -> Flow[None]:
         yield from Compute("step", "absent")
 
@@ -470,7 +470,7 @@ def test_a_node_that_waits_for_an_activity_stops_at_once_if_it_is_told_again(
             begun.set()
             await asyncio.Event().wait()
 
-        @workflow("waits", version=1)
+        @durable
         def waits() -> Flow[None]:
             yield from Compute("end", endless)
 

@@ -28,8 +28,8 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.advice import slips
 from raftoral.codec import unpack
@@ -223,13 +223,13 @@ async def busy() -> None:
     raise WorkflowFailed("Busy", "try later")
 
 
-@workflow("job", version=1)
+@durable
 def job(attempts: int) -> Flow[None]:
     """Fail after some attempts, an hour apart."""
     yield from Compute("work", busy).retry(attempts, first="1h", longest="1h")
 
 
-@workflow("job", version=2)
+@durable("job", version=2, since=2)
 def job_2(attempts: int) -> Flow[None]:
     """The same, to compare with version 1."""
     yield from Compute("work", busy).retry(attempts, first="1h", longest="1h")
@@ -239,7 +239,7 @@ def _same(text: str) -> str:
     return text
 
 
-@workflow("echo", version=1)
+@durable
 def echo() -> Flow[None]:
     """Respond to one update."""
     yield from Update("echo", str, _same)
@@ -251,13 +251,13 @@ def _loop() -> Flow[None]:
     yield from ContinueAsNew()
 
 
-@workflow("loop", version=1)
+@durable
 def loop() -> Flow[None]:
     """Receive signals forever."""
     yield from _loop()
 
 
-@workflow("loop", version=2)
+@durable("loop", version=2, since=2)
 def loop_2() -> Flow[None]:
     """The same, as the target of a move."""
     yield from _loop()

@@ -12,7 +12,7 @@ from tests.harness.bench.processes import Cluster
 APP = """
 import os
 
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_attempt, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, current_attempt, durable
 
 FEES = {"scratch": 500}
 
@@ -21,7 +21,7 @@ async def pay(rental: str, what: str) -> None:
     with open(os.environ["LEDGER"], "a") as file:
         file.write(f"{rental} {what} {current_attempt().idempotency_key}\\n")
 
-@workflow("rental", version=1, since=1, edition=2)
+@durable
 def rental(id: str) -> Flow[None]:
     yield from Compute("hold", pay, id, "hold")
     try:

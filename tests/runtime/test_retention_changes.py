@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import ContinueAsNew, ReceiveSignal, Registry, workflow
+from raftoral import ContinueAsNew, ReceiveSignal, Registry, durable
 from raftoral.runtime.control.starts import Starts
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
@@ -12,7 +12,7 @@ from tests.virtual import run
 SHORT_MS, LONG_MS = 5_000, 3_600_000
 
 
-@workflow("visit", version=1)
+@durable
 def visit(again: bool):
     """Wait for a signal, and end in the next generation."""
     if again:

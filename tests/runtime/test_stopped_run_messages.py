@@ -11,7 +11,7 @@ from tests.harness.runs.virtual_stage import VirtualStage
 
 SOURCE = """
 activity lock.open() timeout 1h idempotent
-workflow passage version 1 edition 2 () { compute lock.open() }
+workflow passage version 1 () { compute lock.open() }
 """
 
 

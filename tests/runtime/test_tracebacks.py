@@ -8,7 +8,7 @@ import time
 import httpx
 import pytest
 
-from raftoral import BlockingNode, Client, Compute, Registry, WorkflowFailed, activity, workflow
+from raftoral import BlockingNode, Client, Compute, Registry, WorkflowFailed, activity, durable
 from raftoral.security.keys import create_ring
 
 CAUSE = "<b>vault-4111</b>"
@@ -52,7 +52,7 @@ def charge() -> str:
         raise Stolen from error
 
 
-@workflow("job", version=1)
+@durable
 def job(attempts: int):
     """Fail, or wait for the next attempt."""
     yield from Compute("charge", charge).retry(attempts, first="1h", longest="1h", only=Declined)

@@ -20,9 +20,9 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
     scope,
-    workflow,
 )
 from raftoral.codec import VALUE_DEPTH_MAX, decoded
 from raftoral.registry.loader import Loader
@@ -56,7 +56,7 @@ async def deep(how: str, depth: int) -> Any:
     raise error
 
 
-@workflow("load", version=1)
+@durable
 def load(how: str, depth: int) -> Flow[Any]:
     try:
         return (yield from Compute("deep", deep, how, depth))
@@ -64,7 +64,7 @@ def load(how: str, depth: int) -> Flow[Any]:
         return error.name
 
 
-@workflow("listen", version=1)
+@durable
 def listen() -> Flow[Any]:
     return (yield from ReceiveSignal("value"))
 
@@ -113,7 +113,7 @@ def inside(levels: int) -> Flow[bytes]:
         return (yield from inside(levels - 1))
 
 
-@workflow("far", version=1)
+@durable
 def far() -> Flow[bytes]:
     return (yield from inside(80))
 

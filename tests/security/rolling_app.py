@@ -9,7 +9,7 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 
@@ -21,7 +21,7 @@ def charge(card: str, paid: str) -> str:
     return card
 
 
-@workflow("pay", version=1)
+@durable
 def pay(card: str, paid: str):
     """Fail once."""
     return (yield from Compute("charge", charge, card, paid))
@@ -34,14 +34,14 @@ def refuse(card: str) -> str:
     return card
 
 
-@workflow("account", version=1)
+@durable
 def account(card: str):
     """Refuse updates until an empty one arrives."""
     yield from Update("card", str, refuse)
     return card + (yield from ReceiveSignal("end", str))
 
 
-@workflow("account", version=2)
+@durable("account", version=2, since=2)
 def account_2(card: str):
     """The same, with another result."""
     yield from Update("card", str, refuse)

@@ -18,8 +18,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 
 SEEN: dict[str, Any] = {}
@@ -57,7 +57,7 @@ async def refuse(text: str) -> str:
     return kept
 
 
-@workflow("secrets.child", version=1)
+@durable("secrets.child")
 def child(text: str, again: bool = True) -> Flow[str]:
     """Begin anew once."""
     if again:
@@ -73,7 +73,7 @@ def _answer(text: str) -> str:
     return f"{text}-answer"
 
 
-@workflow("secrets.all", version=1, queries={"who": _asked}, search=("who", "stage"))
+@durable("secrets.all", queries={"who": _asked}, search=("who", "stage"))
 def everything(text: str) -> Flow[list[str]]:
     """Take each kind of step."""
     yield from Checkpoint("who", f"{text}-cell")
@@ -88,27 +88,27 @@ def everything(text: str) -> Flow[list[str]]:
     return [done, signal, update, back, called, f"{text}-result"]
 
 
-@workflow("secrets.failing", version=1)
+@durable("secrets.failing")
 def failing(text: str) -> Flow[str]:
     """Fail by a step."""
     return (yield from Compute("refuse", refuse, text))
 
 
-@workflow("secrets.buggy", version=1)
+@durable("secrets.buggy")
 def buggy(text: str) -> Flow[int]:
     """Have a bug that quotes a value."""
     yield from Compute("echo", echo, f"{text}-argument")
     return {"": 1}[f"{text}-parked"]
 
 
-@workflow("secrets.waiting", version=1)
+@durable("secrets.waiting")
 def waiting(text: str) -> Flow[str]:
     """Wait for a signal."""
     first = yield from Compute("echo", echo, text)
     return first + (yield from ReceiveSignal("go", str))
 
 
-@workflow("secrets.waiting", version=2)
+@durable("secrets.waiting", version=2, since=2)
 def waiting_2(text: str) -> Flow[str]:
     """The same, with another end."""
     first = yield from Compute("echo", echo, text)

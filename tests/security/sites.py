@@ -14,8 +14,8 @@ from raftoral import (
     Node,
     Registry,
     activity,
+    durable,
     scope,
-    workflow,
 )
 from tests.harness.bench.processes import free_port
 from tests.security.authorities import Authority
@@ -30,7 +30,7 @@ async def double(number: int) -> int:
     return 2 * number
 
 
-@workflow("secure.sum", version=1)
+@durable("secure.sum")
 def total(turns: int) -> Flow[int]:
     """Add up doubles."""
     done = yield from Checkpoint("sum", 0)

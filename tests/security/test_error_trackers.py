@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import raftoral
-from raftoral import Compute, Interceptor, Node, Registry, workflow
+from raftoral import Compute, Interceptor, Node, Registry, durable
 from raftoral.cli import main
 from raftoral.runtime.base.encryption import PRIVATE_LOGS
 from raftoral.runtime.base.logs import WithoutFrames
@@ -131,7 +131,7 @@ if __name__ == "__main__":
 """
 
 
-@workflow("admit", version=1)
+@durable
 def admit(text: str):
     """Call both activities of `WORKER`."""
     yield from Compute("first", "in_thread", text)

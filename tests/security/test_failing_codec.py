@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Flow, Registry, activity, workflow
+from raftoral import CallWorkflow, Compute, Flow, Registry, activity, durable
 from raftoral.interface.operations.runs import Show
 from raftoral.runtime.handlers import Handlers
 from raftoral.security.keys import KeyRing, create_ring
@@ -19,13 +19,13 @@ async def shout(text: str) -> str:
     return text.upper()
 
 
-@workflow("child", version=1)
+@durable
 def child(text: str) -> Flow[str]:
     """Call one activity."""
     return (yield from Compute("shout", shout, text))
 
 
-@workflow("parent", version=1)
+@durable
 def parent(text: str) -> Flow[str]:
     """Call a child with an input that differs from its own."""
     return (yield from CallWorkflow("kid", child, text.upper()))

@@ -20,8 +20,8 @@ from raftoral import (
     Registry,
     Update,
     WorkflowFailed,
+    durable,
     errors,
-    workflow,
 )
 from raftoral.cli import main
 
@@ -38,7 +38,7 @@ workflow quiet version 1 () {
 """
 
 
-@workflow("maybe", version=1)
+@durable
 def maybe(n: int) -> Flow[int | None]:
     """Return the number, or None for 0. Fail if it is negative."""
     yield from ()
@@ -52,7 +52,7 @@ def double(n: int) -> int:
     return 2 * n
 
 
-@workflow("asked", version=1)
+@durable
 def asked() -> Flow[None]:
     """End after one update."""
     yield from Update("double", int, double)

@@ -14,7 +14,7 @@ from raftoral import (
     RunConflict,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.errors import (
     InvalidInput,
@@ -38,7 +38,7 @@ async def charge(card: str) -> None:
     raise WorkflowFailed("Declined", f"card {card} is declined")
 
 
-@workflow("pay", version=1)
+@durable
 def pay(card: str):
     """Wait between two attempts."""
     yield from Compute("charge", charge, card).retry(2, first="1h", longest="1h")
@@ -78,13 +78,13 @@ def _account(card):
     return (yield from ContinueAsNew(card).on_newest())
 
 
-@workflow("account", version=1, edition=2)
+@durable
 def account(card: str):
     """Loop."""
     return (yield from _account(card))
 
 
-@workflow("account", version=2, edition=2)
+@durable("account", version=2, since=2)
 def account_2(card: Literal["visa"]):
     """Refuse the input of the first version."""
     return (yield from _account(card))

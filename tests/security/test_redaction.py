@@ -20,8 +20,8 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
+    durable,
     errors,
-    workflow,
 )
 from raftoral.api.app import ENDPOINTS
 from raftoral.codec import pack, unpack
@@ -192,13 +192,13 @@ async def charge(card: str) -> str:
     raise WorkflowFailed(ODD, f"{card} was declined")
 
 
-@workflow("pay", version=1)
+@durable
 def pay(card: str) -> Flow[str]:
     """Keep trying."""
     return (yield from Compute("charge (EU): a", charge, card).retry(9, first="1h", longest="1h"))
 
 
-@workflow("pay", version=2)
+@durable("pay", version=2, since=2)
 def pay_otherwise(card: str) -> Flow[str]:
     """Wait instead, so that no run of version 1 fits."""
     return (yield from ReceiveSignal(card, str))
@@ -241,7 +241,7 @@ def refuse(amount: int) -> int:
     raise WorkflowFailed("HTTP: 409", "taken: twice", {"amount": Decimal("19.90")})
 
 
-@workflow("book", version=1)
+@durable
 def book() -> Flow[int]:
     """Wait for an update that is accepted."""
     return (yield from Update("choose", int, refuse))

@@ -12,7 +12,7 @@ from decimal import Decimal
 from urllib.parse import urlencode
 from raftoral import (RESULT, TIMED_OUT, Callback, CallWorkflow, Checkpoint, Compute, ContinueAsNew, ForEach, Log,
     Now, Parallel, Race, ReceiveSignal, RunRef, Saga, Sleep, StartWorkflow, ThisRun, Update, Uuid, WorkflowFailed,
-    SleepUntil, activity, run_version, scope, workflow)
+    SleepUntil, activity, run_version, scope, durable)
 class Full(Exception): pass
 class Shelf:
     books = []
@@ -33,9 +33,9 @@ def renew(): yield from borrow()
 def loan(): return Compute(None, lend)
 def missing(books): return set(books) - {"atlas"}
 def first(books): return list(books)[0]
-@workflow("branch", version=1, edition=2)
+@durable
 def branch(): yield from Sleep("1s")
-@workflow("library", version=1, edition=2)
+@durable
 def library(again=False):
 """
 

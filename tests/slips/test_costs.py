@@ -7,7 +7,7 @@ from typing import Annotated, Optional
 
 import pytest
 
-from raftoral import Compute, ForEach, activity, testing, workflow
+from raftoral import Compute, ForEach, activity, durable, testing
 from raftoral.advice import slips
 from raftoral.registry.app import unchecked
 from raftoral.replay.effects import Cell, Effect
@@ -70,7 +70,7 @@ def test_other_correct_uses_stay_within_their_budgets():
 def test_outcomes_may_be_tested_and_used_as_keys():
     """Both uses have a meaning of their own."""
 
-    @workflow("mailing", version=1)
+    @durable
     def mailing(count: int):
         outcomes = yield from ForEach("m", range(count), lambda _: Compute(None, "send")).tolerate()
         return len({*outcomes} - {*outcomes.of("failed")}) if outcomes else "nobody"

@@ -51,11 +51,11 @@ JOBS = {"water": water, "mist": mist, "tend": tend}
 FLOWS = """
 from raftoral import *
 from garden import plants
-@workflow("bed", version=1)
+@durable
 def bed():
     yield from Sleep("1s")
     return [each.age() for each in [plants.Plant()]]
-@workflow("season", version=1)
+@durable
 def season():
     [plant] = [plants.Plant()]
     yield from Sleep("1s")

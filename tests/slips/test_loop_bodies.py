@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import Compute, ForEach, activity, testing, workflow
+from raftoral import Compute, ForEach, activity, durable, testing
 from raftoral.advice import slips
 
 
@@ -16,7 +16,7 @@ def measure(word):
 def test_the_activity_is_called_with_a_warning(options):
     """That holds even with the options of `@durable`, which refuses it."""
 
-    @workflow("lengths", version=1, **options)
+    @durable(**options)
     def lengths():
         return (yield from ForEach("words", ["a", "abc"], measure))
 

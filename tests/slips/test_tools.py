@@ -12,12 +12,12 @@ pytestmark = pytest.mark.long
 TESTS = """
 from raftoral import testing
 
-@workflow("untested_path", version=1)
+@durable
 def untested_path(again=False):
     yield from loan()
     if again: renew()
 
-@workflow("hidden_state", version=1)
+@durable
 def hidden_state():
     books = []
     yield from Compute("a", lambda: books.__iadd__([1]))
@@ -65,9 +65,7 @@ def test_strict_commands_fail_on_warnings(command, write):
 def test_strict_check_fails_on_a_warning_in_rwf(tmp_path):
     """One workflow lacks an edition."""
     path = tmp_path / "mixed.rwf"
-    path.write_text(
-        "workflow a version 1 edition 2 () { sleep 1s }\nworkflow b version 1 () { sleep 1s }\n"
-    )
+    path.write_text("workflow a version 1 () { sleep 1s }\nworkflow b version 1 () { sleep 1s }\n")
     assert python(path, "raftoral", "check").returncode == 0
     assert python(path, "raftoral", "check", "--strict").returncode == 1
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from raftoral import BlockingNode, Compute, Registry, activity, workflow
+from raftoral import BlockingNode, Compute, Registry, activity, durable
 from raftoral.system.platforms import python_command
 
 
@@ -16,7 +16,7 @@ def process_id() -> int:
     return os.getpid()
 
 
-@workflow("where", version=1)
+@durable
 def where():
     """Take a step in a process."""
     return (yield from Compute("id", process_id))

@@ -24,7 +24,7 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def plain(text: str) -> str:
     return text.upper()
 
 
-@workflow("shop.order", version=3)
+@durable("shop.order", version=3, since=3)
 def order(id: str, amount: Decimal = Decimal(5)) -> Flow[Receipt]:
     """Pay, wait a day, ship."""
     status = yield from Checkpoint("status", "new")
@@ -70,7 +70,7 @@ def order(id: str, amount: Decimal = Decimal(5)) -> Flow[Receipt]:
     return Receipt(id, Money(amount, "EUR"))
 
 
-@workflow("child", version=1)
+@durable
 def child(n: int) -> Flow[int]:
     """Double a number."""
     return (yield from Compute("twice", plain_twice, n))
@@ -86,7 +86,7 @@ def one(item: str) -> Flow[str]:
     return (yield from Compute("one", plain, item))
 
 
-@workflow("everything", version=1)
+@durable
 def everything(names: list[str]) -> Flow[dict[str, Any]]:
     """Wait for everything that there is."""
     now: datetime = yield from Now()
@@ -110,7 +110,7 @@ def everything(names: list[str]) -> Flow[dict[str, Any]]:
     }
 
 
-@workflow("gives.up", version=1)
+@durable("gives.up")
 def gives_up() -> Flow[str]:
     """Take a failure for an answer."""
     try:
@@ -135,14 +135,14 @@ def counting() -> Callable[[], int]:
 add = counting()
 
 
-@workflow("remembers", version=1)
+@durable
 def remembers() -> Flow[None]:
     """Name its steps by what other runs, and its own replays, have left behind."""
     yield from Compute(f"step-{add()}", plain, "x")
     yield from Sleep("1s")
 
 
-@workflow("unordered", version=1)
+@durable
 def unordered(names: list[str]) -> Flow[None]:
     """Go through a set."""
     for name in set(names):

@@ -10,13 +10,13 @@ from raftoral import (
     Sleep,
     Update,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.errors import UsageError
 from raftoral.testing import InTurn, Request, Signal, Takes, crash_at_every_event, run, rwf
 
 
-@workflow("order", version=1)
+@durable
 def order():
     """Take one signal or one update."""
     yield from Race(None, ReceiveSignal("cancel"), Update("change", int))
@@ -41,7 +41,7 @@ def test_a_misspelt_message_is_refused(options, tmp_path):
             run(code, **options)
 
 
-@workflow("kitchen", version=1)
+@durable
 def kitchen(before: str = ""):
     """Wait for a callback, and for another if its value asks for that."""
     ready = yield from Callback("ready", str).timeout("3m").heartbeat("1m")

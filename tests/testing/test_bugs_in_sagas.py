@@ -12,7 +12,7 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
@@ -20,7 +20,7 @@ from tests.runtime.virtual_node import virtual_node
 HEAD = """
 record Reply { id: string }
 activity post(url: string) -> string timeout 5s idempotent
-workflow flow version 1 edition 2 () -> string {
+workflow flow version 1 () -> string {
 """
 READ = 'compute reply = post("label")\nlog decode(Reply, parse_json(reply)).id\n'
 CHARGE = 'compute post("charge") compensate post("refund")\n'
@@ -91,7 +91,7 @@ def test_an_error_that_no_catch_would_get_parks_the_run(body):
     assert (view.status, "refund" in calls) == ("parked", False)
 
 
-@workflow("counter", version=1, edition=2)
+@durable
 def counter():
     """Respond to one update."""
     yield from Update("add", int, lambda amount: amount)
@@ -108,7 +108,7 @@ def in_python(kind):
             step = RunRef("c").update("add", 1, start="counter")
         yield from step.undone_by(lambda result: Compute(None, "post", result["id"]))
 
-    @workflow("flow", version=1, edition=2)
+    @durable
     def flow():
         try:
             yield from Saga(steps())

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Callback, Compute, Update, WorkflowFailed, workflow
+from raftoral import Callback, Compute, Update, WorkflowFailed, durable
 from raftoral.errors import UpdateRefused
 from raftoral.registry.app import Registry
 from raftoral.testing import Takes, World, run
@@ -18,7 +18,7 @@ class Rejected(Exception):
     page: int = 3
 
 
-@workflow("called_back", version=1)
+@durable
 def called_back():
     """Return the failure of a callback."""
     pending = yield from Callback("verdict", str)
@@ -40,7 +40,7 @@ def test_the_error_of_a_callback_keeps_its_name_and_fields(error):
 def test_an_activity_that_exits_fails_its_step(error):
     """The exception does not end the test."""
 
-    @workflow("w", version=1)
+    @durable
     def w():
         try:
             yield from Compute("step", "tool.run")
@@ -56,7 +56,7 @@ def test_a_rejected_update_raises_update_refused():
     def refuse(_amount: int) -> int:
         raise WorkflowFailed("TooMuch", "no", {"limit": 5})
 
-    @workflow("w", version=1)
+    @durable
     def w():
         yield from Update("withdraw", int, refuse)
 

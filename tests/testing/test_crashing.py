@@ -6,7 +6,7 @@ import pytest
 
 from raftoral.codec import pack
 from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.replay.effects import CallWorkflow, Compute, Flow, Race, Saga, Sleep, workflow
+from raftoral.replay.effects import CallWorkflow, Compute, Flow, Race, Saga, Sleep, durable
 from raftoral.replay.history import ActivityEnded
 from raftoral.testing import InTurn, Request, Signal, Takes, crash_at_every_event, run_twice, rwf
 from raftoral.testing.crashing import _describe_difference
@@ -37,7 +37,7 @@ def test_a_sound_workflow_survives_a_crash_anywhere() -> None:
 def test_a_crash_beside_what_may_be_attempted_once_is_no_difference() -> None:
     """The attempt is lost by a crash behind another branch's event too, and ends as it promises."""
 
-    @workflow("once", version=1)
+    @durable
     def once() -> Flow[int]:
         won = yield from Race(
             "r", Compute("a", flows.plain, "x").at_most_once(), Sleep("10m"), Sleep("20m")
@@ -51,7 +51,7 @@ def test_a_crash_beside_what_may_be_attempted_once_is_no_difference() -> None:
 def test_branches_keep_their_order_after_a_crash() -> None:
     """An attempt that a crash has lost ends when it would have, so what follows it comes no later."""
 
-    @workflow("racing", version=1)
+    @durable
     def racing() -> Flow[str]:
         def slow(name: str) -> Flow[str]:
             yield from Compute("work", flows.plain, name)
@@ -80,15 +80,15 @@ def test_a_lost_attempt_before_a_failure_is_no_difference():
     def booking():
         yield from Compute("seat", flows.plain, "seat").compensate(flows.plain, "release")
 
-    @workflow("plain_kid", version=1)
+    @durable
     def plain_kid():
         yield from Compute("seat", flows.plain, "seat").retry(2)
 
-    @workflow("saga_kid", version=1)
+    @durable
     def saga_kid():
         yield from Saga(booking())
 
-    @workflow("parent", version=1)
+    @durable
     def parent(kid: str):
         yield from CallWorkflow("kid", kid)
 
@@ -107,7 +107,7 @@ def test_a_saga_that_checks_a_lost_and_cancelled_attempt_is_no_difference():
         yield from Sleep("10m")
         yield from Compute("seat", flows.plain, "seat").compensate(flows.plain, "release")
 
-    @workflow("impatient", version=1)
+    @durable
     def impatient():
         return (yield from Race("r", Saga(booking()), Sleep("30m"))).index
 
@@ -138,7 +138,7 @@ def test_state_that_changes_between_replays_is_found() -> None:
     """Code whose rebuilt generator asks for something else is told where."""
     seen: list[int] = []
 
-    @workflow("grows", version=1)
+    @durable
     def grows() -> Flow[None]:
         seen.append(1)
         yield from Compute(f"step-{'even' if len(seen) % 2 else 'odd'}", flows.plain, "x")
@@ -169,7 +169,7 @@ def test_a_sound_workflow_repeats_itself_everywhere() -> None:
 def test_a_workflow_that_no_other_process_finds_is_refused() -> None:
     """Another process imports a module; it cannot reach into a function."""
 
-    @workflow("inner", version=1)
+    @durable
     def inner() -> Flow[None]:
         yield from Compute("x", flows.plain, "x")
 

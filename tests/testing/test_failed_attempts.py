@@ -11,7 +11,7 @@ from raftoral import (
     Saga,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.testing import run
 
@@ -67,7 +67,7 @@ def replaced() -> Flow[None]:
         raise WorkflowFailed(failure.name, "try tomorrow") from None
 
 
-@workflow("child", version=1)
+@durable
 def child() -> Flow[None]:
     """Fail by a step."""
     yield from plain()
@@ -94,7 +94,7 @@ def test_the_caller_sees_the_attempts_that_the_workflow_saw(body, attempts):
     """Only the step whose failure ended the run counts."""
     seen = []
 
-    @workflow("order", version=1)
+    @durable
     def order() -> Flow[None]:
         try:
             yield from body()

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from raftoral import Compute, Flow, ForEach, Registry, WorkflowFailed, activity, workflow
+from raftoral import Compute, Flow, ForEach, Registry, WorkflowFailed, activity, durable
 from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.replay import history, pending_events
@@ -27,7 +27,7 @@ def test_each_retry_doubles_a_full_history(monkeypatch, items, retries):
         yield from Compute("read", work, item, "read")
         yield from Compute("write", work, item, "write")
 
-    @workflow("load", version=1)
+    @durable
     def load() -> Flow[int]:
         return len((yield from ForEach("rows", range(items), both, limit=3).tolerate()).values())
 

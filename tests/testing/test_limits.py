@@ -18,7 +18,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.testing import Takes, run
 
@@ -57,7 +57,7 @@ async def quick() -> str:
 def outcome(step):
     """Return the result of a real step or the name of its failure, and how long it took in the world."""
 
-    @workflow("limited", version=1)
+    @durable
     def limited() -> Flow[tuple[str, float]]:
         start = yield from Now()
         try:
@@ -112,7 +112,7 @@ def test_calls_wait_in_their_queue(queue, seconds):
         key = ("shop/web", "x" * 500)[number % 2]
         return Compute("send", quick).queue(queue, key=key).timeout("11s").idempotency_key(key)
 
-    @workflow("queued", version=1)
+    @durable
     def queued() -> Flow[float]:
         start = yield from Now()
         yield from ForEach("each", range(6), send)

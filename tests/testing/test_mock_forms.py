@@ -15,7 +15,7 @@ from raftoral import (
     Registry,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.errors import NonDeterminismError, UsageError
 from raftoral.testing import InTurn, Takes, World, crash_at_every_event, run, run_twice
@@ -28,19 +28,19 @@ def send(to: str) -> str:
     return f"sent to {to}"
 
 
-@workflow("notify", version=1)
+@durable
 def notify(to: str = "ann") -> Flow[str]:
     """Call the activity, with two attempts."""
     return (yield from Compute("send", send, to).retry(2))
 
 
-@workflow("campaign", version=1)
+@durable
 def campaign() -> Flow[str]:
     """Call a child by name."""
     return (yield from CallWorkflow("child", "notify"))
 
 
-@workflow("careless", version=1)
+@durable
 def careless() -> Flow[str]:
     """Leave out the activity's argument, and catch every failure."""
     try:
@@ -114,7 +114,7 @@ def test_an_unknown_option_is_refused(runner: Any) -> None:
 def test_a_replaced_child_leaves_the_registry_unchanged(version: int) -> None:
     """A later test gets the application's own child."""
 
-    @workflow("notify", version=version)
+    @durable("notify", version=version, since=version)
     def replacement() -> Flow[str]:
         return (yield from Compute("send", send, "bob"))
 
@@ -139,14 +139,14 @@ def test_a_call_that_would_park_a_run_is_reported() -> None:
 def test_an_interrupted_step_of_a_child_or_an_earlier_generation_is_expected() -> None:
     """The last generation of the tested run has no at-most-once step of its own."""
 
-    @workflow("once", version=1)
+    @durable
     def once(again: bool) -> Flow[str]:
         if again:
             yield from Compute("send", send, "ann").at_most_once()
             return (yield from ContinueAsNew(False))
         return "done"
 
-    @workflow("parent", version=1)
+    @durable
     def parent() -> Flow[str]:
         return (yield from CallWorkflow("child", once, True))
 
@@ -160,7 +160,7 @@ def test_an_interrupted_step_of_a_child_or_an_earlier_generation_is_expected() -
 def test_a_lost_attempt_does_not_use_up_an_outcome(second: str, span: str) -> None:
     """A crash in one branch also loses the attempt of the other."""
 
-    @workflow("both", version=1)
+    @durable
     def both(name: str) -> Flow[int]:
         yield from Parallel("p", Compute("a", "a").retry(3), Compute("b", name).retry(3))
         return 1
@@ -172,11 +172,11 @@ def test_a_lost_attempt_does_not_use_up_an_outcome(second: str, span: str) -> No
 def test_a_parent_names_the_annotation_of_a_child_that_returned_another_type() -> None:
     """The child completes, and the parent's error gives the cause."""
 
-    @workflow("count", version=1)
+    @durable
     def count() -> Flow[int]:
         return (yield from Compute("count", "count"))
 
-    @workflow("parent", version=1)
+    @durable
     def parent() -> Flow[int]:
         return (yield from CallWorkflow("child", count))
 

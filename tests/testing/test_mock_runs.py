@@ -12,14 +12,14 @@ from raftoral import (
     UpdateRefused,
     UsageError,
     WorkflowFailed,
+    durable,
     errors,
-    workflow,
 )
 from raftoral.testing import Call, MockRun, Takes, crash_at_every_event, run
 from tests.runtime.control.ask_flows import REGISTRY, asker
 
 
-@workflow("catcher", version=1)
+@durable
 def catcher():
     """Return the classes of the error of an update in a branch."""
     try:
@@ -67,7 +67,7 @@ def test_no_crash_sends_a_message_again():
     crash_at_every_event(asker, "", verbs, registry=REGISTRY, mocks={"record": str.upper})
 
 
-@workflow("family", version=1)
+@durable
 def family():
     """Return the ids that a child sees."""
     me = yield from ThisRun()

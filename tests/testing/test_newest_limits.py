@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field
 
-from raftoral import ContinueAsNew, Flow, Registry, workflow
+from raftoral import ContinueAsNew, Flow, Registry, durable
 from raftoral.testing import World
 
 
@@ -42,7 +42,7 @@ def final_version(old_kind, new_kind, make):
         yield from ()
         return 2 * len(plans)
 
-    versions = [workflow("watch", version=1)(old), workflow("watch", version=2)(new)]
+    versions = [durable("watch")(old), durable("watch", version=2, since=2)(new)]
     world = World(Registry(workflows=versions))
     world.start(versions[0], [], version=1)
     world.run()

@@ -12,7 +12,7 @@ from raftoral import (
     Queue,
     Registry,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.testing import Takes, World, run
 from raftoral.testing.world import START_TIME
@@ -20,7 +20,7 @@ from raftoral.testing.world import START_TIME
 MOCKS = {"work": Takes("10s")}
 
 
-@workflow("job", version=1)
+@durable
 def job(customer: str) -> Flow[None]:
     """Make one call."""
     yield from Compute("work", "work", customer)
@@ -29,7 +29,7 @@ def job(customer: str) -> Flow[None]:
 def in_order(make, customers, **options):
     """Return the order in which the effects of these customers work, and the seconds that all take."""
 
-    @workflow("many", version=1)
+    @durable
     def many() -> Flow[float]:
         start = yield from Now()
         yield from ForEach("each", [*customers], make)
@@ -100,7 +100,7 @@ def test_whole_runs_take_turns_also_through_a_crash():
 def test_a_child_in_the_queue_of_its_parent_fails_the_test():
     """It would wait forever on a node whose queue is full."""
 
-    @workflow("parent", version=1)
+    @durable
     def parent() -> Flow[None]:
         yield from CallWorkflow("job", job, "a").queue("q")
 

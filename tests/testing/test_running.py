@@ -10,7 +10,7 @@ import pytest
 
 from raftoral.errors import DefinitionRefused, UsageError, WorkflowFailed
 from raftoral.replay.display.describe import describe
-from raftoral.replay.effects import CallWorkflow, Flow, Log, ReceiveSignal, Sleep, workflow
+from raftoral.replay.effects import CallWorkflow, Flow, Log, ReceiveSignal, Sleep, durable
 from raftoral.testing import InTurn, Request, Signal, Takes, run, rwf
 from raftoral.values import Money
 from tests.testing import flows
@@ -154,7 +154,7 @@ def test_a_signal_that_does_not_fit_a_declaration_reaches_no_code(tmp_path: Path
             run(rwf(path), signals={"go": payload})
 
 
-@workflow("x", version=1)
+@durable("x")
 def late(left: timedelta) -> Flow[list[int | None]]:
     """Take two signals that are there by now, or none."""
     yield from Sleep("1m")
@@ -196,7 +196,7 @@ def test_a_file_that_does_not_compile_shows_its_reports(tmp_path: Path) -> None:
 def test_the_lint_runs_before_the_test() -> None:
     """A workflow that could not be registered is not tested either; a registry may allow it."""
 
-    @workflow("late", version=1)
+    @durable
     def late() -> Flow[int]:
         yield from Log("x")
         return hash("x")
@@ -215,12 +215,12 @@ def test_a_clock_needs_a_zone() -> None:
 def test_a_mock_of_a_child_workflow_is_reported() -> None:
     """The child runs for real, which the test's author does not expect."""
 
-    @workflow("child", version=1)
+    @durable
     def child() -> Flow[str]:
         yield from Sleep("1s")
         return "real"
 
-    @workflow("parent", version=1)
+    @durable
     def parent() -> Flow[str]:
         return (yield from CallWorkflow("c", child))
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import Compute, InvalidInput, ReceiveSignal, Registry, UsageError, activity, workflow
+from raftoral import Compute, InvalidInput, ReceiveSignal, Registry, UsageError, activity, durable
 from raftoral.testing import Signal, Takes, World, crash_at_every_event, run
 from tests.runtime.virtual_node import compiled
 
@@ -12,7 +12,7 @@ def mail(user: str, events: list[int]) -> None:
     """Send a digest."""
 
 
-@workflow("digest", version=1)
+@durable
 def digest(user: str):
     """Collect events until none comes for an hour."""
     events = []

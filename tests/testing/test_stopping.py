@@ -5,12 +5,12 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftoral import Compute, ContinueAsNew, Sleep, UsageError, workflow
+from raftoral import Compute, ContinueAsNew, Sleep, UsageError, durable
 from raftoral.lang.compile import Source, compile_source
 from raftoral.testing import Call, run, run_trial
 
 
-@workflow("daily", version=1, edition=2)
+@durable
 def daily(day: int):
     """Report once a day, forever."""
     yield from Sleep("1d")
@@ -45,7 +45,7 @@ class Seat:
 def test_a_run_continues_with_an_input_that_only_its_type_can_read():
     """Objects are the keys of a map, and the members of a set."""
 
-    @workflow("seats", version=1)
+    @durable
     def seats(taken: frozenset[Seat] = frozenset(), prices: dict[Seat, int] | None = None):
         if not taken:
             yield from ContinueAsNew(frozenset({Seat(1)}), {Seat(1): 2})
@@ -57,7 +57,7 @@ def test_a_run_continues_with_an_input_that_only_its_type_can_read():
 
 DAILY = """
 activity mail.send(day: int) -> int timeout 1h idempotent
-workflow daily version 1 edition 2 (day: int) {
+workflow daily version 1 (day: int) {
   sleep 1d
   compute sent = mail.send(day)
   restart with (day: day + 1 // sent)

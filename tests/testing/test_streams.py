@@ -9,15 +9,15 @@ from raftoral import (
     ContinueAsNew,
     Registry,
     current_attempt,
+    durable,
     emit,
     remember,
-    workflow,
 )
 from raftoral.testing import World, run
 from tests.runtime.streams.talking import Usage, say, speech, texts, values
 
 
-@workflow("turns", version=1)
+@durable
 def turns(left: int):
     """Say two words in each generation, and have a child at the end."""
     yield from Compute("say", say, ["a", "b"]).retry(2)
@@ -76,7 +76,7 @@ def test_a_crash_starts_only_the_unfinished_part_again():
     def talk() -> str:
         return remember("a", words, "a") + remember("b", words, "b")
 
-    @workflow("talking", version=1)
+    @durable
     def talking():
         return (yield from Compute("talk", talk))
 
@@ -94,7 +94,7 @@ def test_a_stream_in_a_test_has_the_limits_of_a_node():
         for _ in range(150):
             emit("x" * 60_000)
 
-    @workflow("flooding", version=1)
+    @durable
     def flooding():
         yield from Compute("flood", flood)
 

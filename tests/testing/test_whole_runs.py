@@ -5,14 +5,14 @@ import sys
 
 import pytest
 
-from raftoral import CallWorkflow, Checkpoint, ContinueAsNew, Log, Registry, workflow
+from raftoral import CallWorkflow, Checkpoint, ContinueAsNew, Log, Registry, durable
 from raftoral.testing import hash_seeds, replay, run, run_twice
 
 
 def counter(version, first="first"):
     """Return a workflow with three generations, each on the newest version."""
 
-    @workflow("counter", version=version)
+    @durable("counter", version=version, since=version)
     def flow(number: int):
         yield from Log(f"{number} of {version}" if number else first)
         yield from Checkpoint("note", "" if number else first)
@@ -46,7 +46,7 @@ def test_each_generation_replays_on_its_own_version(tmp_path):
         replay(path, Registry(workflows=[counter(1, "other"), counter(2)]))
 
 
-@workflow("parent", version=1)
+@durable
 def parent():
     """Call a child that no other process can load."""
     yield from CallWorkflow("child", "counter", 2)
@@ -62,7 +62,7 @@ def test_a_child_that_cannot_be_loaded_is_left_out_with_a_warning(monkeypatch):
 
 SCRIPT = """
 from dataclasses import dataclass
-from raftoral import CallWorkflow, Checkpoint, ContinueAsNew, Log, workflow
+from raftoral import CallWorkflow, Checkpoint, ContinueAsNew, Log, durable
 from raftoral.testing import hash_seeds, run_twice
 
 @dataclass
@@ -72,13 +72,13 @@ class Menu:
 def listed(items):
     return [each for each in items]
 
-@workflow("cook", version=1)
+@durable
 def cook(menu: Menu):
     yield from Checkpoint("dishes", " ".join(listed(frozenset(menu.dishes))))
     if menu.dishes:
         yield from ContinueAsNew(Menu([]))
 
-@workflow("order", version=1)
+@durable
 def order(menu: Menu):
     yield from CallWorkflow("cook", cook, menu)
 

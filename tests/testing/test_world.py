@@ -12,7 +12,7 @@ from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.registry.app import Registry
 from raftoral.replay.display.describe import describe
-from raftoral.replay.effects import Compute, Flow, Saga, workflow
+from raftoral.replay.effects import Compute, Flow, Saga, durable
 from raftoral.testing import Takes, World
 from tests.replay import forest
 from tests.replay.forest import FOREST
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
 
 
-@workflow("child", version=1)
+@durable
 def child(n: int) -> Flow[int]:
     """What the forest calls."""
     return (yield from Compute("twice", forest.add, n, n))
@@ -86,7 +86,7 @@ def test_a_crash_behind_asked_interrupts_what_may_be_attempted_once() -> None:
 def test_a_paused_run_settles_what_is_under_way_and_begins_nothing() -> None:
     """An attempt that ends while the run is paused is not lost; the next one waits for the end of the pause."""
 
-    @workflow("two", version=1)
+    @durable
     def two() -> Flow[list[int]]:
         first = yield from Compute("first", forest.add, 1, 1)
         second = yield from Compute("second", forest.add, first, 1)
@@ -113,7 +113,7 @@ def test_a_paused_run_settles_what_is_under_way_and_begins_nothing() -> None:
 def test_a_late_attempt_fails_in_the_words_of_a_node() -> None:
     """What a workflow reads of a timeout is the same in a test and on a cluster."""
 
-    @workflow("late", version=1)
+    @durable
     def late() -> Flow[list[str]]:
         told = []
         for key, step in (
@@ -145,7 +145,7 @@ def test_older_compensations_wait_for_three_failures_also_if_an_attempt_is_lost(
         yield from Compute("new", forest.add, 1, 1).compensate("undo.new")
         raise WorkflowFailed("Declined")
 
-    @workflow("trip", version=1)
+    @durable
     def trip() -> Flow[None]:
         yield from Saga(body())
 

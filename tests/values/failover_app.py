@@ -7,7 +7,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from raftoral import Compute, Flow, Registry, Update, activity, workflow
+from raftoral import Compute, Flow, Registry, Update, activity, durable
 
 STEPS = 20
 """Between two updates; enough to get past the values that the C module checks against Python."""
@@ -43,7 +43,7 @@ def add_line(order: Order, ledger: str) -> Order:
     return Order(lines=[*order.lines, line_of(os.environ["NODE_KIND"], len(order.lines))])
 
 
-@workflow("collect", version=1, since=1, edition=2)
+@durable
 def collect(rounds: int, ledger: str) -> Flow[Order]:
     """Take some steps after each update ``go``. The update ``done`` returns when they are stored."""
     order = Order(lines=[])

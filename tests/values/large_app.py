@@ -14,7 +14,7 @@ from raftoral import (
     Registry,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 
@@ -73,13 +73,13 @@ def clear(ledger: str, shipment: Shipment) -> Shipment:
     return shipment
 
 
-@workflow("leg", version=1)
+@durable
 def leg(ledger: str, shipment: Shipment) -> Flow[Shipment]:
     """Pass a shipment through a step."""
     return (yield from Compute("weigh", weigh, ledger, shipment))
 
 
-@workflow("ship", version=1)
+@durable
 def ship(ledger: str, shipment: Shipment) -> Flow[list[Shipment]]:
     """Return the input and a signal, each after it has passed through steps."""
     first = yield from CallWorkflow("leg", leg, ledger, shipment)

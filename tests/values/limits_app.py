@@ -13,7 +13,7 @@ from raftoral import (
     Registry,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 SHAPES = {
@@ -33,7 +33,7 @@ def double(text: str) -> str:
     return text + text
 
 
-@workflow("result", version=1)
+@durable
 def result(shape: str, size: int) -> Flow[Any]:
     try:
         return len((yield from Compute("make", make, shape, size)))
@@ -41,12 +41,12 @@ def result(shape: str, size: int) -> Flow[Any]:
         return error.message
 
 
-@workflow("length", version=1)
+@durable
 def length(value: Any) -> Flow[int]:
     return (yield from Checkpoint("length", len(value))).value
 
 
-@workflow("away", version=1)
+@durable
 def away(size: int) -> Flow[Any]:
     try:
         return len((yield from Compute("double", "double", "x" * size)))
@@ -54,7 +54,7 @@ def away(size: int) -> Flow[Any]:
         return error.name
 
 
-@workflow("careful", version=1)
+@durable
 def careful() -> Flow[list[str]]:
     """Catch each limit, and store its message, which a replay must then repeat."""
     seen, large = [], "x" * 300_000

@@ -24,8 +24,8 @@ from raftoral import (
     Registry,
     Update,
     activity,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.replay.activity.context import current
 
@@ -208,12 +208,12 @@ def relay(kind, made, seen):
         seen["part"] = remember("part", part)
         return made
 
-    @workflow("echo", version=1)
+    @durable
     def echo(value):
         yield from ()
         return value
 
-    @workflow("relay", version=1)
+    @durable("relay")
     def flow(value, anew: bool = False):
         if anew:
             yield from Compute("anew", see, "anew", value)
@@ -252,7 +252,7 @@ def beating(details: Any) -> Any:
     return current().last_heartbeat
 
 
-@workflow("far", version=1, queries={"extra": lambda cells: cells["extra"]})
+@durable(queries={"extra": lambda cells: cells["extra"]})
 def far(parcel: Parcel) -> Flow[Parcel]:
     """Send a value through a worker process, a heartbeat and a cell that a query reads."""
     parcel = yield from Compute("process", elsewhere, parcel)

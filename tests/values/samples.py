@@ -25,7 +25,7 @@ from raftoral import (
     Update,
     Workflow,
     activity,
-    workflow,
+    durable,
 )
 
 T = TypeVar("T")
@@ -202,7 +202,7 @@ def carrying(kind: Any) -> Workflow[Any, Any]:
         assert [value] == more
         return value
 
-    @workflow("carry", version=version, signals={"told": kind}, updates={"asked": kind})
+    @durable(version=version, since=version, signals={"told": kind}, updates={"asked": kind})
     def carry(value: kind) -> Flow[list[kind]]:
         echoed = yield from Compute("echo", echo, value, [value])
         cell = yield from Checkpoint("cell", echoed, kind)

@@ -15,7 +15,7 @@ from raftoral.testing import run
 APP = """
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
-from raftoral import Compute, activity, workflow
+from raftoral import Compute, activity, durable
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -36,7 +36,7 @@ def bill() -> list[billing.Invoice]:
 def decline() -> None:
     raise Declined
 
-@workflow("order", version=1)
+@durable
 def order(given: Order, invoice: Invoice | None = None) -> Flow[Order]:
     found = yield from Compute("find", find, [given.item])
     return Order(found.item + "!")
@@ -45,12 +45,12 @@ def order(given: Order, invoice: Invoice | None = None) -> Flow[Order]:
 def draft() -> Invoice:
     return Order("draft")
 
-@workflow("forward", version=1)
+@durable
 def forward(invoice: Invoice) -> Flow[Invoice]:
     drafted = yield from Compute("draft", draft)
     return Order(invoice["item"] + drafted["item"])
 
-@workflow("declined", version=1)
+@durable
 def declined() -> Flow[None]:
     yield from Compute("decline", decline)
 

@@ -53,12 +53,12 @@ def charge(order: Order) -> Receipt:
 @activity("send")
 def send(*given) -> None: ...
 
-@workflow("child", version=1)
+@durable
 def child(receipt: Receipt) -> Flow[Receipt]:
     yield from ()
     return receipt
 
-@workflow("order", version=1)
+@durable
 def order(order: Order) -> Flow[Receipt]:
     receipt = yield from Compute("charge", charge, order)
     yield from Compute("short", send, Mail("ann"), Speed.SLOW)

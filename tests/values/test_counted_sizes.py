@@ -21,9 +21,9 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
+    durable,
     emit,
     remember,
-    workflow,
 )
 from raftoral.codec import check_items, pack, pack_record, pack_value, unpack
 from raftoral.convert import EXACT_VALUES, Unreadable, fast, result_as
@@ -55,7 +55,7 @@ async def echo(members: list[Status]) -> list[Status]:
     return await remember("part", same)
 
 
-@workflow("child", version=1, edition=2)
+@durable
 def child(members: list[Status], is_first: bool = True) -> Flow[list[Status]]:
     """Return them from the next generation."""
     if is_first:
@@ -63,7 +63,7 @@ def child(members: list[Status], is_first: bool = True) -> Flow[list[Status]]:
     return members
 
 
-@workflow("paths", version=1, edition=2)
+@durable
 def paths(members: list[Status]) -> Flow[list[Status]]:
     """Pass them on by every path."""
     cell = yield from Checkpoint("cell", (yield from Compute("echo", echo, members)))
@@ -158,7 +158,7 @@ def test_a_run_of_release_0_8_keeps_its_limit():
         result_bytes("load", None, SHAPES["dicts"](20_000), RELEASE_0_8)
 
 
-@workflow("measure", version=1, edition=2)
+@durable
 def measure(rows: list[Model]) -> Flow[int]:
     """Count the rows of the input and of a signal."""
     return len(rows) + len((yield from ReceiveSignal("rows", list[Model])))

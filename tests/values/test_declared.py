@@ -26,7 +26,7 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.codec import pack
 from raftoral.convert import EXACT_VALUES, fast, result_as
@@ -104,7 +104,7 @@ def taking(kind):
         yield from ()
 
     body.__annotations__ = {"value": kind}
-    return workflow("w", version=1)(body)
+    return durable("w")(body)
 
 
 def received(kind, raw, rules=CURRENT):
@@ -207,7 +207,7 @@ def count(n: int) -> Positive:
     return n
 
 
-@workflow("refund", version=1)
+@durable
 def refund(cents: Positive) -> Flow[int]:
     """Return the input, or continue with an invalid one."""
     if cents == 7:
@@ -215,7 +215,7 @@ def refund(cents: Positive) -> Flow[int]:
     return cents
 
 
-@workflow("ways", version=1)
+@durable
 def ways(way: str, n: int) -> Flow[int]:
     """Pass a number across one border."""
     if way == "result":
@@ -297,7 +297,7 @@ def test_an_activity_of_a_rwf_workflow_gets_its_declared_types(tmp_path):
         _ = run(rwf(tmp_path / "b.rwf"), 0, **options).result
 
 
-@workflow("by_name", version=1)
+@durable
 def by_name() -> Flow[bool]:
     """Pass objects and raw data, by position and by keyword."""
     seats, note = {"a": (Seat(plan=Plan.PRO, count=1),)}, {"plan": "Pro", "count": 1}
@@ -309,7 +309,7 @@ def test_a_python_call_by_name_converts_only_raw_data():
     assert run(by_name, real=True, registry=Registry(activities=[book])).result is True
 
 
-@workflow("fetch", version=1)
+@durable
 def fetch(status) -> Flow[str]:
     """Fail with a field of any type."""
     yield from ()

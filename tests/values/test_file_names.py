@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftoral import Checkpoint, Compute, Flow, Log, Registry, activity, testing, workflow
+from raftoral import Checkpoint, Compute, Flow, Log, Registry, activity, durable, testing
 from raftoral.codec import pack_value, unpack
 from raftoral.convert import EXACT_VALUES, from_json, to_json
 from raftoral.convert.tagged_decode import reader_of
@@ -61,7 +61,7 @@ async def same(path: Path) -> Path:
     return path
 
 
-@workflow("names", version=1, search=["path", "text"])
+@durable(search=["path", "text"])
 def names(path: Path) -> Flow[Path]:
     """Pass a path through a step, the log and two checkpoints."""
     found = yield from Compute("same", same, path)

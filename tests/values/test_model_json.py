@@ -11,7 +11,7 @@ import pydantic
 import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, create_model
 
-from raftoral import Flow, Registry, workflow
+from raftoral import Flow, Registry, durable
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, from_json, to_json
 from raftoral.convert.exact import RELEASE_0_4_VALUES
 from raftoral.errors import InvalidInput
@@ -162,7 +162,7 @@ def published(kind):
         return v
 
     function.__annotations__ = {"v": kind, "return": Flow[kind]}
-    flow = workflow("echo", version=1)(function)
+    flow = durable("echo")(function)
     schemas = schemas_of(python_definition(flow), Registry(workflows=[flow]))
 
     def resolve(part):

@@ -3,19 +3,19 @@
 import pydantic
 import pytest
 
-from raftoral import ContinueAsNew, Registry, workflow
+from raftoral import ContinueAsNew, Registry, durable
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("count", version=1)
+@durable("count")
 def unlimited(n: int, is_first: bool):
     """Continue once."""
     if is_first:
         yield from ContinueAsNew(n, False).on_newest()
 
 
-@workflow("count", version=2)
+@durable("count", version=2, since=2)
 def limited(n: pydantic.PositiveInt, is_first: bool):
     """Declare a limit."""
     yield from ()

@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from raftoral import AsyncClient, Flow, InvalidInput, Node, ReceiveSignal, Registry, workflow
+from raftoral import AsyncClient, Flow, InvalidInput, Node, ReceiveSignal, Registry, durable
 from raftoral.api.server import serve
 from raftoral.cli.shared.options import client
 from raftoral.convert.screening import check_objects, unknown_fields
@@ -153,7 +153,7 @@ def test_what_a_validator_has_converted_is_not_checked():
     check_objects(Batch(1, {"a": refund}), Batch, "x")
 
 
-@workflow("bill", version=1)
+@durable
 def bill(plan: Plan, refund: Refund | None = None) -> Flow[int]:
     """Take both kinds of value as input, and as messages."""
     yield from ReceiveSignal("change", Plan)

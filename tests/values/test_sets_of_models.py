@@ -2,7 +2,7 @@
 
 from pydantic import BaseModel
 
-from raftoral import Compute, Flow, workflow
+from raftoral import Compute, Flow, durable
 from raftoral.testing import Call, run
 
 
@@ -18,7 +18,7 @@ class Cart(BaseModel):
     coupons: set[Coupon]
 
 
-@workflow("redeem", version=1, edition=2)
+@durable
 def redeem(cart: Cart) -> Flow[Cart]:
     """Pass the cart on."""
     yield from Compute("price", "price", cart)

@@ -7,14 +7,14 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftoral import Flow, Registry, workflow
+from raftoral import Flow, Registry, durable
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
 NAME = "caf\udce9 \\udce9"
 
 
-@workflow("echo", version=1)
+@durable
 def echo(value: Any):
     """Return the input."""
     yield from ()
@@ -46,7 +46,7 @@ class Lot:
     extensions: tuple[timedelta, ...]
 
 
-@workflow("lot", version=1)
+@durable
 def lot(given: Lot) -> Flow[Lot]:
     """Return the input."""
     yield from ()

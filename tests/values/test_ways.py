@@ -19,8 +19,8 @@ from raftoral import (
     Registry,
     RunConflict,
     activity,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.cli import main
 from raftoral.codec import MEDIA_TYPE, is_tagged, unpack
@@ -119,7 +119,7 @@ def test_json_is_validated_once_and_keeps_its_numbers_and_times(served):
     assert unpack(packed)["result"]["price"] == {"cents": 500}
 
 
-@workflow("stages", version=1)
+@durable
 def stages(order: dict[str, int], account: models.Account, rounds: int) -> Flow[list[str]]:
     """Return the keys of what it was told after ``rounds`` generations."""
     if rounds:
@@ -169,7 +169,7 @@ def test_a_part_that_cannot_be_read_parks_its_run():
         remember("pet", first if current().attempt == 1 else later)
         raise ConnectionError
 
-    @workflow("parts", version=1)
+    @durable("parts")
     def flow() -> Flow[None]:
         yield from Compute("parts", parts).retry(2, first="1ms")
 

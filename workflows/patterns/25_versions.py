@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal
 
-from raftoral import Compute, Flow, Log, Sleep, durable, workflow
+from raftoral import Compute, Flow, Log, Sleep, durable
 
 
 @dataclass(frozen=True)
@@ -19,7 +19,7 @@ class Step:
     text: str = ""
 
 
-@workflow("patterns.versions", version=1, edition=1)
+@durable("patterns.versions")
 def one_question(who: str) -> Flow[bool]:
     answer: bool = yield from Compute("answer", "chat.ask", who)
     return answer

@@ -9,8 +9,8 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     activity,
+    durable,
     scope,
-    workflow,
 )
 
 
@@ -27,7 +27,7 @@ async def slow(number: int) -> int:
     return number
 
 
-@workflow("bench.ten", version=1)
+@durable("bench.ten")
 def ten(seed: int) -> Flow[int]:
     """Run ten steps one after the other."""
     total = seed
@@ -37,13 +37,13 @@ def ten(seed: int) -> Flow[int]:
     return total
 
 
-@workflow("bench.one", version=1)
+@durable("bench.one")
 def one(seed: int) -> Flow[int]:
     """Run one step, so that a run's start and end are most of the work."""
     return (yield from Compute("step", step, seed))
 
 
-@workflow("bench.long", version=1)
+@durable("bench.long")
 def long(turns: int, gated: bool = False) -> Flow[int]:
     """Run many slow steps and record the progress. A gated run ends only after a signal."""
     done = yield from Checkpoint("done", 0)
@@ -56,7 +56,7 @@ def long(turns: int, gated: bool = False) -> Flow[int]:
     return turns
 
 
-@workflow("bench.doze", version=1)
+@durable("bench.doze")
 def doze(span: str) -> Flow[str | None]:
     """Sleep that long, or until somebody wakes it."""
     return (yield from ReceiveSignal("wake", str).timeout(span))

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 import httpx
 
-from raftoral import Client, Flow, Log, Node, Registry, workflow
+from raftoral import Client, Flow, Log, Node, Registry, durable
 from tests.harness.bench.processes import Member, free_port
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ GROWTH_MAX = {"s": 12.0, "MB": 1.5}
 """By what factor each time and each peak of memory may grow with ten times the data."""
 
 
-@workflow("bench.keep", version=1)
+@durable("bench.keep")
 def keep(text: str) -> Flow[int]:
     """Store an input."""
     yield from Log("stored")

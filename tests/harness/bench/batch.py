@@ -25,7 +25,7 @@ from raftoral import (
     Registry,
     Sleep,
     activity,
-    workflow,
+    durable,
 )
 
 CHILDREN = 1_000
@@ -54,32 +54,32 @@ async def fire() -> None:
     FIRED.append((time.process_time(), time.monotonic()))
 
 
-@workflow("child", version=1)
+@durable
 def child(number: int) -> Flow[int]:
     """Take one step."""
     return (yield from Compute("echo", echo, number))
 
 
-@workflow("parent", version=1)
+@durable
 def parent(count: int, limit: int) -> Flow[None]:
     """Call children."""
     yield from ForEach("each", range(count), lambda n: CallWorkflow("child", child, n), limit=limit)
 
 
-@workflow("single", version=1)
+@durable
 def single(number: int) -> Flow[int]:
     """Call one child."""
     return (yield from CallWorkflow("child", child, number))
 
 
-@workflow("reminder", version=1)
+@durable
 def reminder(span: str) -> Flow[None]:
     """Sleep, and take a step."""
     yield from Sleep(span)
     yield from Compute("fire", fire)
 
 
-@workflow("queued", version=1)
+@durable
 def queued(number: int) -> Flow[int]:
     """Wait for a permit."""
     return (yield from Compute("echo", echo, number).queue(CLOSED))

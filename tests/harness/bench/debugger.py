@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from raftoral import Checkpoint, Compute, Flow, scope, workflow
+from raftoral import Checkpoint, Compute, Flow, durable, scope
 from raftoral.testing import run, rwf
 from raftoral_repl.commands import execute
 from raftoral_repl.opening import Cluster, Sources
@@ -33,7 +33,7 @@ workflow long version 1 (items: list<int>) -> int {
 """
 
 
-@workflow("long", version=1)
+@durable
 def long(items: list[int]) -> Flow[int]:
     """The same in Python, with a list that grows in place."""
     total, seen = (yield from Checkpoint("total", 0)), []

@@ -15,7 +15,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 from uuid import uuid4
 
-from raftoral import Compute, Flow, Node, Registry, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, activity, durable
 from raftoral.storage.base import NodeStore
 from raftoral.storage.opening import FolderStore
 from tests.harness.bench.ten.load import addresses
@@ -31,7 +31,7 @@ async def text(size: int) -> str:
     return "x" * size
 
 
-@workflow("ten", version=1)
+@durable
 def ten(size: int) -> Flow[None]:
     """Run ten steps."""
     for number in range(10):

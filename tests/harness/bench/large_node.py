@@ -32,7 +32,7 @@ from raftoral import (
     Registry,
     Update,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.errors import Unavailable
 
@@ -102,38 +102,38 @@ def flows_for(name, kind):
     def use(value: kind) -> int:
         return len(value)
 
-    @workflow(f"result.{name}", version=1, since=1, edition=2)
+    @durable(f"result.{name}")
     def as_result() -> Flow[int]:
         return (yield from Compute("use", use, (yield from Compute("make", make))))
 
-    @workflow(f"input.{name}", version=1, since=1, edition=2)
+    @durable(f"input.{name}")
     def as_input(value: kind) -> Flow[int]:
         return (yield from Compute("use", use, value))
 
-    @workflow(f"signal.{name}", version=1, since=1, edition=2)
+    @durable(f"signal.{name}")
     def as_signal() -> Flow[int]:
         return (yield from Compute("use", use, (yield from ReceiveSignal("value", kind))))
 
-    @workflow(f"update.{name}", version=1, since=1, edition=2)
+    @durable(f"update.{name}")
     def as_update() -> Flow[int]:
         return (yield from Compute("use", use, (yield from Update("value", kind, len))))
 
-    @workflow(f"callback.{name}", version=1, since=1, edition=2)
+    @durable(f"callback.{name}")
     def as_callback() -> Flow[int]:
         pending = yield from Callback("value", kind)
         yield from Compute("publish", publish, pending.token)
         return (yield from Compute("use", use, (yield from pending.wait())))
 
-    @workflow(f"checkpoint.{name}", version=1, since=1, edition=2)
+    @durable(f"checkpoint.{name}")
     def as_checkpoint() -> Flow[int]:
         return len((yield from Checkpoint("value", (yield from Compute("make", make)), kind)).value)
 
-    @workflow(f"echo.{name}", version=1, since=1, edition=2)
+    @durable(f"echo.{name}")
     def echo(value: kind) -> Flow[kind]:
         yield from Compute("tiny", tiny)
         return value
 
-    @workflow(f"child.{name}", version=1, since=1, edition=2)
+    @durable(f"child.{name}")
     def through_child() -> Flow[int]:
         return len((yield from CallWorkflow("echo", echo, (yield from Compute("make", make)))))
 
@@ -161,7 +161,7 @@ async def tiny() -> int:
     return 1
 
 
-@workflow("small", version=1, since=1, edition=2)
+@durable
 def small() -> Flow[int]:
     """Run one small step."""
     return (yield from Compute("tiny", tiny))

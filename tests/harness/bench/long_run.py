@@ -18,7 +18,7 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 
 STEPS = 19_000
@@ -56,25 +56,25 @@ def _lines(steps: int, last: int) -> Flow[int]:
     return (yield from Compute("last", post, last))
 
 
-@workflow("python", version=1)
+@durable("python")
 def first(steps: int) -> Flow[int]:
     """Fail at the last step."""
     return (yield from _lines(steps, -1))
 
 
-@workflow("python", version=2)
+@durable("python", version=2, since=2)
 def second(steps: int) -> Flow[int]:
     """Still fail there."""
     return (yield from _lines(steps, -2))
 
 
-@workflow("python", version=3)
+@durable("python", version=3, since=3)
 def third(steps: int) -> Flow[int]:
     """Complete."""
     return (yield from _lines(steps, steps))
 
 
-@workflow("other", version=1)
+@durable
 def other() -> Flow[int]:
     """Take one step."""
     return (yield from Compute("post", post, STEPS + 1))

@@ -2,11 +2,11 @@
 
 from datetime import datetime
 
-from raftoral import Flow, Registry, SleepUntil, workflow
+from raftoral import Flow, Registry, SleepUntil, durable
 from tests.harness.bench.app import step, ten
 
 
-@workflow("bench.pages", version=1)
+@durable("bench.pages")
 def pages(rows: int, page_size: int, at: datetime) -> Flow[int]:
     """Count pages, which never ends for a size of 0."""
     yield from SleepUntil(at)
@@ -16,7 +16,7 @@ def pages(rows: int, page_size: int, at: datetime) -> Flow[int]:
     return count
 
 
-@workflow("bench.pages", version=2)
+@durable("bench.pages", version=2, since=2)
 def fixed_pages(rows: int, page_size: int, at: datetime) -> Flow[int]:
     """Count pages."""
     yield from SleepUntil(at)

@@ -29,7 +29,7 @@ async def book(seller: str, count: int, number: int) -> None:
     with open("ledger", "a") as file:
         file.write(f"{seller} {count} {number} {current_attempt().idempotency_key}\\n")
 
-@workflow("seller", version=VERSION, since=1)
+@durable(version=VERSION)
 def seller(id: str, count: int = 0) -> Flow[int]:
     while not (yield from HistoryIsLong()):
         waits = {"sale": ReceiveSignal("sale", int), "quiet": Sleep("30d")}

@@ -17,7 +17,7 @@ from raftoral.cli.deploy.release_check import check_folder, save_live_runs
 from raftoral.registry.apps import load_app
 
 SOURCE = """
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, durable
 
 SENT = []
 
@@ -26,7 +26,7 @@ async def send(invoice: int) -> int:
     SENT.append(invoice)
     return invoice
 
-@workflow("dunning", version=1, since=1)
+@durable
 def dunning(invoice: int) -> Flow[int]:
     for turn in range(3):
         yield from Compute(f"mail-{turn}", send, invoice)

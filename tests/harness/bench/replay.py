@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.ids import Millis, RunId
 from raftoral.registry.python import start_python
-from raftoral.replay.effects import Checkpoint, Compute, Flow, scope, workflow
+from raftoral.replay.effects import Checkpoint, Compute, Flow, durable, scope
 from raftoral.replay.history import ActivityEnded, Event, RunStarted, encode
 from raftoral.replay.interpreter import Replay, advance
 from raftoral.replay.waits import ComputeWait
@@ -40,7 +40,7 @@ def charge(customer: str, step: int) -> Receipt:
     return Receipt(step, customer)
 
 
-@workflow("bench.order", version=1)
+@durable("bench.order")
 def order(customer: str) -> Flow[int]:
     """Ten activities, each with a checkpoint beside it."""
     total = yield from Checkpoint("total", 0)

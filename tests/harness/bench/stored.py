@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from raftoral import Checkpoint, Flow, Node, Registry, workflow
+from raftoral import Checkpoint, Flow, Node, Registry, durable
 from tests.harness.bench.app import step, ten
 from tests.harness.bench.processes import free_port
 
@@ -36,7 +36,7 @@ UNITS = {
 }
 
 
-@workflow("bench.order", version=1, search=("customer", "number"))
+@durable("bench.order", search=("customer", "number"))
 def order(number: int) -> Flow[None]:
     """Can be found by a text and by a number."""
     yield from Checkpoint("customer", f"c{number}")

@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from raftoral import Compute, Flow, Registry, emit, workflow
+from raftoral import Compute, Flow, Registry, durable, emit
 
 PER_S = 50
 
@@ -17,7 +17,7 @@ async def talk(seconds: int, word: str | None) -> None:
         await asyncio.sleep(started + number / PER_S - time.monotonic())
 
 
-@workflow("bench.talk", version=1)
+@durable("bench.talk")
 def talking(seconds: int, word: str | None) -> Flow[None]:
     """One long step."""
     yield from Compute("talk", talk, seconds, word)

@@ -3,7 +3,7 @@
 import asyncio
 import os
 
-from raftoral import Compute, Flow, ForEach, Registry, activity, workflow
+from raftoral import Compute, Flow, ForEach, Registry, activity, durable
 
 _running = set()
 
@@ -25,7 +25,7 @@ async def second(number: int) -> int:
     return at_once
 
 
-@workflow("series", version=1)
+@durable
 def series(name: str, count: int) -> Flow[None]:
     """Call an activity repeatedly."""
     for number in range(count):
@@ -36,7 +36,7 @@ def _item(number: int) -> Flow[int]:
     return (yield from Compute("step", "second", number))
 
 
-@workflow("fan", version=1)
+@durable
 def fan(count: int) -> Flow[list[int]]:
     """Request all steps at once."""
     return (yield from ForEach("items", list(range(count)), _item, by=str, limit=count))

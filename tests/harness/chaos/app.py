@@ -16,8 +16,8 @@ from raftoral import (
     Registry,
     activity,
     current_attempt,
+    durable,
     scope,
-    workflow,
 )
 
 
@@ -54,7 +54,7 @@ async def work(millis: int) -> str:
     return SIZES[os.environ.get("CHAOS_SIZE", "small")](token)
 
 
-@workflow("chaos.steps", version=1)
+@durable("chaos.steps")
 def steps(turns: int, millis: int) -> Flow[list[str]]:
     """Do some steps, one after the other; return their tokens."""
     tokens = []
@@ -64,7 +64,7 @@ def steps(turns: int, millis: int) -> Flow[list[str]]:
     return tokens
 
 
-@workflow("chaos.signals", version=1)
+@durable("chaos.signals")
 def signals(count: int) -> Flow[list[str]]:
     """Take some signals, with a step behind each; return payloads and tokens."""
     taken = []

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 from uuid import uuid4
 
-from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import CallWorkflow, Compute, Flow, ReceiveSignal, Registry, activity, durable
 
 
 @activity("growth.draw")
@@ -20,7 +20,7 @@ def book(order: str, token: str) -> None:
         ledger.write(f"{order} {token}\n")
 
 
-@workflow("growth.order", version=1)
+@durable("growth.order")
 def order(name: str) -> Flow[dict[str, str]]:
     """Book one token, and return what the ledger must have."""
     token = yield from Compute("draw", draw)
@@ -28,7 +28,7 @@ def order(name: str) -> Flow[dict[str, str]]:
     return {name: token}
 
 
-@workflow("growth.subscription", version=1)
+@durable("growth.subscription")
 def subscription(name: str) -> Flow[dict[str, str]]:
     """Place one order as a child, and another after a signal."""
     first = yield from CallWorkflow("first", order, f"{name}:first")

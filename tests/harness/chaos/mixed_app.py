@@ -22,9 +22,9 @@ from raftoral import (
     Update,
     WorkflowFailed,
     current_attempt,
+    durable,
     remember,
     scope,
-    workflow,
 )
 from tests.harness.sim.stack.flows import FLOWS
 
@@ -124,7 +124,7 @@ ACTIVITIES: dict[str, Any] = {
 }
 
 
-@workflow("chaos.ledger", version=1, queries={"seen": seen})
+@durable("chaos.ledger", queries={"seen": seen})
 def ledger(turns: int) -> Flow[int]:
     """Take so many signals, and beside them answer so many updates, each with the sum so far."""
 

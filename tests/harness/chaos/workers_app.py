@@ -19,8 +19,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 
 INTERRUPTED = "interrupted"
@@ -69,7 +69,7 @@ async def parts(millis: int) -> list[str]:
     return [first, await remember("second", _sleep, "second", millis // 2, first)]
 
 
-@workflow("fleet.order", version=1)
+@durable("fleet.order")
 def order(millis: int) -> Flow[dict[str, str]]:
     """Return the token of each step and part."""
     in_task, in_thread, (first, second) = yield from Parallel(

@@ -29,7 +29,7 @@ from raftoral import (
     Registry,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.cli.serve.process import until_signal
 from raftoral.cli.shared import logs
@@ -111,7 +111,7 @@ def hold_gil(text: str, seconds: float) -> str:
         return _digest(text)
 
 
-@workflow("drill", version=1)
+@durable("drill")
 def job(kind: str, text: str, seconds: float, waits: bool) -> Flow[str]:
     """One step, after the signal ``go`` if the run ``waits``."""
     if waits:

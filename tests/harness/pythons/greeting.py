@@ -10,7 +10,7 @@ import asyncio
 import sys
 from typing import Final
 
-from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, Update, activity, workflow
+from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, Update, activity, durable
 
 WIDTH: Final = 8
 
@@ -26,7 +26,7 @@ def shout(text: str) -> str:
     return text.upper()
 
 
-@workflow("greeting", version=1)
+@durable
 def greeting(name: str) -> Flow[str]:
     """Greet with a word that comes later; each Python cuts and parses the f-strings in its own way."""
     loud = yield from Compute("loud", shout, f"{name:>{WIDTH}}{WIDTH}")

@@ -16,7 +16,7 @@ from raftoral import (
     ReceiveSignal,
     Sleep,
     SleepUntil,
-    workflow,
+    durable,
 )
 
 
@@ -128,7 +128,7 @@ def as_input(stages):
     return [[*each[:3], as_input(each.child)] for each in stages]
 
 
-@workflow("order", version=1, since=1, edition=2)
+@durable("order")
 def play(id: str, origin: datetime, stages: list) -> Flow[list[str]]:
     """Pass the stages, and return their outcomes."""
     outcomes = []

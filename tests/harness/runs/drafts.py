@@ -88,7 +88,7 @@ $S
 }
 """,
     """
-@workflow("$W", version=1)
+@durable("$W")
 def $W(again: bool = True):
     info = yield from ThisRun()
     got, me, parent = None, info.id, info.parent
@@ -111,7 +111,7 @@ fn even(n: int) -> int { require n % 2 == 0 else "odd" return n }
     """
 from raftoral import (
     CallWorkflow, Compute, ContinueAsNew, Log, Race, ReceiveSignal, RunRef, Saga, Sleep,
-    StartWorkflow, ThisRun, Update, WorkflowFailed, activity, workflow,
+    StartWorkflow, ThisRun, Update, WorkflowFailed, activity, durable,
 )
 
 @activity("job.work")

@@ -68,7 +68,7 @@ class Program:
         edition = "edition 2" if self.edition == 2 else ""
         return (
             f"workflow {name} version {version} {edition} (again: bool = true) {{\nsignal go()\n{rwf}\n}}\n",
-            f"\n@workflow({name!r}, version={version}, edition={self.edition})\n"
+            f"\n@durable({name!r}, version={version}, since={version})\n"
             f"def {name}{version}(again: bool = True):\n{_body(python)}\n",
         )
 

@@ -84,9 +84,9 @@ class Program(failing_programs.Program):
     def split(self, *, is_python):
         """Return the `.rwf` and the Python source of a program whose child is in the other language."""
         rwf_kid, rwf_top = self.rwf.removeprefix(RWF_HEAD).split("workflow top", 1)
-        python_kid, python_top = self.python.split("\n@workflow('top'", 1)
+        python_kid, python_top = self.python.split("\n@durable('top'", 1)
         if is_python:
-            return RWF_HEAD + rwf_kid, f"\n@workflow('top'{python_top}".replace("kid1", "'kid'")
+            return RWF_HEAD + rwf_kid, f"\n@durable('top'{python_top}".replace("kid1", "'kid'")
         contract = re.sub(r"edition 2| \{$", "", rwf_kid.partition("\n")[0])
         return f"{RWF_HEAD}{contract}\nworkflow top{rwf_top}", python_kid
 
@@ -115,7 +115,7 @@ class Program(failing_programs.Program):
                 for v in versions
             ),
             "".join(
-                f"\n@workflow({name!r}, version={v}, edition={self.edition})\n"
+                f"\n@durable({name!r}, version={v}, since={v})\n"
                 f"def {name}{v}({inputs}):\n{_body(python)}\n"
                 for v in versions
             ),

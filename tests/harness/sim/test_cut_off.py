@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import ReceiveSignal, Registry, workflow
+from raftoral import ReceiveSignal, Registry, durable
 from raftoral.errors import Unavailable
 from raftoral.ids import GroupId, NodeId
 from raftoral.interface.operations import runs, streams
@@ -28,7 +28,7 @@ STREAMS = {
 CALLS = {"remote wait": runs.Show("r", 600), "waits": runs.WaitForAny(["r"], 25)}
 
 
-@workflow("gate", version=1)
+@durable
 def gate():
     """Wait for a signal."""
     yield from ReceiveSignal("open")

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftoral import CallWorkflow, ForEach, Registry, workflow
+from raftoral import CallWorkflow, ForEach, Registry, durable
 from raftoral.machines import commands, execution, keyspace, outbox
 from raftoral.machines.placement import owned_slots
 from raftoral.runtime.control.delivery import forwarding
@@ -18,19 +18,19 @@ pytestmark = pytest.mark.long
 IDS = [f"order-{number}" for number in range(6)]
 
 
-@workflow("kept", version=1)
+@durable
 def kept():
     """End at once."""
     yield from ()
 
 
-@workflow("brief", version=1, retention="5s", id_retention="5s")
+@durable(retention="5s", id_retention="5s")
 def brief():
     """End at once, and expire."""
     yield from ()
 
 
-@workflow("parent", version=1)
+@durable
 def parent(count: int):
     """Call a child that stays, and others that expire."""
     yield from CallWorkflow("first", kept)

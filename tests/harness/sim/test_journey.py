@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, durable
 from raftoral.api.app import application
 from raftoral.groups.host import Host
 from raftoral.ids import NO_NODE, GroupId, NodeId, RunId
@@ -53,7 +53,7 @@ async def charge(amount: int) -> str:
     return f"paid {amount}"
 
 
-@workflow("order", version=1)
+@durable
 def order(amount: int) -> Flow[str]:
     """Wait for an approval, then charge."""
     yield from ReceiveSignal("approved")

@@ -7,7 +7,7 @@ from hashlib import sha256, shake_128
 
 import pytest
 
-from raftoral import Compute, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, ReceiveSignal, Registry, activity, durable
 from raftoral.machines import keyspace
 from raftoral.machines.commands import JOIN
 from raftoral.machines.records import pieces, runs
@@ -28,7 +28,7 @@ def digest_of(*texts):
     return sha256("".join(texts).encode()).hexdigest()
 
 
-@workflow("heavy", version=1)
+@durable
 def heavy(text: str):
     result = yield from Compute("reverse", "heavy.reverse", text).retry(50, first="20ms")
     return digest_of(text, result, (yield from ReceiveSignal("more", str)))

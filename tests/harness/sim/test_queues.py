@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral import Compute, Flow, Queue, Registry, activity, workflow
+from raftoral import Compute, Flow, Queue, Registry, activity, durable
 from raftoral.errors import Unavailable
 from tests.harness.sim.cluster import Options
 from tests.harness.sim.faults import Faults
@@ -59,7 +59,7 @@ class Queued(MovingCluster):
             finally:
                 self.calls[loop] -= 1
 
-        @workflow("mail", version=1)
+        @durable
         def mail(_n: int) -> Flow[None]:
             yield from Compute("send", send)
 

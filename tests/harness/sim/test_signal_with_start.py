@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftoral import ReceiveSignal, Registry, Sleep, workflow
+from raftoral import ReceiveSignal, Registry, Sleep, durable
 from raftoral.interface.operations.runs import Show
 from raftoral.replay import history as h
 from raftoral.runtime.handlers import Handlers
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 SENDERS = 2
 
 
-@workflow("collect", version=1)
+@durable
 def collect():
     """Collect events until none comes for 100 ms, and return them 50 ms later."""
     events = []

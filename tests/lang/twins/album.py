@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftoral import Checkpoint, Compute, Flow, ForEach, Log, workflow
+from raftoral import Checkpoint, Compute, Flow, ForEach, Log, durable
 from raftoral.errors import WorkflowFailed
 from raftoral.replay.effects import activity
 
@@ -45,7 +45,7 @@ def publish(document: str, pictures: list[Picture]) -> str:
     raise NotImplementedError
 
 
-@workflow("media.album", version=1)
+@durable("media.album")
 def album(document: str, width: int = 240) -> Flow[Album]:
     pages = yield from (
         Compute("pages", list_pages, document).retry(5, first="1s", longest="1m").timeout("1m")

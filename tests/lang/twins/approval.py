@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from raftoral import Checkpoint, Compute, Flow, Money, Race, ReceiveSignal, Sleep, workflow
+from raftoral import Checkpoint, Compute, Flow, Money, Race, ReceiveSignal, Sleep, durable
 from raftoral.replay.effects import activity, scope
 
 
@@ -47,7 +47,7 @@ def asking(who: str, text: str) -> Compute[None]:
     return Compute(None, ask, who, text).retry(5, first="1s", longest="1m").timeout("10s")
 
 
-@workflow("expenses.approve", version=1)
+@durable("expenses.approve")
 def approve(expense: Expense) -> Flow[Any]:
     if expense.amount.amount < 25:
         yield from posting(expense, "policy")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from raftoral import Checkpoint, Compute, Flow, Log, Race, ReceiveSignal, Sleep, workflow
+from raftoral import Checkpoint, Compute, Flow, Log, Race, ReceiveSignal, Sleep, durable
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.replay.effects import activity, current_scopes, scope
 from raftoral.values import format_span
@@ -33,7 +33,7 @@ def kill(id: str) -> None:
     raise NotImplementedError
 
 
-@workflow("batch.run", version=1)
+@durable("batch.run")
 def run(image: str, args: list[str], patience: timedelta = timedelta(hours=6)) -> Flow[str]:
     run_id = current_scopes.get().run_id
     job = yield from (

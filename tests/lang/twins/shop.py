@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum
 
-from raftoral import Checkpoint, Compute, Flow, Log, Money, ReceiveSignal, Saga, workflow
+from raftoral import Checkpoint, Compute, Flow, Log, Money, ReceiveSignal, Saga, durable
 from raftoral.errors import WorkflowFailed
 from raftoral.replay.effects import activity
 
@@ -122,7 +122,7 @@ def shipping(order: Order) -> Compute[str]:
     return Compute("tracking", dispatch, order.id).retry(5, only=PASSING, **GENTLE).timeout("1m")
 
 
-@workflow("shop.process", version=1)
+@durable("shop.process")
 def first(order: Order) -> Flow[Receipt]:
     status = yield from Checkpoint("status", Status.RECEIVED)
     amount = total(order)
@@ -141,7 +141,7 @@ def first(order: Order) -> Flow[Receipt]:
     return (yield from Saga(selling()))
 
 
-@workflow("shop.process", version=2)
+@durable("shop.process", version=2, since=2)
 def second(order: Order) -> Flow[Receipt]:
     status = yield from Checkpoint("status", Status.RECEIVED)
     amount = total(order)

@@ -18,7 +18,7 @@ from raftoral import (
     ReceiveSignal,
     Sleep,
     SleepUntil,
-    workflow,
+    durable,
 )
 from raftoral.errors import WorkflowFailed
 from raftoral.replay.effects import activity, scope
@@ -74,7 +74,7 @@ def plus(a: Money, b: Money) -> Money:
     return Money(a.amount + b.amount, a.currency)
 
 
-@workflow("billing.subscription", version=1)
+@durable("billing.subscription")
 def subscription(customer: str, plan: Plan, carried: Carried | None = None) -> Flow[Any]:
     if carried is None:
         yield from Sleep(plan.trial)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from decimal import Decimal
 
-from raftoral import Checkpoint, Compute, Flow, Log, Money, Parallel, Saga, workflow
+from raftoral import Checkpoint, Compute, Flow, Log, Money, Parallel, Saga, durable
 from raftoral.errors import WorkflowFailed
 from raftoral.replay.effects import activity
 
@@ -70,7 +70,7 @@ def send_mail(to: str, subject: str, body: str) -> None:
 PATIENT = {"first": "1s", "longest": "5m"}
 
 
-@workflow("travel.book", version=1)
+@durable("travel.book")
 def book(trip: Trip, want_car: bool = True) -> Flow[Itinerary]:
     stage = yield from Checkpoint("stage", "booking")
 

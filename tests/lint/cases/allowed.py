@@ -5,10 +5,10 @@ import time
 
 import numpy
 import scipy  # raftoral: allow RPY14 because its integrals are pure functions, and it is pinned
-from raftoral import Flow, Log, workflow
+from raftoral import Flow, Log, durable
 
 
-@workflow("allowed", version=1)
+@durable
 def allowed(name: str) -> Flow[None]:
     yield from Log(name)
     time.sleep(0)  # raftoral: allow RPY10 because it only gives way to other threads
@@ -29,7 +29,7 @@ def timed() -> None:  # raftoral: allow RPY10 because it measures for a metric t
         print(start)  ### RPY12: `print`
 
 
-@workflow("refused", version=1)
+@durable
 def refused(name: str) -> Flow[None]:
     yield from Log(name)
     time.sleep(0)  # raftoral: allow RPY10 ### RPY10: `time.sleep` ### RPY23: this comment gives no reason

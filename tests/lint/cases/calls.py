@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from raftoral import RESULT, Compute, Registry, Saga, activity, workflow
+from raftoral import RESULT, Compute, Registry, Saga, activity, durable
 
 registry = Registry()
 
@@ -24,7 +24,7 @@ def anything(*args: int, **kwargs: int) -> None: ...
 def wrapped(room: int) -> None: ...
 
 
-@workflow("stay", version=1)
+@durable
 def stay(rooms: list[int], names: dict[str, str]):
     yield from Compute("a", book, 1, guest="ann")
     yield from Compute("b", book, 1)  ### RPY39: the activity `book` does not take

@@ -54,7 +54,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     scope,
-    workflow,
+    durable,
 )
 
 log = logging.getLogger(__name__)
@@ -151,7 +151,7 @@ def progress(cells: dict[str, Any]) -> Any:
     return cells["status"]
 
 
-@workflow("clean", version=1, queries={"progress": progress})
+@durable(queries={"progress": progress})
 def clean(order: str, items: list[Item], when: datetime, id: str = "") -> Flow[dict[str, Any]]:
     status = yield from Checkpoint("status", "new")
     number = yield from Compute("roll", roll, 6)
@@ -244,7 +244,7 @@ def step2(order: str) -> Flow[None]:
             break
 
 
-@workflow("bare", version=1)
+@durable
 def bare(order: str) -> Flow[None]:
     cell: Any = yield Checkpoint("cell", 1)
     yield cell.set(2)

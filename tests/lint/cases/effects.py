@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import raftoral
-from raftoral import Callback, Checkpoint, Compute, Flow, Log, Parallel, Saga, Sleep, activity, workflow
+from raftoral import Callback, Checkpoint, Compute, Flow, Log, Parallel, Saga, Sleep, activity, durable
 
 
 @activity("a.work")
@@ -22,7 +22,7 @@ def helper(name: str) -> Flow[str]:
     return (yield from Compute("helped", work, name))
 
 
-@workflow("lost", version=1)
+@durable
 def lost(name: str) -> Flow[object]:
     status = yield from Checkpoint("status", "new")
     Compute("x", work, name)  ### RPY01: `Compute("x", work, name)` is created but never yielded
@@ -41,7 +41,7 @@ def lost(name: str) -> Flow[object]:
     return Sleep("1s")  ### RPY01: `Sleep("1s")` is created
 
 
-@workflow("wrong", version=1)
+@durable
 def wrong(name: str) -> Flow[object]:
     yield  ### RPY02: nothing is yielded here
     yield 1  ### RPY02: `1` is a value
@@ -59,7 +59,7 @@ def wrong(name: str) -> Flow[object]:
     yield unknown
 
 
-@workflow("durations", version=1)
+@durable
 def durations(count: int, pause: timedelta) -> Flow[None]:
     yield from Sleep(10)  ### RPY07: `10` is a number, not a duration
     yield from Sleep(pause)
@@ -69,7 +69,7 @@ def durations(count: int, pause: timedelta) -> Flow[None]:
     yield from Compute("c", work, "x").retry(3, first="1s").timeout(pause)
 
 
-@workflow("direct", version=1)
+@durable
 def direct(name: str) -> Flow[object]:
     yield from Log(name)
     text = work(name)  ### RPY05: the activity `work` is called directly
@@ -78,7 +78,7 @@ def direct(name: str) -> Flow[object]:
     return [work(one) for one in name]  ### RPY05: the activity `work`
 
 
-@workflow("waits", version=1)
+@durable("waits")
 async def waits(name: str):  ### RPY06: `waits` is async
     await fetch(name)  ### RPY06: a workflow has no event loop ### RPY06: `fetch` is async
     async for one in name:  ### RPY06: a workflow has no event loop

@@ -1,6 +1,6 @@
 """A workflow that is called like a helper gets the version of its caller."""
 
-from raftoral import CallWorkflow, Compute, ForEach, Parallel, run_version, workflow
+from raftoral import CallWorkflow, Compute, ForEach, Parallel, run_version, durable
 
 
 def _check():
@@ -8,22 +8,22 @@ def _check():
         yield from Compute("check", "fraud.check")
 
 
-@workflow("payment", version=2, since=2)
+@durable(version=2, since=2)
 def payment():
     yield from _check()
 
 
-@workflow("payment", version=1)
+@durable("payment")
 def first_payment():
     yield from payment()
 
 
-@workflow("receipt", version=1)
+@durable
 def receipt():
     yield from CallWorkflow("payment", payment)
 
 
-@workflow("order", version=1)
+@durable
 def order():
     yield from receipt()
     yield from ForEach("all", [], payment)  ### RPY38: `payment` runs inside this run

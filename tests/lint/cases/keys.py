@@ -1,6 +1,6 @@
 """Keys that come twice, and steps in loops."""
 
-from raftoral import Checkpoint, Compute, Flow, ForEach, Log, Parallel, Saga, Sleep, scope, workflow
+from raftoral import Checkpoint, Compute, Flow, ForEach, Log, Parallel, Saga, Sleep, scope, durable
 
 
 def work(name: str) -> str:
@@ -18,7 +18,7 @@ def helper(name: str) -> Flow[str]:
     return (yield from Compute("d", work, name))
 
 
-@workflow("twice", version=1)
+@durable
 def twice(name: str, flag: bool) -> Flow[None]:
     yield from Compute("a", work, name)
     yield from Checkpoint("a", name)  ### RPY03: the step `a` appears twice
@@ -56,7 +56,7 @@ def twice(name: str, flag: bool) -> Flow[None]:
             yield from Compute("a", work, name)
 
 
-@workflow("calls", version=1)
+@durable
 def calls(name: str) -> Flow[None]:
     yield from helper(name)
     yield from helper(name)  ### RPY03: the step `deep/a` of `helper` appears twice
@@ -64,7 +64,7 @@ def calls(name: str) -> Flow[None]:
     yield from Parallel("both", helper(name))  ### RPY03: the step `both`
 
 
-@workflow("loops", version=1)
+@durable
 def loops(names: list[str]) -> Flow[None]:
     for name in names:
         yield from Compute("a", work, name)  ### RPY04: the step `a` has the same key in each iteration
@@ -87,7 +87,7 @@ def loops(names: list[str]) -> Flow[None]:
         return
 
 
-@workflow("asks", version=1)
+@durable
 def asks(names: list[str]) -> Flow[None]:
     while not (yield from Compute("done", work, "x")):  ### RPY04: the step `done` has the same key in each iteration
         yield from Sleep("1s")

@@ -22,10 +22,10 @@ from zoneinfo import ZoneInfo
 
 import numpy as np
 import requests
-from raftoral import Flow, Log, workflow
+from raftoral import Flow, Log, durable
 
 
-@workflow("clocks", version=1)
+@durable
 def clocks(name: str) -> Flow[object]:
     yield from Log(name)
     clock.sleep(1)  ### RPY10: `clock.sleep` sleeps in real time
@@ -38,7 +38,7 @@ def clocks(name: str) -> Flow[object]:
     return sorted([name], key=clock.perf_counter)  ### RPY10: `clock.perf_counter`
 
 
-@workflow("dice", version=1)
+@durable
 def dice(name: str) -> Flow[object]:
     yield from Log(name)
     random.random()  ### RPY11: `random.random` is random
@@ -47,7 +47,7 @@ def dice(name: str) -> Flow[object]:
     return choice([1, 2]), token_hex(), uuid4()  ### RPY11: `choice` ### RPY11: `token_hex` ### RPY11: `uuid4` returns a different id
 
 
-@workflow("world", version=1)
+@durable
 def world(name: str) -> Flow[object]:
     yield from Log(name)
     print(name)  ### RPY12: `print` writes its output again on every replay
@@ -66,7 +66,7 @@ def world(name: str) -> Flow[object]:
     sys.exit(1)  ### RPY12: `sys.exit` would exit the process
 
 
-@workflow("beside", version=1)
+@durable
 def beside(name: str) -> Flow[object]:
     yield from Log(name)
     threading.Thread(target=print).start()  ### RPY13: `threading.Thread` runs code concurrently ### RPY12: `print`
@@ -75,7 +75,7 @@ def beside(name: str) -> Flow[object]:
     asyncio.run(None)  ### RPY13: `asyncio.run`
 
 
-@workflow("outside", version=1)
+@durable
 def outside(name: str) -> Flow[object]:
     import scipy
 
@@ -87,14 +87,14 @@ def outside(name: str) -> Flow[object]:
     __import__("time")  ### RPY14: `__import__`
 
 
-@workflow("addresses", version=1)
+@durable
 def addresses(name: str) -> Flow[object]:
     yield from Log(name)
     by_id = sorted([name], key=id)  ### RPY19: `id` returns a different number
     return hash(name)  ### RPY19: `hash` returns a different number
 
 
-@workflow("inside", version=1)
+@durable
 def inside(name: str) -> Flow[object]:
     import time
 

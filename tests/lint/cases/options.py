@@ -8,13 +8,13 @@ import httpx
 import limits
 from django.conf import settings
 
-from raftoral import CallWorkflow, Compute, Queue, ReceiveSignal, RetryPolicy, workflow
+from raftoral import CallWorkflow, Compute, Queue, ReceiveSignal, RetryPolicy, durable
 
 mails = Queue("mails", concurrency=settings.WORKERS)
 PATIENCE = os.environ.get("PATIENCE", "1m")
 
 
-@workflow("accepted", version=1)
+@durable
 def accepted(customer: str):
     yield from Compute("a", "send").retry(4, only=httpx.HTTPStatusError)
     yield from Compute("b", "send").retry(settings.TRIES, never=(SMTPServerDisconnected, KeyError))
@@ -27,13 +27,13 @@ def accepted(customer: str):
     yield from ReceiveSignal("h", str).timeout(settings.WAIT)
 
 
-@workflow("with_comments_of_earlier_releases", version=1)
+@durable
 def with_comments_of_earlier_releases():
     yield from Compute("a", "send").timeout(settings.LIMIT)  # raftoral: allow RPY12 because it is not compared
     yield from Compute("b", "send").queue(mails)  # raftoral: allow RPY16 because it is not compared
 
 
-@workflow("refused", version=1)
+@durable
 def refused(pool):
     yield from Compute("a", "send", settings.SENDER).timeout("1s")  ### RPY12: `settings.SENDER`
     yield from Compute("b", "send").timeout(os.environ["LIMIT"])  ### RPY12: `os.environ`

@@ -4,7 +4,7 @@ import pathlib
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftoral import Compute, ReceiveSignal, activity, workflow
+from raftoral import Compute, ReceiveSignal, activity, durable
 
 INBOX = Path("/srv/inbox")
 DONE = INBOX / "done"
@@ -22,7 +22,7 @@ class Scan:
 def fetch(sizes) -> Path: ...
 
 
-@workflow("pure", version=1)
+@durable
 def pure(name: str, scan: Scan, terms: str = Path("terms.txt").read_text()):
     target = (DONE / pathlib.Path(name).name).with_suffix(".pdf")
     yield from Compute("move", "files.move", scan.file, target, Path(name).stem.replace("-", " "))
@@ -31,14 +31,14 @@ def pure(name: str, scan: Scan, terms: str = Path("terms.txt").read_text()):
     return name.replace("a", "b")
 
 
-@workflow("with_comments_of_earlier_releases", version=1)
+@durable
 def with_comments_of_earlier_releases(name: str):
     yield from Compute("a", "read", Path(name))  # raftoral: allow RPY12 because it is only a name
     yield from Compute("b", "read", INBOX)  # raftoral: allow RPY16 because it is only a name
     return Path(name).read_text()  # raftoral: allow RPY12 because the file never changes
 
 
-@workflow("reads", version=1)
+@durable
 def reads(file: Path, scan: Scan):
     file.stat()  ### RPY38: `file.stat` performs I/O
     (file.parent / "a").with_suffix(".b").resolve()  ### RPY38: `(file.parent
@@ -51,7 +51,7 @@ def reads(file: Path, scan: Scan):
     file.parents[1].is_dir()  ### RPY38: `file.parents[1].is_dir`
 
 
-@workflow("not_known_to_be_paths", version=1)
+@durable
 def not_known_to_be_paths(
     unknown, pair: tuple[Path, str], titles: dict[Path, str], scan: Scan, either: Path | str
 ):
@@ -64,7 +64,7 @@ def not_known_to_be_paths(
     unknown.get(Path("a")).is_dir()  # raftoral: allow RPY12 because it is an entry of an archive
 
 
-@workflow("refused", version=1)
+@durable
 def refused(name: str):
     yield from Compute("a", "read", HERE)  ### RPY16: the module variable `HERE`
     yield from Compute("b", "print", TEXT)  ### RPY16: the module variable `TEXT`

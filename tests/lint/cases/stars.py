@@ -10,7 +10,7 @@ def wait() -> None:
     sleep(1)
 
 
-@workflow("stars", version=1)
+@durable
 def stars() -> Flow[None]:
     yield from Compute("waits", wait)
     sleep(1)  ### RPY10: `sleep` sleeps in real time

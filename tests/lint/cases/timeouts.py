@@ -4,13 +4,13 @@ import asyncio
 from datetime import timedelta
 from decimal import Decimal, InvalidOperation
 
-from raftoral import Compute, ReceiveSignal, WorkflowFailed, workflow
+from raftoral import Compute, ReceiveSignal, WorkflowFailed, durable
 
 
 class ReviewTimeoutError(Exception): ...
 
 
-@workflow("dead", version=1)
+@durable
 def dead(days: int, terms):
     try:
         yield from ReceiveSignal("a", str).timeout(timedelta(days=days))
@@ -30,7 +30,7 @@ def dead(days: int, terms):
         return
 
 
-@workflow("live", version=1)
+@durable
 def live(days: int, text: str):
     try:
         if (yield from ReceiveSignal("a", str).timeout(timedelta(days=days))) is None:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import uuid4
 
-from raftoral import Checkpoint, Compute, Flow, ForEach, Log, WorkflowFailed, workflow
+from raftoral import Checkpoint, Compute, Flow, ForEach, Log, WorkflowFailed, durable
 
 log = logging.getLogger(__name__)
 STARTED = datetime.now(UTC)
@@ -86,7 +86,7 @@ def one(name: str) -> Flow[str]:
     return (yield from Compute("one", fetch, name))
 
 
-@workflow("variables", version=1)
+@durable
 def variables(name: str) -> Flow[object]:
     yield from Log(name)
     log.info(name)
@@ -104,7 +104,7 @@ def variables(name: str) -> Flow[object]:
     return either, total, PAIR, OTHER  ### RPY16: the module variable `either` is assigned in 2 places ### RPY16: the module variable `total` is modified
 
 
-@workflow("shared", version=1)
+@durable
 def shared(name: str) -> Flow[object]:
     global total  ### RPY17: `total` is shared
     seen = 0
@@ -117,7 +117,7 @@ def shared(name: str) -> Flow[object]:
     inner()
 
 
-@workflow("sets", version=1)
+@durable
 def sets(ticket: Ticket, given: set[str], other: dict[str, int]) -> Flow[object]:
     mine = {"a", "b"}
     for tag in ticket.tags:  ### RPY18: the order of the set `ticket.tags`
@@ -142,7 +142,7 @@ def sets(ticket: Ticket, given: set[str], other: dict[str, int]) -> Flow[object]
 def print_all(*args: str) -> None: ...
 
 
-@workflow("floats", version=1)
+@durable
 def floats(ticket: Ticket, ratio: float, amount: object) -> Flow[object]:
     yield from Log(f"{ratio}")  ### RPY20: `ratio` is formatted as a float
     yield from Log(f"{ticket.weight:.2f}")  ### RPY20: `ticket.weight` is formatted
@@ -152,7 +152,7 @@ def floats(ticket: Ticket, ratio: float, amount: object) -> Flow[object]:
     yield from Log(f"{ticket.price:.2f} {len('x'):05d} {ticket.number:>10}")
 
 
-@workflow("handlers", version=1)
+@durable
 def handlers(name: str) -> Flow[object]:
     try:
         yield from Log(name)
@@ -172,12 +172,12 @@ def with_default(name: str, seen: list[str] = []) -> str:  ### RPY22: the defaul
     return name
 
 
-@workflow("defaults", version=1)
+@durable
 def defaults(name: str, more: dict[str, str] = dict()) -> Flow[object]:  ### RPY22: the default `dict()` is shared
     yield from Log(with_default(name))
 
 
-@workflow("objects", version=1)
+@durable
 def objects(name: str, stamped: Stamped) -> Flow[object]:
     yield from Log(name)
     fresh = Fresh(name)  ### RPY11: `Fresh` has a field whose default comes from `uuid4`

@@ -4,12 +4,12 @@ import os
 import time
 from pathlib import Path
 
-from raftoral import BlockingNode, Flow, ReceiveSignal, Registry, settings, workflow
+from raftoral import BlockingNode, Flow, ReceiveSignal, Registry, durable, settings
 from raftoral.runtime.backup import regular
 from raftoral.runtime.backup.backup_folder import BackupFolder
 
 
-@workflow("order", version=1, since=1, edition=2)
+@durable
 def order() -> Flow[str]:
     """Wait for a payment."""
     return (yield from ReceiveSignal("paid", str))

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftoral import BlockingNode, Flow, ReceiveSignal, Registry, workflow
+from raftoral import BlockingNode, Flow, ReceiveSignal, Registry, durable
 from raftoral.cli import main
 from raftoral.errors import Unavailable, UsageError
 from raftoral.machines import commands
@@ -23,7 +23,7 @@ from tests.runtime.virtual_node import virtual_node
 from tests.waiting import until
 
 
-@workflow("waits", version=1, retention="1ms", id_retention="1ms")
+@durable(retention="1ms", id_retention="1ms")
 def waits(text: str) -> Flow[str]:
     """Return the input after a signal."""
     yield from ReceiveSignal("go")

@@ -14,7 +14,7 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.machines.children import lineage
 from raftoral.machines.records import runs
@@ -64,13 +64,13 @@ def legs():
     yield from Compute("back", book, "back").at_most_once()
 
 
-@workflow("trip", version=1, since=1)
+@durable
 def trip():
     """Release the first seat if there is no second."""
     yield from Saga(legs())
 
 
-@workflow("entry", version=1)
+@durable
 def entry():
     """Call an activity by name, and handle the interruption of another."""
     yield from Compute("booked", "book", "in").at_most_once()
@@ -80,13 +80,13 @@ def entry():
         return failure.name
 
 
-@workflow("desk", version=1, since=1)
+@durable
 def desk():
     """Book one leg."""
     yield from Compute("book", book, (yield from ReceiveSignal("leg", str))).at_most_once()
 
 
-@workflow("agent", version=1, since=1)
+@durable
 def agent():
     """Order a booking from another run."""
     yield from RunRef("desk").signal("leg", "ordered", start="desk")

@@ -17,8 +17,8 @@ from raftoral import (
     SleepUntil,
     activity,
     current_attempt,
+    durable,
     run_version,
-    workflow,
 )
 from raftoral.cli import main
 from raftoral.machines.runs.restored_runs import TIMER_REASON
@@ -57,7 +57,7 @@ def renew(due: datetime | None = None) -> Flow[None]:
 
 def node_of(folder, version, **settings):
     """Return a node on a release."""
-    code = workflow("renew", version=version, since=1, edition=2)(renew)
+    code = durable("renew", version=version)(renew)
     registry = Registry(workflows=[code], activities=[charge, audit])
     return BlockingNode(registry, data=folder, listen="127.0.0.1:0", groups=1, dev=True, **settings)
 

@@ -14,7 +14,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.cli import main
 from tests.waiting import until_async
@@ -39,7 +39,7 @@ async def pay(order: str) -> None:
     PAID.append(order)
 
 
-@workflow("till", version=1)
+@durable
 def till():
     """Pay for the order that a signal names. Two words end the generation without a payment."""
     order = yield from ReceiveSignal("order", str)
@@ -56,7 +56,7 @@ async def note(order: str) -> None:
     NOTED.setdefault(current_attempt().idempotency_key, order)
 
 
-@workflow("notes", version=1)
+@durable
 def notes():
     """Note an order under the default key, and under its own name."""
     order = yield from ReceiveSignal("order", str)

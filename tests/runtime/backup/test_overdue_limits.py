@@ -18,7 +18,7 @@ from raftoral import (
     Sleep,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.cli import main
 from raftoral.runtime.backup import rebootstrap
@@ -49,13 +49,13 @@ def publish(token: str) -> None:
     TOKENS.append(token)
 
 
-@workflow("signed", version=1, since=1, edition=2)
+@durable
 def signed():
     """Wait for a signature."""
     yield from ReceiveSignal("signed")
 
 
-@workflow("pay", version=1, since=1, edition=2)
+@durable
 def pay(run: str):
     """Wait for work with the time limit that the run's name says."""
     if run == "heartbeat":

@@ -21,7 +21,7 @@ from raftoral import (
     SleepUntil,
     Update,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.cli import main
 from raftoral.cli.runs import bulk
@@ -49,7 +49,7 @@ def listen(run):
         yield from Compute(None, note, run, change).best_effort()
 
 
-@workflow("renew", version=1, since=1, edition=2)
+@durable
 def renew(run: str, due: datetime | None = None, left: int = 3) -> Flow[None]:
     """Renew three times at one date, and continue as new after each event."""
     due = due or (yield from Now()) + timedelta(seconds=SECONDS)
@@ -62,7 +62,7 @@ def renew(run: str, due: datetime | None = None, left: int = 3) -> Flow[None]:
         yield from ContinueAsNew(run, due, left)
 
 
-@workflow("wait", version=1, since=1, edition=2)
+@durable
 def wait(run: str) -> Flow[object]:
     """Wait in the way that the run's name says."""
     span = timedelta(seconds=SECONDS)
@@ -82,7 +82,7 @@ def wait(run: str) -> Flow[object]:
     return paid
 
 
-@workflow("earlier", version=1, since=1)
+@durable
 def earlier() -> Flow[int | None]:
     """Wait for a signal in edition 1."""
     return (yield from ReceiveSignal("paid", int).timeout(timedelta(seconds=SECONDS)))

@@ -31,7 +31,7 @@ START = "raftoral start"
 AS_MOUNT_POINT = ("unshare", "-rm", "sh", "-c", 'mount --bind data data && exec "$@"', "sh")
 APP = """
 import os
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, durable
 
 @activity("bank.charge")
 async def charge(order: str) -> str:
@@ -39,7 +39,7 @@ async def charge(order: str) -> str:
         ledger.write(order + "\\n")
     return order
 
-@workflow("pay", version=1)
+@durable
 def pay(order: str) -> Flow[str]:
     yield from ReceiveSignal("go")
     return (yield from Compute("charge", charge, order).at_most_once())

@@ -16,7 +16,7 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.cli import main
 from raftoral.runtime.backup.recovery import Recovery
@@ -33,21 +33,21 @@ async def note(what: str) -> None:
     DONE.append(what)
 
 
-@workflow("payment", version=1)
+@durable
 def payment() -> Flow[None]:
     """Take an ordinary step, and then one that must not be repeated."""
     yield from Compute("check", note, "check")
     yield from Compute("pay", note, "pay").at_most_once()
 
 
-@workflow("order", version=1)
+@durable
 def order() -> Flow[None]:
     """Pay in a child, after a signal."""
     yield from ReceiveSignal("go")
     yield from CallWorkflow("child", payment)
 
 
-@workflow("stamp", version=1)
+@durable
 def stamp() -> Flow[None]:
     """End without a step."""
     yield from Checkpoint("n", 1)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Flow, Node, ReceiveSignal, Registry, Update, workflow
+from raftoral import Flow, Node, ReceiveSignal, Registry, Update, durable
 from raftoral.errors import NodeStopped, Unavailable, UnknownRun
 from raftoral.runtime.base import backpressure
 from raftoral.runtime.base.backpressure import ADMITTED_MAX, WORK, Lane
@@ -12,7 +12,7 @@ from raftoral.runtime.node import Local
 from tests.waiting import until_async
 
 
-@workflow("asked", version=1)
+@durable
 def asked() -> Flow[None]:
     """Take an update only after a signal."""
     yield from ReceiveSignal("open")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Compute, Registry, activity, workflow
+from raftoral import Compute, Registry, activity, durable
 from raftoral.groups.large_commands import LargeCommands
 from raftoral.machines import keyspace
 from raftoral.machines.commands import Piece
@@ -24,7 +24,7 @@ async def scan() -> str:
     return TEXT
 
 
-@workflow("document", version=1, since=1, edition=2)
+@durable
 def document(text: str = ""):
     """Return the size of the input, or else of a large result."""
     return len(text or (yield from Compute("scan", scan)))

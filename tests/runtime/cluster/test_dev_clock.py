@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from raftoral import CallWorkflow, Flow, Node, Registry, Sleep, errors, workflow
+from raftoral import CallWorkflow, Flow, Node, Registry, Sleep, durable, errors
 from raftoral.cli import main as cli
 from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT
@@ -19,7 +19,7 @@ from tests.virtual import run
 DAY = 86_400_000
 
 
-@workflow("daily", version=1)
+@durable
 def daily(days: int) -> Flow[int]:
     """Sleep for one day at a time."""
     for _ in range(days):
@@ -27,7 +27,7 @@ def daily(days: int) -> Flow[int]:
     return days
 
 
-@workflow("parent", version=1)
+@durable
 def parent() -> Flow[int]:
     """Wait for a child."""
     return (yield from CallWorkflow("child", daily, 2))

@@ -1,13 +1,13 @@
 """The format that a node states in the entries of execution groups."""
 
-from raftoral import Registry, Sleep, workflow
+from raftoral import Registry, Sleep, durable
 from raftoral.formats import NEWEST, first_format
 from raftoral.machines import entry_format
 from raftoral.runtime.cluster import registration
 from tests.harness.runs.virtual_stage import VirtualStage
 
 
-@workflow("nap", version=1)
+@durable
 def nap():
     """Wait for a second."""
     yield from Sleep("1s")

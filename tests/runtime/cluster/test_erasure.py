@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Node, Registry, workflow
+from raftoral import Checkpoint, Flow, Node, Registry, durable
 from raftoral.errors import StorageFailed, UsageError
 from raftoral.ids import MANAGEMENT, GroupId
 from raftoral.machines.commands import MoveMember
@@ -116,7 +116,7 @@ def test_a_start_finishes_the_erasure_of_a_node_that_has_left(tmp_path):
     assert not any(has(tmp_path, secret) for secret in SECRETS.values())
 
 
-@workflow("enrol", version=1)
+@durable
 def enrol(secret: bytes) -> Flow[None]:
     """Store a value."""
     yield from Checkpoint("secret", secret)

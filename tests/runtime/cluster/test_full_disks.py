@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, durable
 from raftoral.errors import DiskFull, StorageFailed
 from raftoral.storage.disk_space import GIB, DiskSpace, Level
 from tests.harness.bench.processes import free_port
@@ -44,13 +44,13 @@ def registry(gate: Gate) -> Registry:
         await gate.open.wait()
         return 1
 
-    @workflow("steps", version=1)
+    @durable
     def steps() -> Flow[int]:
         first = yield from Compute("first", held)
         second = yield from Compute("second", held)
         return first + second
 
-    @workflow("waits", version=1)
+    @durable
     def waits() -> Flow[str]:
         return (yield from ReceiveSignal("go", str))
 

@@ -20,8 +20,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     errors,
-    workflow,
 )
 from raftoral.values import millis_since_epoch
 from tests.runtime.virtual_node import virtual_node
@@ -50,7 +50,7 @@ async def limited() -> None:
     """Do nothing, once in 30 s."""
 
 
-@workflow("waits", version=1)
+@durable
 def waits(kind: str) -> Flow[int]:
     """Wait for 30 s in some way, and return the date."""
     try:
@@ -79,7 +79,7 @@ def waits(kind: str) -> Flow[int]:
     return millis_since_epoch((yield from Now()))
 
 
-@workflow("later", version=1)
+@durable
 def later(kind: str, restarts: bool) -> Flow[int]:
     """Wait for a signal, and then like `waits`."""
     yield from ReceiveSignal("go")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftoral import Compute, Flow, activity, workflow
+from raftoral import Compute, Flow, activity, durable
 from raftoral.ids import RunId
 from raftoral.kv import MemoryKeyValue
 from tests.runtime.executors import Cluster, registry
@@ -20,7 +20,7 @@ async def step(number: int) -> int:
     return number + 1
 
 
-@workflow("lagging.steps", version=1)
+@durable("lagging.steps")
 def steps(number: int) -> Flow[int]:
     """Take two steps."""
     first = yield from Compute("first", step, number)

@@ -8,7 +8,7 @@ from contextvars import Context
 
 import pytest
 
-from raftoral import BlockingNode, Compute, Flow, Node, Registry, activity, workflow
+from raftoral import BlockingNode, Compute, Flow, Node, Registry, activity, durable
 from raftoral.owner.decisions import OWNERS_MAX
 from raftoral.replay.activity.context import attempt_context
 from raftoral.runtime.cluster.loop_exit import crash_of_loop
@@ -92,7 +92,7 @@ async def leave(in_task: bool) -> None:
     await asyncio.Event().wait()
 
 
-@workflow("leaving", version=1)
+@durable
 def leaving(in_task: bool) -> Flow[None]:
     """One step."""
     yield from Compute("leave", leave, in_task)

@@ -10,14 +10,14 @@ from tests.waiting import until
 
 APP = """
 import os
-from raftoral import Compute, ReceiveSignal, Registry, WorkflowFailed, activity, workflow
+from raftoral import Compute, ReceiveSignal, Registry, WorkflowFailed, activity, durable
 
 @activity("charge")
 def charge(flag: str) -> None:
     if not os.path.exists(flag):
         raise WorkflowFailed("Declined", "no funds")
 
-@workflow("order", version=1)
+@durable
 def order(flag: str):
     note = yield from ReceiveSignal("approve", str)
     yield from Compute("charge", charge, flag)

@@ -19,7 +19,7 @@ from raftoral import (
     Registry,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.cli import main
 from raftoral.runtime.backup.recovery import Recovery
@@ -37,14 +37,14 @@ async def publish(token: str) -> None:
     TOKENS[current_attempt().run_id] = token
 
 
-@workflow("child", version=1)
+@durable
 def child() -> Flow[int]:
     """End at once."""
     yield from ()
     return 1
 
 
-@workflow("order", version=1)
+@durable
 def order() -> Flow[int]:
     """Use a signal, a child, a queue and a callback."""
     yield from ReceiveSignal("go")

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from raftoral import Compute, Flow, Node, Registry, Sleep, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, Sleep, activity, durable
 from raftoral.errors import NoMajority
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.commands import AddNode
@@ -29,14 +29,14 @@ def double(number: int) -> int:
     return 2 * number
 
 
-@workflow("doubled", version=1)
+@durable
 def doubled(number: int) -> Flow[int]:
     """Double once."""
     result = yield from Compute("result", double, number)
     return result
 
 
-@workflow("long", version=1)
+@durable
 def long() -> Flow[None]:
     """Sleep for an hour."""
     yield from Sleep("1h")

@@ -3,7 +3,7 @@
 import asyncio
 from unittest.mock import patch
 
-from raftoral import Compute, Registry, activity, workflow
+from raftoral import Compute, Registry, activity, durable
 from raftoral.machines.records import runs
 from raftoral.runtime.group_port import GroupPort
 from tests.runtime.executors import run
@@ -16,7 +16,7 @@ async def pay() -> None:
     await asyncio.sleep(2)
 
 
-@workflow("payment", version=1)
+@durable
 def payment():
     """Pay at most once."""
     yield from Compute("pay", pay).at_most_once()

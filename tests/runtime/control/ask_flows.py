@@ -22,8 +22,8 @@ from raftoral import (
     Update,
     WorkflowFailed,
     activity,
+    durable,
     undo_now,
-    workflow,
 )
 from raftoral.machines import outbox
 from tests.runtime.virtual_node import virtual_node
@@ -55,7 +55,7 @@ async def arrive(name: str) -> None:
     await asyncio.sleep(int(name) if BROKEN else 4 - int(name))
 
 
-@workflow("desk", version=1, signals={"note": Note, "give": str, "end": str}, updates={"take": str})
+@durable(signals={"note": Note, "give": str, "end": str}, updates={"take": str})
 def desk(delay: str = "0s") -> Flow[Note]:
     """Record each message. An update takes ten seconds."""
     while True:
@@ -135,14 +135,14 @@ def _steps(target, verbs):
     return repr(results)
 
 
-@workflow("asker", version=1)
+@durable
 def asker(target: str, verbs: list[str]):
     """Take the named steps in a saga."""
     # raftoral: allow RPY29 because no test continues as new with a compensation
     return (yield from Saga(_steps(target, verbs)))
 
 
-@workflow("lock", version=1)
+@durable
 def lock():
     """Have one holder at a time."""
     while True:
@@ -163,7 +163,7 @@ def _team():
     yield from ask_of("d", "work")
 
 
-@workflow("team", version=1)
+@durable
 def team():
     """Take the lock in three branches."""
     yield from Saga(_team())

@@ -20,7 +20,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from tests.runtime.virtual_node import virtual_node
 
@@ -96,13 +96,13 @@ def _pay(how, what):
     return receipt.what
 
 
-@workflow("pay", version=1, edition=2)
+@durable
 def pay(how: str = "", what: str = "card"):
     """Return what was paid, or the name of the error that the code saw."""
     return (yield from Saga(_pay(how, what)))
 
 
-@workflow("parent", version=1)
+@durable
 def parent(depth: int):
     """Await a descendant that pays."""
     if depth > 1:
@@ -110,7 +110,7 @@ def parent(depth: int):
     return (yield from CallWorkflow("c", pay))
 
 
-@workflow("beside", version=1, edition=2)
+@durable
 def beside(other: str):
     """Pay beside another wait."""
     waits = {"timer": Sleep("5s"), "signal": ReceiveSignal("stop"), "update": Update("note")}
@@ -121,13 +121,13 @@ def beside(other: str):
     return other
 
 
-@workflow("many", version=1, edition=2)
+@durable
 def many(count: int):
     """Do some work for each item."""
     yield from ForEach("items", [*range(count)], lambda n: step("", f"item{n}"))
 
 
-@workflow("loop", version=1, edition=2)
+@durable
 def loop(is_first: bool):
     """Continue as new after a sibling's failure."""
 

@@ -15,7 +15,7 @@ from raftoral import (
     RunConflict,
     RunEnded,
     Update,
-    workflow,
+    durable,
 )
 from raftoral.machines.records import runs
 from raftoral.owner.core import RunOwner
@@ -35,7 +35,7 @@ class Amount:
     id: UUID = field(default_factory=uuid4)
 
 
-@workflow("account", version=1)
+@durable
 def account(opening: Amount) -> Flow[int]:
     """Take a deposit, a signal and a withdrawal."""
     deposit = yield from Update("deposit", Amount, lambda amount: amount.cents)
@@ -44,7 +44,7 @@ def account(opening: Amount) -> Flow[int]:
     return opening.cents + deposit.cents - withdrawal
 
 
-@workflow("collect", version=1)
+@durable
 def collect() -> Flow[int | None]:
     """Look for a signal once."""
     return (yield from ReceiveSignal("item", int).timeout("0s"))

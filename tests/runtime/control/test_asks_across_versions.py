@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Registry, RunRef, workflow
+from raftoral import Registry, RunRef, durable
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
 from raftoral.security.keys import create_ring
@@ -29,7 +29,7 @@ CLERK = """workflow clerk version 1 (id: string) -> int {
 """
 
 
-@workflow("donor", version=1)
+@durable
 def donor(fields: dict):
     """Send further fields."""
     return (yield from RunRef("s").update("put", {"cover": "Soft", **fields}))
@@ -52,7 +52,7 @@ async def test_only_added_defaults_are_omitted():
             assert (await node.reaches(f"r{number}", "failed")).error.name == "InvalidInput"
 
 
-@workflow("patron", version=1, since=1, edition=2)
+@durable
 def patron(fields: dict, start: str | None = None):
     """Like `donor`, in edition 2."""
     return (yield from RunRef("s").update("put", {"cover": "Soft", **fields}, start=start))

@@ -82,7 +82,7 @@ BODY = """
     return (yield from RunRef("d").update("take"))
 """
 TARGET = """
-    @workflow("parent", version=1)
+    @durable
     def parent():
         yield from ReceiveSignal("go")
         take = yield from Update("take").later()

@@ -2,13 +2,13 @@
 
 import pytest
 
-from raftoral import Compute, ForEach, Queue, Registry, activity, workflow
+from raftoral import Compute, ForEach, Queue, Registry, activity, durable
 from tests.runtime.definitions.releases import Project
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
 PARENT = """
-@workflow("parent", version=1, since=1)
+@durable
 def parent():
     yield from ForEach("all", "abc", lambda n: CallWorkflow("one", flow, n)).tolerate()
     yield from Compute("report", "send", "report")
@@ -51,7 +51,7 @@ async def scan() -> None:
     """Do nothing."""
 
 
-@workflow("scans", version=1)
+@durable
 def scans(queue: str, by_name: bool):
     """Scan twice in a queue."""
     step = Compute("scan", "scan" if by_name else scan).queue(queue, key="k")

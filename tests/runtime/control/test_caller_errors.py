@@ -9,34 +9,34 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     Sleep,
-    workflow,
+    durable,
 )
 from raftoral.errors import InvalidInput, UnknownRun, WorkflowFailed
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
 
 
-@workflow("two", version=1)
+@durable
 def two() -> Flow[list[str]]:
     """Return two signals."""
     first = yield from ReceiveSignal("go", str)
     return [first, (yield from ReceiveSignal("go", str))]
 
 
-@workflow("moving", version=1)
+@durable
 def moving() -> Flow[int]:
     """Continue on a version with another result type."""
     return (yield from ContinueAsNew().on_newest())
 
 
-@workflow("moving", version=2)
+@durable("moving", version=2, since=2)
 def moved() -> Flow[str]:
     """Return text."""
     yield from Sleep("1s")
     return "done"
 
 
-@workflow("parent", version=1)
+@durable
 def parent() -> Flow[None]:
     """Call a workflow that does not exist."""
     yield from CallWorkflow("child", "missing")

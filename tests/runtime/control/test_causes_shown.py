@@ -22,7 +22,7 @@ async def offer(number: int) -> int:
 LOAN = """error NoCopy
 error Late
 activity offer(number: int) -> int raises NoCopy timeout 5s idempotent
-workflow loan version 1 edition 2 () {
+workflow loan version 1 () {
   try { compute a = offer(1) } catch NoCopy { compute b = offer(2) }
   require false else Late()
 }"""
@@ -51,7 +51,7 @@ def test_a_require_is_named_before_a_failure_that_was_handled():
 def test_a_wait_is_counted_from_its_start(wait):
     """The run was parked for three minutes before an amendment let it reach the wait."""
     source = (
-        "workflow w version 1 edition 2 (j: json) {\n signal go()\n log %s\n"
+        "workflow w version 1 (j: json) {\n signal go()\n log %s\n"
         + wait.replace("{", "{\n")
         + "\n}"
     )

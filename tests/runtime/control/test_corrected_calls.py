@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Flow, Registry, activity, workflow
+from raftoral import CallWorkflow, Compute, Flow, Registry, activity, durable
 from raftoral.advice import slips
 from raftoral.errors import RunConflict
 from tests.runtime.virtual_node import compiled, virtual_node
@@ -22,27 +22,27 @@ async def note(text: str) -> str:
     return text
 
 
-@workflow("fine", version=1)
+@durable
 def fine(patron: str) -> Flow[str]:
     """Do the work once."""
     return (yield from Compute("note", note, patron))
 
 
-@workflow("relay", version=1)
+@durable
 def relay(patron: str) -> Flow[str]:
     """Do the work, and then pass on the error of a refused start."""
     yield from Compute("note", note, patron)
     return (yield from CallWorkflow("inner", "fine", nobody=1))
 
 
-@workflow("by_python", version=1)
+@durable("by_python")
 def wrong_python() -> Flow[str]:
     """Name the wrong parameter."""
     yield from Compute("first", note, "first")
     return (yield from CallWorkflow("c", "fine", patron_id="ann"))
 
 
-@workflow("by_python", version=2)
+@durable("by_python", version=2, since=2)
 def right_python() -> Flow[str]:
     """Name the right parameter."""
     yield from Compute("first", note, "first")
@@ -216,7 +216,7 @@ def test_a_retry_names_the_fork_that_starts_a_refused_detached_child():
     """Nothing marks such a child, so the retry only reads its refusal again."""
     source = """
 workflow late version 1 (patron: string) -> string
-workflow loan version 1 edition 2 () -> string {
+workflow loan version 1 () -> string {
   start id = late("ann")
   await late(id) as text
   return text

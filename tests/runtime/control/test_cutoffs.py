@@ -17,7 +17,7 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
@@ -35,13 +35,13 @@ def remind():
     yield from Sleep("30s")
 
 
-@workflow("poller", version=1)
+@durable
 def poller():
     """Wait for the file in a child."""
     yield from poll()
 
 
-@workflow("day", version=1)
+@durable
 def day(wait: str, limit: str):
     """Fail if the file is late."""
     now = yield from Now()
@@ -57,7 +57,7 @@ def day(wait: str, limit: str):
         raise WorkflowFailed("LateFile")
 
 
-@workflow("month", version=1)
+@durable
 def month():
     """Fail by a child."""
     yield from CallWorkflow("day", day, "poll", "until")

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import CallWorkflow, Registry, UnknownDefinition, activity, workflow
+from raftoral import CallWorkflow, Registry, UnknownDefinition, activity, durable
 from raftoral.cli.runs.lifecycle import _step_lines
 from raftoral.console.actions import recovery_action
 from raftoral.replay import rules
@@ -16,7 +16,7 @@ from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("saving", version=1)
+@durable
 def saving():
     """Raise the first of two equal failures, of which the second has a fallback."""
     shipping = either(CallWorkflow("kid", errand, ["air"]), step("road"))
@@ -24,10 +24,10 @@ def saving():
         raise error
 
 
-order = workflow("order", version=1)(packed(lambda _: ship()))
+order = durable("order")(packed(lambda _: ship()))
 
 
-@workflow("parent", version=1)
+@durable
 def parent():
     """Fall back on a child that fails halfway, and clean up."""
     try:

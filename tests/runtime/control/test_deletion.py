@@ -24,8 +24,8 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.machines import commands
 from raftoral.runtime.base.routing import Routing
@@ -45,7 +45,7 @@ async def echo(text: str) -> str:
     return text
 
 
-@workflow("tree", version=1)
+@durable
 def tree(depth: int, text: str) -> Flow[str]:
     """Have three children at each level, one of them detached."""
     for number in range(2 * bool(depth)):
@@ -55,19 +55,19 @@ def tree(depth: int, text: str) -> Flow[str]:
     return (yield from Compute("echo", echo, text))
 
 
-@workflow("waits", version=1)
+@durable
 def waits() -> Flow[str]:
     """Wait for a signal."""
     return (yield from ReceiveSignal("go", str))
 
 
-@workflow("leaves", version=1)
+@durable
 def leaves() -> Flow[str]:
     """End, and leave a child that waits."""
     return (yield from StartWorkflow("kid", waits))
 
 
-@workflow("fails", version=1)
+@durable
 def fails() -> Flow[None]:
     """Fail after a signal."""
     yield from ReceiveSignal("go", str)
@@ -75,7 +75,7 @@ def fails() -> Flow[None]:
     raise WorkflowFailed("No")
 
 
-@workflow("calls", version=1)
+@durable
 def calls() -> Flow[str]:
     """Wait for a child that waits."""
     return (yield from CallWorkflow("kid", waits))

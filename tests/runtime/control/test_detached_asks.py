@@ -16,7 +16,7 @@ from raftoral import (
     Sleep,
     Update,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from tests.runtime.control.ask_flows import LEDGER, cluster, record
 from tests.runtime.control.test_asks import retried, virtual
@@ -25,7 +25,7 @@ GATE = RunRef("gate")
 TAKE = GATE.update("take", returns=str)
 
 
-@workflow("gate", version=1)
+@durable
 def gate():
     """Accept every request at once, and admit one holder at a time."""
     line, holder = [], None
@@ -66,7 +66,7 @@ def _visits(shape):
             yield from GATE.signal("give", ticket)
 
 
-@workflow("visitor", version=1, since=1)
+@durable
 def visitor(shape: str):
     """Pass the gate in a saga."""
     yield from Saga(_visits(shape))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import BlockingNode, Checkpoint, Flow, Queue, Registry, Sleep, workflow
+from raftoral import BlockingNode, Checkpoint, Flow, Queue, Registry, Sleep, durable
 from raftoral.errors import QueryFailed
 
 QUERIES = {
@@ -12,7 +12,7 @@ QUERIES = {
 }
 
 
-@workflow("counter", version=1, queries=QUERIES)
+@durable(queries=QUERIES)
 def counter() -> Flow[None]:
     """Set a checkpoint, and wait."""
     yield from Checkpoint("count", 7)

@@ -13,7 +13,7 @@ from raftoral import (
     UsageError,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.advice import slips
 from raftoral.codec import pack, unpack
@@ -28,7 +28,7 @@ async def tidy(seconds: int) -> None:
     await asyncio.sleep(seconds)
 
 
-@workflow("lease", version=1, since=1, edition=2)
+@durable
 def lease(seconds: int):
     """Clean up slowly."""
     try:

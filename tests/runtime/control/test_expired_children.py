@@ -17,7 +17,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.runtime.base.routing import Routing
 from tests.runtime.virtual_node import virtual_node
@@ -37,33 +37,33 @@ async def note(what: str) -> str:
     return what
 
 
-@workflow("charge", version=1, retention="10s")
+@durable(retention="10s")
 def charge():
     """Complete a step before one that may fail."""
     yield from Compute("bill", note, "bill")
     return (yield from Compute("file", note, "file"))
 
 
-@workflow("charge_and_call", version=1, retention="10s")
+@durable(retention="10s")
 def charge_and_call():
     """Complete a step, then fail with the refused start of a child."""
     yield from Compute("bill", note, "bill")
     yield from CallWorkflow("c", "late")
 
 
-@workflow("outer", version=1)
+@durable
 def outer(name: str):
     """Call a workflow by its name."""
     return (yield from CallWorkflow("c", name))
 
 
-@workflow("middle", version=1)
+@durable
 def middle():
     """Outlive a child."""
     return (yield from CallWorkflow("c", charge))
 
 
-@workflow("trip", version=1)
+@durable
 def trip(detached: bool):
     """Have a child after a compensated step, so that a retry drops its request."""
 
@@ -84,13 +84,13 @@ async def key() -> str:
     return LEDGER[-1]
 
 
-@workflow("sweep", version=1, retention="10s")
+@durable(retention="10s")
 def sweep(_what: str):
     """Record a key."""
     yield from Compute("sweep", key)
 
 
-@workflow("tidy", version=1)
+@durable
 def tidy():
     """Clean up with a child."""
     try:
@@ -99,7 +99,7 @@ def tidy():
         yield from CallWorkflow("c", sweep, "all")
 
 
-@workflow("rebook", version=1)
+@durable
 def rebook():
     """Call a child with another input after each retry."""
 

@@ -13,7 +13,7 @@ from raftoral import (
     StartWorkflow,
     UsageError,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.errors import UnknownDefinition, UnknownRun
 from raftoral.runtime.base.routing import Routing
@@ -22,14 +22,14 @@ from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 
 
-@workflow("child", version=1)
+@durable
 def child():
     """Fail in a way that a retry of this run cannot correct."""
     yield from Sleep("2s")
     raise WorkflowFailed("No")
 
 
-@workflow("parent", version=1)
+@durable
 def parent():
     """Start one child, and wait for another."""
     yield from StartWorkflow("aside", child)

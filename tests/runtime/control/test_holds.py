@@ -322,8 +322,8 @@ async def test_a_canary_whose_runs_are_held_is_rolled_back():
 async def test_a_canary_whose_descendants_are_parked_is_rolled_back():
     """Its own runs only wait."""
     source = """
-    workflow leaf version 1 edition 2 (j: json) { log decode(int, j) }
-    workflow middle version 1 edition 2 (j: json) { call leaf(j) }
+    workflow leaf version 1 (j: json) { log decode(int, j) }
+    workflow middle version 1 (j: json) { call leaf(j) }
     workflow w version %d edition 2 () { call middle(%s) }
     """
     async with serving() as node:

@@ -14,7 +14,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.security.keys import create_ring
 from tests.runtime.definitions.editing import Hotel
@@ -43,7 +43,7 @@ def shop(request, tmp_path):
 
             return activity(name)(serve)
 
-        @workflow("order", version=1, since=since)
+        @durable(since=since)
         def order():
             yield from Saga(body())
 

@@ -25,7 +25,7 @@ from raftoral import (
     Workflow,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.replay import history as h
 from raftoral.runtime.cluster import registration
@@ -59,7 +59,7 @@ def named(item: str) -> None:
         raise WorkflowFailed("Nameless")
 
 
-@workflow("cart", version=1, search=["total"])
+@durable(search=["total"])
 def cart(items: int = 9):
     """Price some items. An unknown one fails the run."""
     total = yield from Checkpoint("total", 0)
@@ -74,7 +74,7 @@ def cart(items: int = 9):
     return total.value
 
 
-@workflow("hold", version=1)
+@durable
 def hold():
     """Accept an update, and do with it what a signal says."""
     add = yield from Update("add", str).later()
@@ -103,14 +103,14 @@ def slow_response():
     yield from add.respond("late")
 
 
-@workflow("racing", version=1)
+@durable
 def racing():
     """Outlive a branch that holds an update."""
     yield from Race(None, slow_response(), Sleep("3s"))
     yield from ReceiveSignal("order", str)
 
 
-@workflow("either", version=1)
+@durable
 def either():
     """Return the index of what comes first."""
     won = yield from Race(None, Update("add", str).later(), ReceiveSignal("order"), Sleep("5s"))
@@ -136,7 +136,7 @@ def booking():
     return taken
 
 
-@workflow("saga", version=1)
+@durable
 def saga():
     """A retry of this drops all events."""
     return (yield from Saga(booking()))

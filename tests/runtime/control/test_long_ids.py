@@ -14,7 +14,7 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.ids import fit_id
 from raftoral.machines import commands, execution
@@ -29,7 +29,7 @@ STEP = "s" * 190
 calls = []
 
 
-@workflow("relay", version=1)
+@durable
 def relay(left: int):
     """Start the next run of a chain."""
     if left:
@@ -44,7 +44,7 @@ async def note(text: str) -> None:
         raise WorkflowFailed("Down")
 
 
-@workflow("nest", version=1)
+@durable
 def nest(left: int):
     """Call itself, and then take two steps and a signal."""
     if left:
@@ -54,7 +54,7 @@ def nest(left: int):
     return (yield from ReceiveSignal("word", str))
 
 
-@workflow("inbox", version=1)
+@durable
 def inbox():
     """Take two updates and two signals."""
     got = []

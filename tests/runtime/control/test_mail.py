@@ -8,7 +8,7 @@ from decimal import Decimal
 
 import pytest
 
-from raftoral import Flow, Node, ReceiveSignal, Registry, Update, workflow
+from raftoral import Flow, Node, ReceiveSignal, Registry, Update, durable
 from raftoral.errors import InvalidInput
 from raftoral.values import Money
 from tests.harness.bench.processes import free_port
@@ -31,7 +31,7 @@ def approving() -> Flow[list[str]]:
     return [f"{one.by}: {one.amount}" for one in (first, second)]
 
 
-@workflow("approved", version=1)
+@durable
 def approved() -> Flow[list[str]]:
     """Take a number, then the approvals."""
     yield from Update("count", int)

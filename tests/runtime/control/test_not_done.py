@@ -16,8 +16,8 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.formats import first_format
 from raftoral.ids import RunId
@@ -31,7 +31,7 @@ from tests.runtime.virtual_node import virtual_node
 RWF = """
 record Receipt { what: string }
 activity work(what: string) -> Receipt timeout 5s
-workflow text version 1 edition 2 () -> string {
+workflow text version 1 () -> string {
   compute card = work("card")
   return "paid"
 }
@@ -50,7 +50,7 @@ def _check():
     yield from step("", "check")
 
 
-@workflow("buy", version=1, since=1, edition=2)
+@durable
 def buy(how: str):
     """Pay, alone or beside another step."""
     if how == "parts":
@@ -66,7 +66,7 @@ def buy(how: str):
     return "paid"
 
 
-@workflow("twice", version=1, since=1, edition=2)
+@durable
 def twice(is_first: bool):
     """Leave the same step in doubt in two generations."""
     try:

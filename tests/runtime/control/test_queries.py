@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, scope, workflow
+from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, durable, scope
 from raftoral.errors import QueryFailed, UnknownDefinition, UnknownQuery, UnknownRun
 from tests.harness.bench.processes import free_port
 
@@ -40,16 +40,14 @@ def _strange(_cells: Mapping[str, Any]) -> Any:
     return object()
 
 
-@workflow(
-    "counting",
-    version=1,
+@durable(
     queries={
         "progress": _progress,
         "broken": _broken,
         "endless": _endless,
         "leaving": _leaving,
         "strange": _strange,
-    },
+    }
 )
 def counting() -> Flow[int]:
     """Count signals."""

@@ -19,7 +19,7 @@ from raftoral import (
     Sleep,
     Update,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.interface.operations import runs as ops
 from raftoral.runtime.control.reactions import Reactions
@@ -43,7 +43,7 @@ def heater(cools: str):
             yield from Update("off") if cools == "off" else Sleep(cools)
 
 
-@workflow("oven", version=1, queries=QUERIES)
+@durable(queries=QUERIES)
 def oven(cools: str, start: int = 0):
     """Set the level that a message names, after a race and a value."""
     level = yield from Checkpoint("level", start)
@@ -60,7 +60,7 @@ async def publish(token: str) -> None:
     tokens.append(token)
 
 
-@workflow("probe", version=1, queries=QUERIES)
+@durable(queries=QUERIES)
 def probe():
     """Set the level from a callback."""
     level = yield from Checkpoint("level", 0)

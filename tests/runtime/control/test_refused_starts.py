@@ -4,19 +4,19 @@ from datetime import datetime
 
 import pytest
 
-from raftoral import BlockingNode, Flow, Now, Registry, StartWorkflow, workflow
+from raftoral import BlockingNode, Flow, Now, Registry, StartWorkflow, durable
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.testing import run
 from tests.waiting import until
 
 
-@workflow("notify", version=1)
+@durable
 def notify(to: str) -> Flow[None]:
     """Do nothing much."""
     yield from Now()
 
 
-@workflow("parent", version=1)
+@durable
 def parent(name: str, to: object) -> Flow[str]:
     """Start a child by name, and end."""
     return (yield from StartWorkflow("child", name, to))

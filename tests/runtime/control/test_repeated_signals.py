@@ -2,13 +2,13 @@
 
 import pytest
 
-from raftoral import Flow, ReceiveSignal, Registry, workflow
+from raftoral import Flow, ReceiveSignal, Registry, durable
 from raftoral.errors import InvalidInput
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("pair", version=1)
+@durable
 def pair() -> Flow[list[int]]:
     """Return two signals."""
     return [(yield from ReceiveSignal("scan", int)), (yield from ReceiveSignal("scan", int))]

@@ -16,7 +16,7 @@ from raftoral import (
     StartWorkflow,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.machines import outbox
 from tests.runtime.virtual_node import virtual_node
@@ -44,7 +44,7 @@ async def delete(resource: str, seconds: int) -> None:
     LEDGER.append(f"-{resource}")
 
 
-@workflow("guest", version=1)
+@durable
 def guest(net: str):
     """Hold a resource that is slow to delete."""
 
@@ -56,14 +56,14 @@ def guest(net: str):
     return net
 
 
-@workflow("db", version=1)
+@durable("db")
 def bad_db(net: str):
     """Fail."""
     yield from Sleep("1s")
     raise WorkflowFailed("Bug", net)
 
 
-@workflow("db", version=2)
+@durable("db", version=2, since=2)
 def fixed_db(net: str):
     """Return the input."""
     yield from Sleep("1s")
@@ -83,7 +83,7 @@ def _site(how):
     return net
 
 
-@workflow("site", version=1)
+@durable
 def site(how: str):
     """Pass the result of a compensated step to a child."""
     return (yield from Saga(_site(how)))

@@ -30,7 +30,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.api.server import serve
 from raftoral.client.clients import Client, follow_json
@@ -109,13 +109,13 @@ def add(number: int) -> int:
     return 10 * number
 
 
-@workflow("child", version=1)
+@durable
 def child(number: int) -> Flow[int]:
     """Double."""
     return (yield from Compute("twice", double, number))
 
 
-@workflow("parent", version=1)
+@durable
 def parent(number: int) -> Flow[list[object]]:
     """Call a child by function and by name, and start one beside."""
     first = yield from CallWorkflow("first", child, number)
@@ -124,14 +124,14 @@ def parent(number: int) -> Flow[list[object]]:
     return [first, second, beside]
 
 
-@workflow("buy", version=1)
+@durable
 def buy() -> Flow[str]:
     """Pay, then do what may fail."""
     yield from Compute("paid", charge)
     return (yield from Compute("sent", flaky))
 
 
-@workflow("buys", version=1)
+@durable
 def buys() -> Flow[list[str]]:
     """Buy three things, in whatever groups the runs are."""
     bought = []
@@ -146,19 +146,19 @@ def paying(back: Compute[str]) -> Flow[str]:
     return (yield from Compute("sent", flaky))
 
 
-@workflow("refunds", version=1)
+@durable
 def refunds() -> Flow[str]:
     """Take back with one attempt."""
     return (yield from Saga(paying(Compute("back", flaky).retry(1))))
 
 
-@workflow("stays", version=1)
+@durable
 def stays() -> Flow[str]:
     """Take back until it succeeds."""
     return (yield from Saga(paying(Compute("back", flaky))))
 
 
-@workflow("brief", version=1, retention="1ms")
+@durable(retention="1ms")
 def brief(number: int) -> Flow[int]:
     """Fail for less than nothing, and be removed soon."""
     yield from Checkpoint("number", number)
@@ -167,7 +167,7 @@ def brief(number: int) -> Flow[int]:
     return number
 
 
-@workflow("lasting", version=1, retention="1ms")
+@durable(retention="1ms")
 def lasting(first: bool) -> Flow[int]:
     """Continue as new once, then wait."""
     if first:
@@ -175,7 +175,7 @@ def lasting(first: bool) -> Flow[int]:
     return (yield from ReceiveSignal("go", int))
 
 
-@workflow("again", version=1)
+@durable
 def again(left: int) -> Flow[int]:
     """Continue as new until nothing is left."""
     yield from Checkpoint("left", left)
@@ -184,7 +184,7 @@ def again(left: int) -> Flow[int]:
     return left
 
 
-@workflow("waits", version=1, search=("state",), updates={"add": int})
+@durable(search=("state",), updates={"add": int})
 def waits() -> Flow[int]:
     """Wait for a number, and take back what was done if it is cancelled."""
     state = yield from Checkpoint("state", "waiting")
@@ -197,13 +197,13 @@ def waits() -> Flow[int]:
     return number
 
 
-@workflow("works", version=1)
+@durable
 def works() -> Flow[None]:
     """Be busy."""
     yield from Compute("work", endless)
 
 
-@workflow("updated", version=1, updates={"nothing": None})
+@durable(updates={"nothing": None})
 def updated() -> Flow[int]:
     """Take two requests."""
     first = yield from Update("add", int, add)
@@ -211,7 +211,7 @@ def updated() -> Flow[int]:
     return first + second
 
 
-@workflow("called_back", version=1)
+@durable
 def called_back() -> Flow[int]:
     """Wait for whoever has the token."""
     pending = yield from Callback("paid", int)
@@ -219,14 +219,14 @@ def called_back() -> Flow[int]:
     return (yield from pending.wait())
 
 
-@workflow("length", version=1)
+@durable
 def length(text: str) -> Flow[int]:
     """Return how long a text is."""
     yield from Checkpoint("text", text)
     return len(text)
 
 
-@workflow("handed_on", version=1)
+@durable
 def handed_on() -> Flow[int]:
     """Hand a token on in each way there is, then wait for whoever has it."""
     pending = yield from Callback("paid", int)
@@ -237,7 +237,7 @@ def handed_on() -> Flow[int]:
     return (yield from pending.wait())
 
 
-@workflow("flaky", version=1)
+@durable("flaky")
 def fails() -> Flow[str]:
     """Do a step that may fail."""
     yield from Checkpoint("before", 1)
@@ -777,7 +777,7 @@ def test_one_id_started_at_once_from_three_nodes_three_hundred_times_is_one_run_
         began.append(run_id)
         return len(run_id)
 
-    @workflow("noted", version=1)
+    @durable
     def noted(run_id: str) -> Flow[int]:
         return (yield from Compute("note", note, run_id))
 

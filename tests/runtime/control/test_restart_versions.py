@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import ReceiveSignal, Registry, RunRef, Sleep, workflow
+from raftoral import ReceiveSignal, Registry, RunRef, Sleep, durable
 from raftoral.replay import history as h
 from raftoral.security.keys import create_ring
 from tests import virtual
@@ -22,7 +22,7 @@ def source(version, parameters):
         }}"""
 
 
-@workflow("bill", version=1)
+@durable("bill")
 def bill_1(amount: int, fee: int = 1, rate: int = 1):
     """Return its arguments ten seconds after a signal."""
     yield from ReceiveSignal("go")
@@ -30,7 +30,7 @@ def bill_1(amount: int, fee: int = 1, rate: int = 1):
     return [amount, fee, rate]
 
 
-@workflow("bill", version=2, since=2)
+@durable("bill", version=2, since=2)
 def bill_2(amount: int, fee: int = 2, rate: int = 2, tax: int = 2):
     """The same, with other defaults and one more parameter."""
     yield from ReceiveSignal("go")
@@ -38,7 +38,7 @@ def bill_2(amount: int, fee: int = 2, rate: int = 2, tax: int = 2):
     return [amount, fee, rate, tax]
 
 
-@workflow("sender", version=1)
+@durable
 def sender():
     """Send a signal with start."""
     yield from RunRef("r").signal("go", start="bill", input=[7, 1])

@@ -18,7 +18,7 @@ from raftoral import (
     UpdateRefused,
     UsageError,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.machines.runs import mail
 from raftoral.security.keys import KeyRing, create_ring
@@ -31,13 +31,13 @@ def _buy():
     return (yield from RunRef("d").update("take", "pay " + min(quote, "quote2")))
 
 
-@workflow("buyer", version=1)
+@durable
 def buyer():
     """Send an update that the first retry changes."""
     return (yield from Saga(_buy()))
 
 
-@workflow("door", version=1)
+@durable
 def door():
     """Give everyone the same key."""
     while True:
@@ -56,7 +56,7 @@ def _tour(names):
     yield from Compute("work", record, "work")
 
 
-@workflow("tour", version=1)
+@durable
 def tour(names: list[str]):
     """Take and return a key in each branch."""
     yield from Saga(_tour(names))
@@ -78,13 +78,13 @@ def _shift(limit):
     yield from Compute(None, record, "work")
 
 
-@workflow("kitchen", version=1)
+@durable
 def kitchen(limit: str = "1h"):
     """Refuse an order in clean-up."""
     yield from Saga(_shift(limit))
 
 
-@workflow("inn", version=1)
+@durable
 def inn():
     """Have a kitchen as a child."""
     yield from CallWorkflow("kitchen", kitchen)

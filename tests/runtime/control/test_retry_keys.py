@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from raftoral import Compute, Registry, RunConflict, Saga, activity, current_attempt, workflow
+from raftoral import Compute, Registry, RunConflict, Saga, activity, current_attempt, durable
 from raftoral.cli.runs.compatibility import Sample, replay_by_shape
 from raftoral.cli.runs.lifecycle import _key_warnings
 from tests.runtime.definitions.editing import Hotel
@@ -15,7 +15,7 @@ from tests.runtime.virtual_node import compiled, virtual_node
 LOST, DENIED, DOWN = ConnectionResetError, ValueError, ConnectionRefusedError
 
 
-@workflow("trip", version=1)
+@durable
 def trip(is_cleanup: bool):
     """Reserve a seat and then send money, as an ordinary step or as clean-up."""
 

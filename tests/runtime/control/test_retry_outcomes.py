@@ -25,8 +25,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.replay import history as h
 from raftoral.replay import rules
@@ -84,7 +84,7 @@ def book(what, value=None):
     return call(what, value).compensate("serve", f"un{what}", None)
 
 
-@workflow("kid", version=1)
+@durable
 def kid(what: str):
     """Make one call."""
     return (yield from call(what))
@@ -104,7 +104,7 @@ async def trip(body, *, holds=True):
         yield from call("pay")
         return result
 
-    @workflow("trip", version=1)
+    @durable("trip")
     def saga():
         return (yield from Saga(steps()))
 

@@ -15,7 +15,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.errors import Unavailable, UnknownDefinition
 from raftoral.ids import RunId
@@ -41,21 +41,21 @@ async def note(what: str) -> int:
     return 0
 
 
-@workflow("pay", version=1)
+@durable("pay")
 def pay_1():
     """Pass a wrong argument."""
     yield from Compute("first", note, "first")
     yield from Compute("second", note, "broken")
 
 
-@workflow("pay", version=2)
+@durable("pay", version=2, since=2)
 def pay_2():
     """Have another bug."""
     yield from Compute("first", note, "first")
     return {}["second"]
 
 
-@workflow("pay", version=3)
+@durable("pay", version=3, since=3)
 def pay_3():
     """Work."""
     yield from Compute("first", note, "first")
@@ -368,19 +368,19 @@ def fixed_steps():
     yield from Compute("last", note, "fixed")
 
 
-@workflow("python", version=1)
+@durable("python")
 def broken():
     """Run `broken_steps`."""
     yield from Saga(broken_steps())
 
 
-@workflow("python", version=1)
+@durable("python")
 def renamed():
     """Run `renamed_steps`."""
     yield from Saga(renamed_steps())
 
 
-@workflow("python", version=1)
+@durable("python")
 def fixed():
     """Run `fixed_steps`."""
     yield from Saga(fixed_steps())

@@ -26,7 +26,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.console.actions import recovery_action
 from raftoral.interface.explanations import why
@@ -50,7 +50,7 @@ async def send(what: str) -> str:
     return current_attempt().idempotency_key
 
 
-@workflow("pay", version=1)
+@durable
 def pay(lines: int) -> Flow[None]:
     """Have more events after the outage than before it."""
     yield from Compute("rent", send, "rent")
@@ -58,7 +58,7 @@ def pay(lines: int) -> Flow[None]:
         yield from Log(f"line {number} {'.' * 1_000}")
 
 
-@workflow("reject", version=1)
+@durable
 def reject(caught: bool) -> Flow[None]:
     """Fail on purpose, perhaps after a fallback."""
     if caught:
@@ -69,19 +69,19 @@ def reject(caught: bool) -> Flow[None]:
     raise WorkflowFailed("Rejected")
 
 
-@workflow("parent", version=1)
+@durable
 def parent() -> Flow[None]:
     """Fail by a child."""
     yield from CallWorkflow("kid", reject, False)
 
 
-@workflow("idle", version=1)
+@durable
 def idle() -> Flow[None]:
     """Wait for a signal."""
     yield from ReceiveSignal("go").timeout("1h")
 
 
-@workflow("rounds", version=1)
+@durable
 def rounds(left: int) -> Flow[None]:
     """Take one step in each generation."""
     yield from Compute("mail", send, "mail")
@@ -94,7 +94,7 @@ def _hold(then):
     yield from then
 
 
-@workflow("order", version=1)
+@durable
 def order(gives_up: bool) -> Flow[None]:
     """Compensate a step, after a signal. With ``gives_up``, continue after that and fail on purpose."""
     yield from Compute("quote", send, "quote")

@@ -20,7 +20,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.errors import from_fields, to_fields
 from raftoral.machines import keyspace
@@ -34,20 +34,20 @@ from tests.runtime.virtual_node import virtual_node
 SHORT = {"version": 1, "retention": "1s", "id_retention": "1s"}
 
 
-@workflow("leaf", **SHORT)
+@durable(**SHORT)
 def leaf(text: str):
     """Return the input after a signal."""
     yield from ReceiveSignal("go")
     return text
 
 
-@workflow("middle", **SHORT)
+@durable(**SHORT)
 def middle(text: str):
     """Leave a child running."""
     return (yield from StartWorkflow("leaf", leaf, text))
 
 
-@workflow("top", **SHORT)
+@durable(**SHORT)
 def top(how: str, text: str):
     """Start a leaf, call one, or leave a grandchild running."""
     if how == "start":
@@ -61,7 +61,7 @@ async def key() -> str:
     return current_attempt().idempotency_key
 
 
-@workflow("keys", **SHORT)
+@durable(**SHORT)
 def keys():
     """Return the usual key, and one of the step's own."""
     own = yield from Uuid()
@@ -69,7 +69,7 @@ def keys():
     return [usual, (yield from Compute("own", key).idempotency_key(str(own)))]
 
 
-@workflow("take", version=1)
+@durable
 def take():
     """Take one item, and return it a second later."""
     item = yield from ReceiveSignal("item", int)

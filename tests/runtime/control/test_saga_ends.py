@@ -20,7 +20,7 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
@@ -67,7 +67,7 @@ def _poll(vm, waits_in):
     return None
 
 
-@workflow("boot", version=1)
+@durable
 def boot(waits_in: str, compensates: bool):
     """Poll with a time limit. The loser's last wait leaves no cancellation in the history."""
 
@@ -79,7 +79,7 @@ def boot(waits_in: str, compensates: bool):
     yield from Saga(steps())
 
 
-@workflow("machine", version=1)
+@durable
 def machine(last: str):
     """Have a slow last step in a saga."""
 
@@ -93,7 +93,7 @@ def machine(last: str):
     yield from (Parallel("p", branch()) if last == "branch" else Saga(steps()))
 
 
-@workflow("owner", version=1)
+@durable
 def owner(how: str, last: str):
     """Wait for a child, limit that wait, or only close the child."""
     if how == "start":
@@ -105,7 +105,7 @@ def owner(how: str, last: str):
         yield from CallWorkflow("c", machine, last)
 
 
-@workflow("stack", version=1)
+@durable
 def stack(slow: str):
     """Fail in a nested saga, and be slow to clean up or to compensate."""
 

@@ -23,8 +23,8 @@ from raftoral import (
     Workflow,
     WorkflowFailed,
     activity,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.errors import DiskFull
 from raftoral.machines.cluster import management
@@ -35,7 +35,7 @@ from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("take", version=1)
+@durable
 def take(base: int = 0):
     """Take one item, and return it ten seconds later."""
     item = yield from ReceiveSignal("item", int)
@@ -45,7 +45,7 @@ def take(base: int = 0):
     return base + item
 
 
-@workflow("other", version=1)
+@durable
 def other(text: str = ""):
     """Take one text."""
     return (yield from ReceiveSignal("item", str))
@@ -57,7 +57,7 @@ async def say(item: int) -> None:
     emit(item)
 
 
-@workflow("echo", version=1)
+@durable
 def echo():
     """Emit one item."""
     item = yield from ReceiveSignal("item", int)

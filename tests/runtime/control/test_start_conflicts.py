@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from raftoral import Money, Registry, RunConflict, Sleep, Update, workflow
+from raftoral import Money, Registry, RunConflict, Sleep, Update, durable
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -20,7 +20,7 @@ class Order(BaseModel):
     created_at: datetime
 
 
-@workflow("sell", version=1)
+@durable
 def sell(order: Order, note: str = ""):
     """Stay live."""
     yield from Sleep("1d")
@@ -56,7 +56,7 @@ def price(text: str) -> Price:
     return Price(net=Decimal(text), parts=[Money(Decimal(text), "EUR")])
 
 
-@workflow("quote", version=1)
+@durable
 def quote(first: Price, note: str = ""):
     """Respond to one update, and stay live."""
     yield from Update("change", Price, lambda other: str(other.net))
@@ -96,7 +96,7 @@ class Changes:
     each: list[Change]
 
 
-@workflow("typed", version=1)
+@durable
 def typed(given: Change | Changes):
     """Declare the classes."""
     yield from Update("u", Change | Changes, lambda _: "done")

@@ -21,7 +21,7 @@ from raftoral import (
     Sleep,
     Unavailable,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.formats import first_format
 from raftoral.interface.explanations import cause_line, time_limit_text, why
@@ -64,20 +64,20 @@ def booking(how: str):
     yield from ReceiveSignal("go")
 
 
-@workflow("trip", version=1, since=1, edition=2)
+@durable
 def trip(how: str):
     """Be a saga."""
     yield from Saga(booking(how))
 
 
-@workflow("loop", version=1, since=1, edition=2)
+@durable
 def loop(turn: int):
     """Never end."""
     yield from Sleep("3s")
     yield from ContinueAsNew(turn + 1)
 
 
-@workflow("patient", version=1, since=1, edition=2)
+@durable
 def patient():
     """Complete when it is cancelled."""
     with suppress(Cancelled):
@@ -203,9 +203,7 @@ async def test_delayed_runs_on_a_retired_version_need_attention():
     """The command that is offered selects them, and a migration keeps their delays."""
     async with virtual_node(registry()) as node:
         for version in (1, 2):
-            await node.deploy(
-                f"workflow w version {version} edition 2 () -> int {{ return {version} }}"
-            )
+            await node.deploy(f"workflow w version {version} () -> int {{ return {version} }}")
         await node.start_run("w", id="r", delay="1m")
         await node.set_version("w", 1, "active")
         (cause,) = (await node.attention()).causes
@@ -344,8 +342,8 @@ async def test_a_child_that_is_no_longer_awaited_suspends_no_limit():
 async def test_a_canary_counts_overdue_runs_as_failed():
     """A caller's cancellation does not count."""
     async with virtual_node(registry()) as node:
-        await node.deploy("workflow w version 1 edition 2 () -> int { return 1 }")
-        await node.deploy("workflow w version 2 edition 2 () -> int { sleep 1h\n return 2 }")
+        await node.deploy("workflow w version 1 () -> int { return 1 }")
+        await node.deploy("workflow w version 2 () -> int { sleep 1h\n return 2 }")
         await node.start_run("w", version=2, cancel_after="1s")
         await node.cancel((await node.start_run("w", version=2)).id)
         await asyncio.sleep(2)

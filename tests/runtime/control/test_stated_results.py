@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from raftoral import Compute, InvalidInput, Registry, Saga, WorkflowFailed, activity, workflow
+from raftoral import Compute, InvalidInput, Registry, Saga, WorkflowFailed, activity, durable
 from raftoral.interface.operations.runs import Resolve
 from raftoral.registry.screening import Screening
 from tests.runtime.definitions.editing import Hotel
@@ -34,13 +34,13 @@ async def book() -> None:
     """Succeed."""
 
 
-@workflow("by_name", version=1, edition=2)
+@durable
 def by_name():
     """Get the receipt as plain data."""
     return str((yield from Compute("charge", "charge"))["price"] * 2)
 
 
-@workflow("by_function", version=1, edition=2)
+@durable
 def by_function():
     """Get the receipt as an object."""
     return str((yield from Compute("charge", charge)).price * 2)
@@ -51,7 +51,7 @@ def _booked():
     raise WorkflowFailed("GivenUp")
 
 
-@workflow("undoing", version=1, edition=2)
+@durable
 def undoing():
     """Compensate by name."""
     yield from Saga(_booked())
@@ -60,7 +60,7 @@ def undoing():
 RWF = """
 record Receipt { price: decimal  fee_cents: int = 0 }
 activity charge() -> Receipt timeout 5s
-workflow in_rwf version 1 edition 2 () -> string {
+workflow in_rwf version 1 () -> string {
   compute charge = charge()
   return "{charge.price * 2}"
 }

@@ -13,7 +13,7 @@ from raftoral import (
     StartWorkflow,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
@@ -30,19 +30,19 @@ async def note(what: str, seconds: int) -> None:
         raise WorkflowFailed("Broken")
 
 
-@workflow("leaf", version=1)
+@durable
 def leaf():
     """Work for longer than it takes to stop the parent."""
     yield from Compute("work", note, "work", 10)
 
 
-@workflow("middle", version=1)
+@durable
 def middle():
     """Wait for a child."""
     yield from CallWorkflow("c", leaf)
 
 
-@workflow("trip", version=1)
+@durable
 def trip(name: str, close: str):
     """Start a child after a compensated step, so that a retry reaches it only after a while."""
 
@@ -55,7 +55,7 @@ def trip(name: str, close: str):
     yield from Saga(steps())
 
 
-@workflow("caller", version=1)
+@durable
 def caller():
     """Wait for a child after a compensated step."""
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Compute, Now, Race, ReceiveSignal, Registry, RunHeld, activity, workflow
+from raftoral import Compute, Now, Race, ReceiveSignal, Registry, RunHeld, activity, durable
 from raftoral.replay.history import AttemptClaimed, is_kind
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
@@ -26,7 +26,7 @@ def play(story, ending):
     """Start a run, and play a story once it has lost its race."""
 
     async def main():
-        versions = [workflow("race", version=each, edition=2)(lose_a_race) for each in (1, 2)]
+        versions = [durable("race", version=each, since=each)(lose_a_race) for each in (1, 2)]
         async with virtual_node(Registry(workflows=versions, activities=[ping])) as node:
             run = await node.start(versions[0], ending, id="r")
             await asyncio.sleep(2)

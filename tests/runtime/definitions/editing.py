@@ -15,7 +15,7 @@ SOURCE = """\
 from dataclasses import dataclass
 
 from raftoral import (
-    Checkpoint, Compute, Flow, Log, ReceiveSignal, Registry, Saga, WorkflowFailed, activity, run_version, workflow,
+    Checkpoint, Compute, Flow, Log, ReceiveSignal, Registry, Saga, WorkflowFailed, activity, run_version, durable,
 )
 
 @dataclass
@@ -41,7 +41,7 @@ def booking(guest: str) -> Flow[None]:
     yield from ReceiveSignal("arrive", int)
     yield from Compute("table", book, guest).retry(9, first="1h", longest="1h")
 
-@workflow("stay", version=1, since=1)
+@durable
 def stay(guest: str) -> Flow[int]:
     yield from ReceiveSignal("ask", int)
     price = yield from Compute("quote", quote, "hello")
@@ -63,11 +63,11 @@ SECOND = {"version=1": "version=2"}
 FIXED = {", since=1": ""}
 DURABLE = {
     "run_version, workflow,": "run_version, workflow, durable,",
-    '@workflow("stay", version=1, since=1)': "@durable",
+    '@durable("stay")': "@durable",
     "Registry(workflows=[stay], activities=[quote, book, free])": "Registry.of(__name__)",
 }
 WITH_TOUR = {
-    "registry = Registry(workflows=[": """@workflow("tour", version=1, since=1)
+    "registry = Registry(workflows=[": """@durable
 def tour() -> Flow[int]:
     return (yield from ReceiveSignal("return", int))
 

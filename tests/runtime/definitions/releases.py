@@ -15,7 +15,7 @@ from tests.harness.runs.virtual_stage import VirtualStage
 MARK = ".allow_changed_arguments()"
 _HEAD = (
     "from raftoral import (RESULT, CallWorkflow, Checkpoint, Compute, ContinueAsNew, ForEach, Parallel, Race,\n"
-    "    ReceiveSignal, Saga, Sleep, Update, WorkflowFailed, run_version, workflow)\n"
+    "    ReceiveSignal, Saga, Sleep, Update, WorkflowFailed, run_version, durable)\n"
 )
 _numbers = itertools.count()
 
@@ -46,7 +46,7 @@ class Project:
         """Return a module whose workflow runs ``body`` as a saga. ``more`` follows it."""
         file = self.folder / f"release_{next(_numbers)}.py"
         file.write_text(
-            f'{_HEAD}@workflow("flow", {options})\ndef flow({parameters}):\n    def body():\n'
+            f"{_HEAD}@durable({options})\ndef flow({parameters}):\n    def body():\n"
             f"{indent(dedent(body), ' ' * 8)}\n    return (yield from Saga(body()))\n{dedent(more)}"
         )
         return load_file(file)

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Any
 from raftoral import (Callback, CallWorkflow, Checkpoint, Compute, ContinueAsNew, Flow, ForEach, HistoryIsLong, Now,
     Parallel, Queue, Race, ReceiveSignal, Registry, RunRef, Saga, Sleep, StartWorkflow, Update, WorkflowFailed,
-    SleepUntil, activity, run_version, workflow)
+    SleepUntil, activity, run_version, durable)
 from tests.runtime.definitions.rollouts import Shop
 
 @dataclass
@@ -26,12 +26,12 @@ class Order:
 async def work(name: str, order: Any = None) -> None:
     await Shop.current.attempt(name, order)
 
-@workflow("child", version=1, since=1, edition={edition})
+@durable
 def child(order: Order) -> Flow[Order]:
     yield from Compute("child", work, "child", order)
     return (yield from Update("swap", Order, lambda other: order))
 
-@workflow("flow", version={version}, since=1, edition={edition})
+@durable(version={version})
 def flow(order: Order) -> Flow[Any]:
 {body}
 

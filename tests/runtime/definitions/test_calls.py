@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import Flow, Now, Registry, durable, workflow
+from raftoral import Flow, Now, Registry, durable
 from raftoral.advice import slips
 from raftoral.errors import CorruptionError
 from raftoral.registry.definition import Definition
@@ -66,7 +66,7 @@ def test_no_since_is_advised_that_a_caller_needs(tmp_path, caplog, use):
     assert caplog.text.count(warning) == (use not in (None, _amended))
 
 
-@workflow("stay", version=1)
+@durable("stay")
 def fixed_stay(name: str) -> Flow[int]:
     """Take another parameter than the contract has."""
     yield from Now()

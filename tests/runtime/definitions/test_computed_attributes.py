@@ -10,7 +10,7 @@ SOURCE = """
 from dataclasses import InitVar, dataclass, field
 import attrs, msgspec
 from pydantic import BaseModel, PrivateAttr, field_validator, model_validator
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, durable
 
 {head}
     id: int
@@ -20,7 +20,7 @@ from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
 async def load() -> list[Order]:
     return [Order(id=1)]
 
-@workflow("flow", version=1, since=1, edition={edition})
+@durable
 def flow({parameter}) -> Flow[int]:
     {body}
     return {result}

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftoral import Compute, Flow, Parallel, Race, Registry, Saga, Sleep, workflow
+from raftoral import Compute, Flow, Parallel, Race, Registry, Saga, Sleep, durable
 from raftoral.ids import RunId
 from raftoral.machines.commands import Cancel
 from raftoral.owner.decisions import is_failed_attempt
@@ -37,7 +37,7 @@ def having(calls: list[str], *names: str) -> Registry:
     return Registry(workflows=[steps, together, booking, polling], activities=activities)
 
 
-@workflow("steps", version=1)
+@durable
 def steps(names: list[str]) -> Flow[list[str]]:
     done = []
     for number, name in enumerate(names):
@@ -46,7 +46,7 @@ def steps(names: list[str]) -> Flow[list[str]]:
     return done
 
 
-@workflow("together", version=1)
+@durable
 def together() -> Flow[Any]:
     return (yield from Parallel("all", Compute("a", "slow"), Compute("b", "b"), Sleep("1m")))
 
@@ -56,7 +56,7 @@ def book() -> Flow[None]:
     yield from Compute("ship", "ship").retry(3)
 
 
-@workflow("booking", version=1)
+@durable
 def booking() -> Flow[None]:
     yield from Saga(book())
 
@@ -150,7 +150,7 @@ def test_a_decorator_may_add_arguments_whatever_signature_it_advertises():
     assert "unexpected keyword" in why_arguments_mismatch(with_session, 1, ["session"])
 
 
-@workflow("retrying", version=1)
+@durable
 def retrying() -> Flow[Any]:
     branches = [Compute(name, name).retry(20, first="2s", longest="2s") for name in "ab"]
     return (yield from Parallel("all", *branches))
@@ -187,7 +187,7 @@ def test_a_released_claim_is_no_failed_attempt():
     assert [is_failed_attempt(encode(each)) for each in failures] == [False, True]
 
 
-@workflow("polling", version=1)
+@durable
 def polling(polls: int) -> Flow[str]:
     def poll() -> Flow[None]:
         for _ in range(polls):

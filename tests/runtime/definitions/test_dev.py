@@ -7,13 +7,13 @@ import logging
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Node, ReceiveSignal, RunParked, workflow
+from raftoral import Checkpoint, Flow, Node, ReceiveSignal, RunParked, durable
 from raftoral.errors import UsageError
 from tests.harness.bench.processes import free_port
 from tests.waiting import until_async
 
 
-@workflow("greeting", version=1)
+@durable("greeting")
 def written(name: str) -> Flow[str]:
     """Greet, as the developer wrote it first."""
     yield from Checkpoint("status", "new")
@@ -21,7 +21,7 @@ def written(name: str) -> Flow[str]:
     return f"hello {name}"
 
 
-@workflow("greeting", version=1)
+@durable("greeting")
 def edited(name: str) -> Flow[str]:
     """Greet with other words."""
     yield from Checkpoint("status", "new")
@@ -29,7 +29,7 @@ def edited(name: str) -> Flow[str]:
     return f"good morning {name}"
 
 
-@workflow("greeting", version=1)
+@durable("greeting")
 def renamed(name: str) -> Flow[str]:
     """Greet with another name for the cell, so that no older history fits."""
     yield from Checkpoint("state", "new")

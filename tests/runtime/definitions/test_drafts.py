@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral import Compute, Flow, Node, Registry, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, activity, durable
 from tests.harness.bench.processes import free_port
 
 if TYPE_CHECKING:
@@ -21,13 +21,13 @@ def shout(text: str) -> str:
     return text.upper()
 
 
-@workflow("greet", version=1)
+@durable("greet")
 def greet_1(name: str) -> Flow[str]:
     """Greet."""
     return (yield from Compute("said", shout, name))
 
 
-@workflow("greet", version=2)
+@durable("greet", version=2, since=2)
 def greet_2(name: str) -> Flow[str]:
     """Greet twice."""
     said = yield from Compute("said", shout, name)

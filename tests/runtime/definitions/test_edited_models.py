@@ -9,7 +9,7 @@ from tests.runtime.executors import run
 
 SOURCE = """
 from pydantic import BaseModel, field_validator
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, durable
 
 class Order(BaseModel):
     id: int
@@ -25,7 +25,7 @@ class Receipt(BaseModel):
 @activity("book")
 async def book(line: Line) -> None: ...
 
-@workflow("flow", version=1, since=1, edition=2)
+@durable
 def flow(order: Order) -> Flow[Receipt]:
     yield from Compute("book", book, Line(cents=99))
     yield from ReceiveSignal("go")

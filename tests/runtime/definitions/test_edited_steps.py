@@ -279,7 +279,7 @@ def test_a_run_that_is_deleted_during_the_check_of_its_retry_has_expired(tmp_pat
 @pytest.mark.long
 def test_the_retry_of_a_parent_continues_its_corrected_child(app):
     """Before the fix, it is refused as futile."""
-    parent = "@workflow('parent', version=1)\ndef parent(): yield from CallWorkflow('child', flow)"
+    parent = "@durable\ndef parent(): yield from CallWorkflow('child', flow)"
 
     @app.play
     async def _():

@@ -6,7 +6,7 @@ from typing import TypedDict
 
 import pytest
 
-from raftoral import Checkpoint, DefinitionRefused, RaftoralError, Registry, workflow
+from raftoral import Checkpoint, DefinitionRefused, RaftoralError, Registry, durable
 from raftoral.machines import entry_format
 from raftoral.runtime.cluster import registration
 from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, pay, serving, state
@@ -19,7 +19,7 @@ SHARE = """
 record Receipt {{ what: string }}
 activity work(what: string) -> Receipt timeout 5s idempotent
 activity revert(receipt: Receipt) timeout 5s idempotent
-workflow share version {} edition 2 (n: int) -> int {{
+workflow share version {} (n: int) -> int {{
   saga {{
     compute seat = work("seat") compensate revert(seat) retry 1
     {}
@@ -133,7 +133,7 @@ def test_the_edition_waits_for_the_end_of_the_upgrade(tmp_path, monkeypatch):
     async def _():
         await app.release(body)
         with pytest.raises(DefinitionRefused, match="edition 2"):
-            await app.node.deploy_all(compiled("workflow w version 1 edition 2 () { sleep 1s }"))
+            await app.node.deploy_all(compiled("workflow w version 1 () { sleep 1s }"))
         with pytest.raises(DefinitionRefused, match="edition 2"):
             await app.release(body, EDITION)
         await app.release(body)
@@ -181,7 +181,7 @@ def is_new(checkpoints: Checkpoints) -> bool:
 async def test_a_query_gets_the_classes_that_it_names(edition, caplog):
     """Edition 1 warns instead."""
 
-    @workflow("staged", version=1, edition=edition, queries={"is_new": is_new})
+    @durable(queries={"is_new": is_new})
     def staged():
         yield from Checkpoint("stage", Stage.NEW)
 

@@ -17,7 +17,7 @@ BODY = (
 )
 WAITING = "yield from ReceiveSignal('go')"
 PARENT = """
-@workflow("parent", version=1, since=1)
+@durable
 def parent():
     return (yield from CallWorkflow("stay", "flow", "ada"))
 """
@@ -61,7 +61,7 @@ def test_an_old_child_is_replaced_if_the_start_of_its_replacement_was_refused(
     """The parent then repeats its last call, which is not the one that started the child."""
     app = Project(tmp_path)
     parent = """
-    @workflow("parent", version=1, since=1)
+    @durable
     def parent():
         def body():
             guest = yield from Compute("guest", "next_guest").compensate("undo", RESULT)
@@ -146,7 +146,7 @@ class Stay:
     floor: int = 1
     %s
 
-@workflow("parent", version=1, since=1)
+@durable
 def parent(stay: Stay):
     if stay.guest == "desk":
         yield from ReceiveSignal("note", Stay)

@@ -23,7 +23,7 @@ SECOND = (
     "guest: str, pets: int = 0, wishes: tuple[str, ...] = ()",
 )
 PARENT = """
-@workflow("parent", version=1, since=1)
+@durable
 def parent():
     return (yield from CallWorkflow("stay", flow, "ada"))
 """

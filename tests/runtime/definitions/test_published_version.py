@@ -1,17 +1,17 @@
 """`/openapi.json` describes the version that most new runs take."""
 
-from raftoral import Flow, Now, Registry, workflow
+from raftoral import Flow, Now, Registry, durable
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("parcel", version=1)
+@durable("parcel")
 def by_text(number: str) -> Flow[None]:
     """Take a string."""
     yield from Now()
 
 
-@workflow("parcel", version=2)
+@durable("parcel", version=2, since=2)
 def by_number(number: int) -> Flow[None]:
     """Take an integer."""
     yield from Now()

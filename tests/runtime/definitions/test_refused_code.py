@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import Flow, ReceiveSignal, workflow
+from raftoral import Flow, ReceiveSignal, durable
 from raftoral.machines.records import runs
 from raftoral.registry.definition import python_definition
 from raftoral.security.keys import create_ring
@@ -10,7 +10,7 @@ from tests.runtime.definitions.editing import FIXED, HARMLESS, SECOND, Hotel
 from tests.runtime.executors import run
 
 
-@workflow("other", version=1)
+@durable
 def other() -> Flow[None]:
     """Stay unchanged."""
     yield from ReceiveSignal("end")

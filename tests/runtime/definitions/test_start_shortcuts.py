@@ -2,20 +2,20 @@
 
 import pytest
 
-from raftoral import InvalidInput, Registry, workflow
+from raftoral import InvalidInput, Registry, durable
 from raftoral.ids import MANAGEMENT
 from raftoral.registry.python import _bind
 from tests.runtime.control.test_asks import virtual
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("ordinary", version=1)
+@durable
 def ordinary(first, second=2):
     """Take two ordinary parameters."""
     yield from ()
 
 
-@workflow("named", version=1)
+@durable
 def named(first, *, second=2):
     """Take the second parameter only by name."""
     yield from ()

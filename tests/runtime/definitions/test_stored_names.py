@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 SOURCE = """
 from dataclasses import dataclass
 from enum import Enum, Flag, auto
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, durable
 
 {classes}
 
@@ -29,7 +29,7 @@ class Order:
 async def load() -> list[{kind}]:
     return [{loaded}]
 
-@workflow("flow", version=1, {options})
+@durable({options})
 def flow(order: Order | None) -> Flow[str]:
     items = yield from Compute("load", load)
     received = yield from ReceiveSignal("item", {received})

@@ -80,7 +80,7 @@ async def test_a_child_with_a_registered_namesake_draws_a_warning(tmp_path):
     calls_namesake = {
         "from raftoral import (": "from raftoral import (CallWorkflow,",
         "# accepted": 'yield from CallWorkflow("tour", other)',
-        "def booking": '@workflow("tour", version=1, since=1)\ndef other():\n    yield from ()\n\ndef booking',
+        "def booking": '@durable("tour")\ndef other():\n    yield from ()\n\ndef booking',
     }
     async with Hotel(tmp_path) as hotel:
         with slips.capture() as found:

@@ -12,7 +12,7 @@ from tests.runtime.definitions.releases import MARK, Project
 BODY = "yield from ReceiveSignal('go')\nreturn run_version()"
 BOTH = "version=2, since=1"
 PARENT = """
-    @workflow("parent", version=1)
+    @durable
     def parent():
         return (yield from CallWorkflow("child", flow))
 """

@@ -15,8 +15,8 @@ from raftoral import (
     Sleep,
     WorkflowFailed,
     activity,
+    durable,
     testing,
-    workflow,
 )
 from raftoral.errors import CallbackOver
 from raftoral.runtime.group_port import GroupPort
@@ -65,7 +65,7 @@ def nested(shared):
     yield from Sleep("1h")
 
 
-@workflow("review", version=1)
+@durable
 def review(shape: str, awaits_later: bool = False) -> Flow[str]:
     """Open a callback in or around a group of branches, then wait for a signal."""
     shared = []

@@ -8,7 +8,7 @@ from itertools import product
 
 import pytest
 
-from raftoral import Compute, Queue, Registry, Saga, activity, current_attempt, remember, workflow
+from raftoral import Compute, Queue, Registry, Saga, activity, current_attempt, durable, remember
 from raftoral.errors import CorruptionError
 from raftoral.replay.attempt_outcomes import recorded_outcome, step_outcomes
 from raftoral.replay.history import (
@@ -64,7 +64,7 @@ ERRORS = {
 SECONDS = {"hang": 15, "heed": 2, "heed_raise": 2}
 
 
-@workflow("one_step", version=1)
+@durable
 def one_step(name: str, kind: str, limit: str):
     """Take a step of that kind in a saga."""
     step = Compute("step", name)

@@ -28,7 +28,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     codec,
-    workflow,
+    durable,
 )
 from raftoral.ids import NodeId
 from raftoral.interface.facade import RunCalls
@@ -80,7 +80,7 @@ async def fail() -> None:
     raise ValueError("no")
 
 
-@workflow("chain", version=1)
+@durable
 def chain() -> Flow[int]:
     """Take ten steps in a row."""
     total = 0
@@ -94,7 +94,7 @@ def double(item: int) -> Flow[int]:
     return (yield from Compute("add", add, item, item).timeout("1m"))["total"]
 
 
-@workflow("mixed", version=1)
+@durable
 def mixed() -> Flow[int]:
     """Use branches, a timer, a retry and a child."""
     doubled = yield from ForEach("items", [1, 2, 3], double, by=str)

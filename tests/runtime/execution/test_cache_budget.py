@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Node, ReceiveSignal, workflow
+from raftoral import Checkpoint, Flow, Node, ReceiveSignal, durable
 from raftoral.errors import UsageError
 from raftoral.replay.history import RunEnded
 from raftoral.runtime.execution.driver.cache_budget import IDLE_S, MB
@@ -55,7 +55,7 @@ def test_an_estimate_is_close_to_what_was_allocated(build):
     assert estimate_size(generator) == pytest.approx(allocated, rel=0.3)
 
 
-@workflow("hold", version=1)
+@durable
 def hold(size: int, steps: int = 0) -> Flow[int]:
     """Keep some bytes until a signal arrives."""
     data = b"x" * size

@@ -148,7 +148,7 @@ def test_the_second_cancellation_is_fenced(tmp_path):
 def test_other_ways_to_the_fix(way, tmp_path):
     """None of them takes the withheld compensation for one that has started."""
     project, cleanup = Project(tmp_path), CLEANUPS["undo_now"]
-    fixed = f'@workflow("flow", version=2)\ndef parent():\n    def body():\n{indent(rental(FIX, cleanup), " " * 8)}'
+    fixed = f'@durable("flow", version=2, since=2)\ndef parent():\n    def body():\n{indent(rental(FIX, cleanup), " " * 8)}'
 
     @project.play
     async def _():
@@ -268,7 +268,7 @@ def test_a_history_that_has_the_clean_up_replays(cleanup, tmp_path, monkeypatch)
 
 RWF = """
 activity send(what: string) -> json timeout 10s idempotent
-workflow rental version 1 edition 2 (days: int) {{
+workflow rental version 1 (days: int) {{
   try {{
     try {{
       log "{{900 / {days}}}"

@@ -22,7 +22,7 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.registry.app import unchecked
 from raftoral.testing import World
@@ -44,7 +44,7 @@ def in_thread() -> str:
     return seen
 
 
-@workflow("report", version=1)
+@durable
 def report() -> Flow[list[str]]:
     first = yield from Compute("first", on_loop)
     second = yield from Compute("second", in_thread)
@@ -104,7 +104,7 @@ def rounded(digits: int) -> Flow[str]:
         return str(Decimal("1234.56") * 1)
 
 
-@workflow("rounding", version=1)
+@durable
 def rounding() -> Flow[list[str]]:
     inside = yield from ForEach("each", [2, 4], rounded)
     return [*inside, str(Decimal("1234.56") * 1)]

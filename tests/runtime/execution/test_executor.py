@@ -32,8 +32,8 @@ from raftoral.replay.effects import (
     ReceiveSignal,
     Sleep,
     activity,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.replay.history import (
     ActivityEnded,
@@ -77,7 +77,7 @@ async def triple(number: int) -> int:
     return 3 * number
 
 
-@workflow("steps", version=1)
+@durable
 def steps(number: int) -> Flow[int]:
     """Do nine activities with checkpoints, lines and a pause between them."""
     total = yield from Checkpoint("total", number)
@@ -92,7 +92,7 @@ def steps(number: int) -> Flow[int]:
     return total.get()
 
 
-@workflow("approval", version=1)
+@durable
 def approval() -> Flow[list[object]]:
     """Wait for signals, one of which never comes."""
     first = yield from ReceiveSignal("say", str)
@@ -203,7 +203,7 @@ async def test_late_attempts_are_unheard() -> None:
         gates[number - 1].wait(10)
         return number
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("slow", slow))
 
@@ -235,7 +235,7 @@ async def test_late_attempts_are_unheard() -> None:
 async def test_a_timer_refused_as_early_is_tried_again() -> None:
     """A node whose clock runs ahead proposes a firing too early, is refused, and repeats it."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         yield from Sleep("120ms")
         return "awake"
@@ -260,7 +260,7 @@ async def test_a_timer_refused_as_early_is_tried_again() -> None:
 async def test_timers_follow_a_clock_that_jumps() -> None:
     """After a restart the clock may jump by a minute: `tick` rings at once, and so does the alarm."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         yield from Sleep("60s")
         return "awake"
@@ -284,7 +284,7 @@ async def test_timers_follow_a_clock_that_jumps() -> None:
 async def test_timers_of_ended_runs_are_dropped() -> None:
     """The pending timers of ended runs take no memory."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str | None]:
         return (yield from ReceiveSignal("go", str).timeout("1h"))
 
@@ -315,7 +315,7 @@ async def test_a_failure_keeps_the_line_that_raised_it_and_the_code_sees_none_of
     def charge(order: dict[str, str]) -> str:
         return order["id"]
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         try:
             yield from Compute("pay", charge, {})
@@ -349,7 +349,7 @@ async def test_attempts_are_repeated_with_pauses_and_counted() -> None:
             raise ConnectionError(f"try {current().attempt}")
         return "done"
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         step = Compute("flaky", flaky).retry(5, first="20ms", factor_percent=200)
         return (yield from step)
@@ -384,7 +384,7 @@ async def test_a_last_failure_arrives_as_workflow_failed_with_its_attempts() -> 
     def pay() -> None:
         raise Declined("funds")
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[object]]:
         try:
             yield from Compute("pay", pay).retry(3, first="1ms")
@@ -409,7 +409,7 @@ async def test_only_and_never_decide_what_is_repeated() -> None:
         counts[label] += 1
         raise WorkflowFailed(kind, "x")
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         for label, kind in (("a", "Busy"), ("b", "Gone"), ("c", "Gone"), ("d", "Busy")):
             step = Compute(label, fail, label, kind)
@@ -446,7 +446,7 @@ async def test_an_attempt_that_takes_too_long_fails_with_timeout() -> None:
     def block() -> None:
         stop.wait(30)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[object]]:
         seen: list[object] = []
         for step in (
@@ -483,7 +483,7 @@ async def test_results_that_cannot_be_stored_are_bad_results() -> None:
     def wrong() -> int:
         return "no number"  # type: ignore[return-value]
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[str]]:
         seen = []
         steps = [Compute(f"bad-{n}", give, n) for n in range(len(bad))]
@@ -534,7 +534,7 @@ async def test_whatever_an_activity_raises_is_a_failure_of_that_name() -> None:
 
     every: list[Any] = [stop, leave, leave_async, cancelled, cancelled_run, unreadable]
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[str]]:
         seen = []
         for step in every:
@@ -566,7 +566,7 @@ async def test_an_activity_cannot_change_the_workflows_variables() -> None:
         items.clear()
         return 0
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[int]]:
         items = [1, 2, 3]
         yield from Compute("drain", drain, items)
@@ -586,7 +586,7 @@ async def test_a_plain_function_around_a_coroutine_function_is_awaited() -> None
     def around(number: int) -> Awaitable[int]:
         return triple.function(number)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("x", around, 5))
 
@@ -606,7 +606,7 @@ async def test_no_attempt_begins_while_the_leader_is_not_heard() -> None:
         calls.append(1)
         return 1
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("note", note))
 
@@ -633,7 +633,7 @@ async def test_a_returning_owner_waits_until_the_group_knows_of_its_start() -> N
         await asyncio.sleep(0.02)
         return 1
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         yield from ReceiveSignal("go", str)
         return (yield from Compute("note", note))
@@ -662,7 +662,7 @@ async def test_a_returning_owner_waits_until_the_group_knows_of_its_start() -> N
 async def test_runs_go_on_once_the_start_of_their_owner_is_applied() -> None:
     """A node that was not replaced continues its runs as soon as its start is in the log."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         yield from ReceiveSignal("go", str)
         return (yield from Compute("double", double, 4))
@@ -690,7 +690,7 @@ async def test_no_attempt_begins_for_a_run_that_was_given_away_meanwhile() -> No
         calls.append(current().epoch)
         return 1
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("note", note))
 
@@ -726,7 +726,7 @@ async def test_an_attempt_is_cancelled_when_its_run_is_loaded_anew_or_given_away
             under_way.pop()
         return len(most)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("slow", slow))
 
@@ -752,7 +752,7 @@ async def test_a_diverging_replica_stops_and_hands_over() -> None:
     """An owner whose code differs settles nothing more and gives the run to one that can follow."""
 
     def version_of(argument: int) -> Any:
-        @workflow("w", version=1)
+        @durable
         def w() -> Flow[int]:
             one = yield from Compute("one", double, argument)
             yield from ReceiveSignal("go", str)
@@ -808,7 +808,7 @@ async def test_an_endless_step_is_stopped_and_parked_while_others_go_on() -> Non
     watchdog = ByHand()
     forever = watchdog.forever
 
-    @workflow("endless", version=1)
+    @durable
     def endless() -> Flow[None]:
         yield from Checkpoint("x", 1)
         forever.append(True)
@@ -833,7 +833,7 @@ async def test_an_endless_finally_block_does_not_stop_the_node() -> None:
     watchdog = ByHand()
     forever = watchdog.forever
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         try:
             yield from ReceiveSignal("never")
@@ -857,7 +857,7 @@ async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
     watchdog = ByHand()
     look = watchdog.check
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         for turn in range(40):
             yield from Checkpoint(f"c{turn}", turn)
@@ -886,7 +886,7 @@ async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
 async def test_a_workflow_that_exits_fails_alone() -> None:
     """A workflow that exits ends its run as failed, not the node."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Checkpoint("x", 1)
         raise SystemExit(2)
@@ -906,7 +906,7 @@ async def test_whatever_a_workflow_raises_stops_that_run_alone() -> None:
     """`KeyboardInterrupt` and its like make a run stuck, in a `finally` block too; no node stops."""
     kinds: list[type[BaseException]] = [KeyboardInterrupt, asyncio.CancelledError]
 
-    @workflow("w", version=1)
+    @durable
     def w(kind: int) -> Flow[None]:
         try:
             yield from Checkpoint("x", 1)
@@ -948,7 +948,7 @@ async def test_input_that_does_not_fit_the_code_fails_the_run() -> None:
 async def test_a_history_that_grows_too_long_ends_the_run() -> None:
     """A run that does not stop at the bound of events ends as failed with ``HistoryTooLong``."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         cell = yield from Checkpoint("x", 0)
         while True:
@@ -969,7 +969,7 @@ async def test_a_history_that_grows_too_long_ends_the_run() -> None:
 async def test_large_checkpoints_are_settled_in_entries_that_fit() -> None:
     """Checkpoints that the code sets in a row are split into entries that fit the log."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         for number in range(9):
             yield from Checkpoint(f"c{number}", b"x" * (190 * 1024))
@@ -1021,7 +1021,7 @@ class PerKind(Loader):
 
 
 # ------------------------------------------------------------------ many runs
-@workflow("patient", version=1)
+@durable
 def patient(number: int) -> Flow[list[object]]:
     """Sleep for a while, then wait for a signal."""
     yield from Sleep(f"{50 + number % 7 * 20}ms")
@@ -1210,7 +1210,7 @@ async def test_events_of_one_batch_are_fed_once() -> None:
 async def test_a_log_line_is_written_once() -> None:
     """A logged line is written by the owner when it is settled, and not again on a replay."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Log("hello")
         yield from ReceiveSignal("end", str)
@@ -1258,13 +1258,13 @@ async def test_a_member_that_is_to_leave_hands_over_what_rests_and_begins_nothin
             await gate.wait()
         return number
 
-    @workflow("busy", version=1)
+    @durable
     def busy() -> Flow[int]:
         first = yield from Compute("first", step, 0)
         second = yield from Compute("second", step, 1)
         return first + second
 
-    @workflow("rests", version=1)
+    @durable
     def rests() -> Flow[None]:
         yield from ReceiveSignal("end", str)
 
@@ -1299,7 +1299,7 @@ async def test_a_member_that_is_to_leave_hands_over_what_rests_and_begins_nothin
 async def test_a_member_that_was_down_for_a_moment_goes_on_with_what_it_owns() -> None:
     """After it is marked down and then up, it starts the attempts that it had postponed."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         yield from ReceiveSignal("go", str)
         return (yield from Compute("double", double, 4))

@@ -12,13 +12,13 @@ import threading
 
 import pytest
 
-from raftoral import Compute, Flow, Node, Registry, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, activity, durable
 from raftoral.runtime.execution.threads import DaemonPool
 
 APP = """
 import asyncio, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
-from raftoral import BlockingNode, Compute, Flow, Registry, activity, workflow
+from raftoral import BlockingNode, Compute, Flow, Registry, activity, durable
 
 FIRST = sys.argv[1] == "first"
 began = threading.Semaphore(0)
@@ -54,7 +54,7 @@ def endless() -> str:
     time.sleep(3600 if FIRST else 0)
     return sys.argv[1]
 
-@workflow("twice", version=1)
+@durable
 def twice(name: str) -> Flow[list[str]]:
     return [(yield from Compute("one", name)), (yield from Compute("two", name))]
 
@@ -121,7 +121,7 @@ async def finishing() -> None:
     EVENTS.append("ended")
 
 
-@workflow("finish", version=1)
+@durable
 def finish() -> Flow[None]:
     yield from Compute("one", finishing)
     yield from Compute("two", finishing)

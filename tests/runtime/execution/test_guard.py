@@ -20,8 +20,8 @@ from raftoral import (
     Sleep,
     Update,
     activity,
+    durable,
     errors,
-    workflow,
 )
 from raftoral.replay.rules import CURRENT
 from raftoral.runtime.execution.replays.accounts import TRIPPED_S
@@ -89,7 +89,7 @@ def ship_or_compute(item):
         compute()
 
 
-@workflow("shop", version=1)
+@durable
 def shop(slow_in: str) -> Flow[str]:
     """Be slow in one place."""
     if slow_in == "step":
@@ -111,13 +111,13 @@ def shop(slow_in: str) -> Flow[str]:
     return (yield from Compute("ship", ship, Order(slow_in)).retry(1))
 
 
-@workflow("typed", version=1, queries={"total": lambda _cells: compute()})
+@durable(queries={"total": lambda _cells: compute()})
 def typed(order: Order) -> Flow[str]:
     """Wait for another order."""
     return order.slow_in + (yield from ReceiveSignal("order", Order)).slow_in
 
 
-@workflow("opaque", version=1)
+@durable
 def opaque(_value: Opaque) -> Flow[None]:
     """Take a value with a slow schema."""
     yield from Sleep("1s")
@@ -289,7 +289,7 @@ class Price(BaseModel):
     convert = model_validator(mode="before")(to_cents)
 
 
-@workflow("model", version=1)
+@durable
 def model(price: Price) -> Flow[int]:
     """Return the validated amount."""
     yield from Sleep("1s")
@@ -306,7 +306,7 @@ class Basket:
         to_cents(self.price)
 
 
-@workflow("record", version=1)
+@durable
 def record(basket: Basket) -> Flow[int]:
     """Return the validated amount."""
     yield from Sleep("1s")

@@ -16,8 +16,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.replay.attempt_outcomes import step_outcomes
 from raftoral.replay.history import decode
@@ -48,7 +48,7 @@ async def book() -> None:
     """Succeed."""
 
 
-@workflow("job", version=1)
+@durable
 def job(how: str) -> Flow[None]:
     """Take the step in one of several ways."""
     if how == "compensates":

@@ -6,7 +6,7 @@ from itertools import repeat
 
 import pytest
 
-from raftoral import Flow, ReceiveSignal, Update, workflow
+from raftoral import Flow, ReceiveSignal, Update, durable
 from raftoral.groups.host import Host
 from raftoral.machines.records import runs
 from raftoral.owner import updates
@@ -26,7 +26,7 @@ def slowly(function):
     return slow
 
 
-@workflow("report", version=1, edition=2)
+@durable
 def report() -> Flow[list[int]]:
     """Take rows by an update, and more by a signal."""
     rows = yield from Update("rows", list[int], slowly(len))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftoral import BlockingNode, Checkpoint, ReceiveSignal, Registry, RunConflict, workflow
+from raftoral import BlockingNode, Checkpoint, ReceiveSignal, Registry, RunConflict, durable
 from raftoral.security.keys import create_ring
 from tests.waiting import until
 
@@ -17,14 +17,14 @@ def _spin():
         count += 1
 
 
-@workflow("w", version=1)
+@durable("w")
 def sound():
     """Wait for a signal."""
     yield from Checkpoint("status", "new")
     yield from ReceiveSignal("go")
 
 
-@workflow("w", version=2)
+@durable("w", version=2, since=2)
 def looping():
     """Loop before the wait."""
     yield from Checkpoint("status", "new")
@@ -32,7 +32,7 @@ def looping():
     yield from ReceiveSignal("go")
 
 
-@workflow("w", version=1)
+@durable("w")
 def edited():
     """Diverge, and loop only in the explanation of that."""
     yield from Checkpoint("state", "new")
@@ -40,7 +40,7 @@ def edited():
     _spin()
 
 
-@workflow("w", version=1)
+@durable("w")
 def twice():
     """Wait for two signals."""
     yield from Checkpoint("status", "new")

@@ -12,7 +12,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.machines.runs import owners
 from tests.harness.runs.virtual_stage import VirtualStage
@@ -37,7 +37,7 @@ def pay_or_fall_back(name, *, hangs=False, queued=False):
         return failure.name
 
 
-@workflow("pay", version=1, edition=2)
+@durable
 def pay(how: str):
     """Make one charge, or two at once."""
     if how == "both":

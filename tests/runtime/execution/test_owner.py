@@ -41,7 +41,7 @@ from raftoral.replay.effects import (
     Sleep,
     Uuid,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.replay.effects import Update as Request
 from raftoral.replay.history import (
@@ -103,7 +103,7 @@ async def test_the_attempts_of_all_branches_run_at_once() -> None:
     def one(number: int) -> Flow[int]:
         return (yield from Compute("wait", wait, number))
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         done = yield from ForEach("all", range(100), one)
         return sum(done)
@@ -120,7 +120,7 @@ async def test_the_attempts_of_all_branches_run_at_once() -> None:
         made.check_same()
 
 
-@workflow("mixed", version=1)
+@durable
 def mixed(number: int) -> Flow[list[Any]]:
     """Compute, sleep, take signals and note things in branches."""
 
@@ -200,7 +200,7 @@ async def test_a_run_changes_hands_while_several_attempts_are_under_way() -> Non
     def one(name: str) -> Flow[str]:
         return (yield from Compute("wait", wait, name))
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[tuple[str, str, str]]:
         return (yield from Parallel("all", one("a"), one("b"), one("c")))
 
@@ -228,7 +228,7 @@ async def test_a_signal_is_taken_while_other_branches_are_answered_all_the_time(
             done = yield from Compute(f"add-{done}", add, done, 1)
         return done
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[Any]]:
         won = yield from Race("first", busy=busy("a"), too=busy("b"), told=ReceiveSignal("go", str))
         return [won.name, won.value]
@@ -251,7 +251,7 @@ async def test_at_most_once_is_recorded_before_it_begins() -> None:
     """`AttemptClaimed` is committed before the attempt begins, and the step settles as any other."""
     seen: list[int] = []
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("pay", pay).at_most_once())
 
@@ -283,7 +283,7 @@ async def test_an_owner_that_is_lost_interrupts_what_may_run_once_only() -> None
         await asyncio.sleep(30)
         return 7
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         try:
             yield from Compute("pay", pay).at_most_once()
@@ -318,7 +318,7 @@ async def test_a_step_that_was_interrupted_is_tried_again_if_its_retry_names_tha
             await asyncio.sleep(30)
         raise WorkflowFailed("Declined")
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         step = Compute("pay", pay).at_most_once().retry(5, only=("Interrupted",))
         try:
@@ -358,7 +358,7 @@ async def test_a_deadline_bounds_all_attempts_together() -> None:
     async def fail() -> None:
         raise ConnectionError("no")
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[Any]]:
         seen: list[Any] = []
         for step in (
@@ -397,7 +397,7 @@ async def test_an_attempt_that_is_silent_too_long_fails_and_the_next_knows_how_f
         await asyncio.sleep(30)
         return 0
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("copy", copy).heartbeat("30ms").retry(3, first="80ms"))
 
@@ -431,7 +431,7 @@ async def test_heartbeats_keep_an_attempt_alive() -> None:
             time.sleep(0.02)
         return 2
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[int]]:
         first = yield from Compute("a", beat).heartbeat("150ms")
         second = yield from Compute("b", beat_in_thread).heartbeat("400ms")
@@ -471,7 +471,7 @@ async def test_the_losers_of_a_race_are_stopped_and_waited_for() -> None:
 
     stop = threading.Event()
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         won = yield from Race(
             "first",
@@ -520,7 +520,7 @@ async def test_a_run_that_is_cancelled_stops_what_is_under_way_and_cleans_up() -
             yield from Compute("clean", clean)
             raise
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Parallel("all", branch(), Sleep("1h"), ReceiveSignal("never"))
 
@@ -559,7 +559,7 @@ async def test_a_paused_run_settles_what_is_under_way_and_begins_nothing() -> No
             (yield from Compute("next", following)),
         ]
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[Any]]:
         return list((yield from Parallel("all", first(), Sleep("300ms"))))
 
@@ -592,7 +592,7 @@ def opened(made: Cluster, run_id: str) -> list[CallbackOpened]:
 async def test_whoever_has_the_token_completes_a_callback() -> None:
     """A token is made once, hard to guess, and completes its step; on every member alike."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[Any]]:
         one = yield from Callback("one", str)
         two = yield from Callback("two", str)
@@ -615,7 +615,7 @@ async def test_whoever_has_the_token_completes_a_callback() -> None:
 async def test_callbacks_that_nobody_completes_fail_in_time() -> None:
     """``Timeout`` at its limit; ``HeartbeatTimeout`` after a silence, which a beat puts off."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[Any]]:
         seen = []
         for callback in (
@@ -652,7 +652,7 @@ async def test_an_update_is_answered_by_its_handler_or_refused() -> None:
             raise ValueError("not below nothing")
         return value * 2
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Request("add", int, check))
 
@@ -678,7 +678,7 @@ async def test_an_update_is_refused_for_an_answer_that_no_history_holds() -> Non
             raise SystemExit(3)
         return object() if value == "object" else value
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         return (yield from Request("echo", str, check))
 
@@ -708,7 +708,7 @@ async def test_a_handler_that_raises_what_no_code_should_parks_its_run() -> None
     def check(_value: int) -> int:
         raise KeyboardInterrupt
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Request("add", int, check))
 
@@ -730,7 +730,7 @@ async def test_a_handler_that_never_ends_parks_its_run() -> None:
         while True:
             pass
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Request("add", int, check))
 
@@ -748,7 +748,7 @@ async def test_a_handler_that_never_ends_parks_its_run() -> None:
 async def test_what_the_owner_notes_is_the_same_for_everybody() -> None:
     """The clock, a number and a UUID are recorded once and replayed on each member."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[Any]]:
         at = yield from Now()
         number = yield from Random(6)
@@ -779,7 +779,7 @@ async def test_a_restarted_run_goes_on_as_another_generation() -> None:
         keys.append(current().idempotency_key)
         return left - 1
 
-    @workflow("w", version=1)
+    @durable
     def w(left: int) -> Flow[int]:
         rest = yield from Compute("note", note, left)
         if rest:
@@ -805,7 +805,7 @@ async def test_a_step_may_have_an_idempotency_key_of_its_own() -> None:
     async def note() -> None:
         keys.append(current().idempotency_key)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Compute("a", note)
         yield from Compute("b", note).idempotency_key("order-7")

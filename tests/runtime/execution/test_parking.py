@@ -20,7 +20,7 @@ from raftoral.replay.effects import (
     ReceiveSignal,
     Saga,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.testing import run as run_in_test
@@ -50,7 +50,7 @@ def booking(what: str) -> Flow[int]:
     return PRICES[what]
 
 
-@workflow("buggy", version=1)
+@durable
 def buggy() -> Flow[Any]:
     """Book two things at once; the price of the second is missing."""
 
@@ -96,7 +96,7 @@ async def test_cancelling_a_parked_run_compensates_without_its_code() -> None:
         assert Counter(lamp=0, desk=0) == LEDGER
 
 
-@workflow("racing", version=1)
+@durable
 def racing(beside: str) -> Flow[Any]:
     """One arm has a bug; the other one books, or waits."""
     other = booking("lamp") if beside == "books" else ReceiveSignal("never")
@@ -116,7 +116,7 @@ async def test_a_bug_decides_no_race() -> None:
         assert Counter(desk=1, lamp=1) == LEDGER
 
 
-@workflow("refusing", version=1, raises=(LookupError,))
+@durable(raises=(LookupError,))
 def refusing() -> Flow[int]:
     """Raise a type of its own on purpose."""
     yield from Saga(booking("desk"))

@@ -22,7 +22,7 @@ from raftoral.replay.effects import (
     Flow,
     ReceiveSignal,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.replay.effects import Update as Request
 from raftoral.replay.history import ActivityEnded, AttemptFailed, CellSet, decode
@@ -62,7 +62,7 @@ async def test_each_lost_owner_raises_the_number_of_the_attempt() -> None:
             raise ConnectionError("refused")
         return "paid"
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         return (yield from Compute("payment", charge).retry(2, first="1s"))
 
@@ -99,7 +99,7 @@ def test_owners_that_are_lost_while_a_run_is_paused_lose_no_attempt(when, number
     async def prepare() -> None:
         await asyncio.sleep(1)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         if when == "between":
             yield from Compute("before", prepare)
@@ -134,7 +134,7 @@ def paying():
         begun.append(current().attempt)
         await asyncio.sleep(1)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Compute("payment", charge)
 
@@ -190,7 +190,7 @@ async def test_an_attempt_counts_if_its_workflow_gets_stuck_on_that_node() -> No
         if breaks:
             raise breaks.pop()
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Parallel("both", pay(), other())
 
@@ -212,7 +212,7 @@ async def test_a_replaced_owner_that_lags_begins_no_attempt_after_a_pause() -> N
         if len(begun) == 1:
             raise ConnectionError
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Compute("payment", charge).retry(3, first="5s")
 
@@ -237,7 +237,7 @@ async def test_a_step_that_loses_five_owners_in_a_row_parks_its_run() -> None:
         begun.append(current().attempt)
         await asyncio.sleep(3_600)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Compute("crash", crash)
 
@@ -271,7 +271,7 @@ def test_a_step_can_be_attempted_a_thousand_times_without_filling_its_history() 
             raise ConnectionError("refused")
         return count
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[Any]:
         return (yield from Compute("flaky", "flaky").retry(2_000, first="1s", longest="1s"))
 
@@ -296,7 +296,7 @@ async def test_a_new_owner_knows_of_attempts_that_are_not_in_the_history() -> No
             raise ConnectionError("refused")
         return 1
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("flaky", flaky).retry(14, first="1s", longest="1s"))
 
@@ -332,7 +332,7 @@ async def test_what_an_attempt_told_outlives_its_owner() -> None:
             await asyncio.sleep(0.2)
         return page
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[int]:
         return (yield from Compute("copy", copy))
 
@@ -356,7 +356,7 @@ async def test_what_an_attempt_told_outlives_its_owner() -> None:
 async def test_a_run_that_goes_on_elsewhere_shows_no_old_refusal() -> None:
     """A healthy run does not show why its previous owner gave it up."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from ReceiveSignal("go")
 
@@ -370,7 +370,7 @@ async def test_a_run_that_goes_on_elsewhere_shows_no_old_refusal() -> None:
 
 
 # ------------------------------------------------------------------ updates
-@workflow("account", version=1)
+@durable
 def account(balance: int) -> Flow[None]:
     """Keep a balance; continue as new after each third booking."""
     cell = yield from Checkpoint("balance", balance)
@@ -434,7 +434,7 @@ def test_any_node_shows_how_a_step_stands() -> None:
         current().heartbeat("page 7")
         await asyncio.sleep(3_600)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Compute("pay", charge).retry(2, first="3s")
 

@@ -30,7 +30,7 @@ from raftoral.replay.effects import (
     Saga,
     Sleep,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.replay.effects import Update as Request
 from raftoral.replay.history import ActivityEnded, RunEnded, SignalReceived, UpdateAnswered
@@ -56,7 +56,7 @@ async def unbook(what: str) -> None:
     LEDGER[what] -= 1
 
 
-@workflow("racing", version=1)
+@durable
 def racing() -> Flow[str]:
     """Book, unless the time is up before."""
     won = yield from Race(
@@ -93,7 +93,7 @@ def test_a_test_has_the_outcome_of_a_node_for_a_stopped_attempt() -> None:
     world.close()
 
 
-@workflow("counting", version=1)
+@durable
 def counting() -> Flow[list[int]]:
     """Take signals and updates, whichever comes first, until a signal says stop."""
     seen = yield from Checkpoint("seen", [], list)
@@ -132,7 +132,7 @@ def taken(made: Cluster) -> list[Any]:
     return [e for e in events(made, "r") if isinstance(e, SignalReceived | UpdateAnswered)]
 
 
-@workflow("again", version=1)
+@durable
 def again(turn: int) -> Flow[int]:
     """Begin anew a few times."""
     cell = yield from Checkpoint("turn", turn)
@@ -179,7 +179,7 @@ async def test_correct_code_is_never_reported_as_diverging() -> None:
     assert not reports, reports[0].getMessage()
 
 
-@workflow("endless", version=1)
+@durable
 def endless(way: str) -> Flow[Any]:
     """Book, then go on until the history is full: by steps, by checkpoints, or in branches."""
     if way == "done":
@@ -232,7 +232,7 @@ def test_a_history_that_gets_too_long_is_compensated(way: str) -> None:
         virtual.run(story())
 
 
-@workflow("approved", version=1)
+@durable
 def approved() -> Flow[int]:
     """Wait for a number after something was booked."""
 

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 import requests
 
-from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, workflow
+from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, durable
 from raftoral.runtime.execution.driver import repeated_activities
 from tests.harness.bench.processes import free_port
 from tests.runtime.control.test_asks import virtual
@@ -38,7 +38,7 @@ async def charge_and_save(file: str) -> None:
     await save(file)
 
 
-@workflow("sale", version=1, edition=2)
+@durable
 def sale(how: str, file: str):
     """Charge and save in the way that ``how`` names."""
     if how == "two steps":
@@ -98,7 +98,7 @@ async def book(port: int, resends: int, outcome: str) -> None:
             raise error from cause
 
 
-@workflow("trip", version=1, edition=2)
+@durable
 def trip(port: int, resends: int, outcome: str):
     """Book, or fall back."""
     try:

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from raftoral import Flow, Sleep, workflow
+from raftoral import Flow, Sleep, durable
 from raftoral.runtime.execution.driver.executor import Executor
 from raftoral.runtime.execution.replays import gc_pauses, guard
 from raftoral.runtime.execution.replays.accounts import SLICE_S, Account
@@ -17,7 +17,7 @@ from tests.runtime.executors import cluster, registry, replays, run
 KEY = guard.RUN, "w", 1
 
 
-@workflow("w", version=1)
+@durable
 def w() -> Flow[None]:
     """Record one event."""
     yield from Sleep("14d")

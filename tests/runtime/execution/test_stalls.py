@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Queue, Registry, workflow
+from raftoral import CallWorkflow, Compute, Queue, Registry, durable
 from raftoral.cli.runs.inspecting import _suggested_commands
 from raftoral.errors import ProposalDropped
 from raftoral.interface.explanations import why
@@ -246,13 +246,13 @@ async def test_an_owner_whose_clock_is_far_ahead_only_waits():
         assert made.find("r").status == runs.RUNNING
 
 
-@workflow("parent", version=1)
+@durable
 def parent(seconds: float = 0):
     """Wait for a child."""
     return (yield from CallWorkflow("child", patient, seconds))
 
 
-@workflow("elsewhere", version=1)
+@durable
 def elsewhere():
     """Call an activity that no node has."""
     return (yield from Compute("step", "unregistered"))

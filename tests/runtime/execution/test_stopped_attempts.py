@@ -9,7 +9,7 @@ from itertools import product
 
 import pytest
 
-from raftoral import Compute, ForEach, Saga, WorkflowFailed, activity, current_attempt, workflow
+from raftoral import Compute, ForEach, Saga, WorkflowFailed, activity, current_attempt, durable
 from raftoral.cli.runs.inspecting import _attempt_line
 from raftoral.codec import pack
 from raftoral.interface.explanations import whereabouts
@@ -57,7 +57,7 @@ async def waiting_step(folder, pool, options=lambda step: step):
     """Yield a cluster in which the step of run `r` waits for a full pool. The file `go` frees the pool."""
     work = Activity("work", spawning.work_until_go, process=pool != "thread")
 
-    @workflow("w", version=1)
+    @durable
     def w(name: str):
         step = Compute("step", work, str(folder / name))
         return (yield from Saga(options(step) if name == "r" else step))
@@ -260,7 +260,7 @@ async def running_step(folder, where, then, *, undo=False, rules=CURRENT):
         received.append((yield from (step.compensate(nothing) if undo else step)))
         return received[-1]
 
-    @workflow("w", version=1)
+    @durable
     def w():
         return (yield from Saga(body()))
 
@@ -356,7 +356,7 @@ def test_a_branch_whose_step_stopped_early_is_no_success(tmp_path, monkeypatch, 
     def branch(index):
         return Compute("step", win) if index else lose() if shape == "step" else flow()
 
-    @workflow("w", version=1)
+    @durable
     def w():
         found = yield from ForEach("all", [0, 1], branch).enough(1)
         return [found.values(), [each.status for each in found.outcomes]]
@@ -381,7 +381,7 @@ def test_a_stop_stores_the_last_heartbeat(tmp_path):
         finally:
             current_attempt().heartbeat("saved")
 
-    @workflow("w", version=1)
+    @durable
     def w():
         yield from Compute("step", train)
 
@@ -412,7 +412,7 @@ def test_a_program_that_gets_sigterm_with_its_node_fails_no_attempt(monkeypatch,
         monkeypatch.setattr(name, 3_600)
     work = Activity("work", spawning.run_terminated_program, process=in_process)
 
-    @workflow("w", version=1)
+    @durable
     def w():
         yield from Compute("step", work)
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Compute, Flow, Parallel, ReceiveSignal, activity, workflow
+from raftoral import Compute, Flow, Parallel, ReceiveSignal, activity, durable
 from raftoral.codec import pack
 from raftoral.machines.commands import Delete, Park, RetryRun, Settle, StartRun, Terminate
 from raftoral.owner.stalls import CRASH_REASON
@@ -38,7 +38,7 @@ async def test_another_member_bars_the_open_steps_of_a_frozen_owner(state, monke
         while loops:
             pass
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Compute("done", post, 1)
         yield from Parallel("both", a=Compute("open", post, 1_000), b=listen())
@@ -75,7 +75,7 @@ async def test_a_run_that_changes_before_its_replay_is_barred(change, when, monk
     if when == "over budget":
         monkeypatch.setattr(terminations, "COPIED_BYTES_MAX", 0)
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[None]:
         yield from Compute("open", post, 1_000)
 

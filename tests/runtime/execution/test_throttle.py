@@ -26,7 +26,7 @@ from raftoral import (
     Sleep,
     SleepUntil,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.groups.host import Host
 from raftoral.interface import explanations
@@ -72,17 +72,17 @@ async def count(seconds: float = 0) -> int:
     return 1
 
 
-@workflow("single", version=1, since=1, edition=2)
+@durable
 def single(page: int, seconds: float = 0.01) -> Flow[int]:
     return len((yield from Compute("scan", scan, page, seconds).timeout(f"{int(seconds) + 1}s")))
 
 
-@workflow("urgent", version=1, since=1, edition=2)
+@durable
 def urgent(page: int, deadline: str) -> Flow[int]:
     return len((yield from Compute("scan", scan, page, 0.5).deadline(deadline)))
 
 
-@workflow("limited", version=1, since=1, edition=2)
+@durable
 def limited(page: int, limit: str = "") -> Flow[str]:
     step = Compute("scan", scan, page, 0.5).best_effort()
     if limit in ("sleep", "signal"):
@@ -116,7 +116,7 @@ RIVALS = {
 }
 
 
-@workflow("contested", version=1, since=1, edition=2)
+@durable
 def contested(page: int, limit: str = "") -> Flow[str]:
     step = Compute("scan", scan, page, 0.5).best_effort()
     if limit in RIVALS:
@@ -130,23 +130,23 @@ def contested(page: int, limit: str = "") -> Flow[str]:
     return "scanned"
 
 
-@workflow("crowd", version=1, since=1, edition=2)
+@durable
 def crowd(pages: int) -> Flow[str]:
     steps = {f"p{page}": Compute("scan", scan, page, 60).best_effort() for page in range(pages)}
     return (yield from Race("race", **steps)).name
 
 
-@workflow("parent", version=1, since=1, edition=2)
+@durable
 def parent(page: int, _limit: str) -> Flow[str]:
     return (yield from CallWorkflow("child", limited, page))
 
 
-@workflow("queued", version=1, since=1, edition=2)
+@durable
 def queued(page: int) -> Flow[int]:
     return len((yield from Compute("scan", queued_scan, page)))
 
 
-@workflow("book", version=1, since=1, edition=2)
+@durable
 def book(pages: int, in_threads: bool = False) -> Flow[int]:
     def step(page):
         if in_threads:
@@ -156,7 +156,7 @@ def book(pages: int, in_threads: bool = False) -> Flow[int]:
     return len((yield from ForEach("pages", [*range(pages)], step, limit=pages)))
 
 
-@workflow("small", version=1, since=1, edition=2)
+@durable
 def small() -> Flow[int]:
     return (yield from Compute("count", count))
 
@@ -231,13 +231,13 @@ async def test_a_stop_outlasts_its_grace_for_a_burst(caplog):
 async def test_a_step_with_its_own_activity_passes_a_batch(has_own_activity):
     """It meets a deadline that the batch's queue would make it miss, and its parent's timer does not fire."""
 
-    @workflow("item", version=1, since=1, edition=2)
+    @durable
     def item(page: int) -> Flow[int]:
         if page < 0 and has_own_activity:
             return (yield from Compute("count", count).deadline("5s"))
         return len((yield from Compute("scan", queued_scan, page)))
 
-    @workflow("hurried", version=1, since=1, edition=2)
+    @durable
     def hurried() -> Flow[str]:
         return (
             yield from Race(

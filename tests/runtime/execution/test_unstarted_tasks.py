@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Compute, Node, Registry, activity, workflow
+from raftoral import Compute, Node, Registry, activity, durable
 
 attempts = []
 
@@ -16,7 +16,7 @@ async def backfill() -> str:
     return "done"
 
 
-@workflow("job", version=1)
+@durable
 def job():
     """Take one step."""
     return (yield from Compute("backfill", backfill))

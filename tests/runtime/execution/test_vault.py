@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from raftoral import Checkpoint, Compute, Flow, Parallel, ReceiveSignal, activity, workflow
+from raftoral import Checkpoint, Compute, Flow, Parallel, ReceiveSignal, activity, durable
 from raftoral.codec import normalize_packed, pack
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines.commands import Pause, Resume, Signal, StartRun
@@ -44,7 +44,7 @@ async def echo(number: int) -> str:
     return f"secret{number}"
 
 
-@workflow("vault.busy", version=1)
+@durable("vault.busy")
 def busy(given: int) -> Flow[list[str]]:
     """Have several settlements on their way."""
     seen: list[str] = []

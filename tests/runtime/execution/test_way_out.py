@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Compute, Parallel, Race, ReceiveSignal, Saga, Sleep, activity, workflow
+from raftoral import Compute, Parallel, Race, ReceiveSignal, Saga, Sleep, activity, durable
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines.commands import Cancel, StartRun
@@ -65,7 +65,7 @@ def booking(rest):
         yield from Compute("hold", hold).compensate(free)
         yield from rest()
 
-    @workflow("w", version=1)
+    @durable
     def w():
         yield from Saga(body())
 
@@ -127,7 +127,7 @@ def test_an_attempt_lost_in_the_millisecond_of_its_request_is_compensated():
         calls.append("take")
         await asyncio.sleep(1)
 
-    @workflow("w", version=1)
+    @durable
     def w():
         yield from Race("first", Compute("take", take).compensate(free), ReceiveSignal("stop"))
 

@@ -8,7 +8,7 @@ import logging
 
 import pytest
 
-from raftoral import Compute, Flow, Node, Registry, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, activity, durable
 
 
 @activity("render", process=True)
@@ -17,7 +17,7 @@ def render() -> None:
     logging.getLogger("shop").warning("rendering")
 
 
-@workflow("report", version=1)
+@durable
 def report() -> Flow[None]:
     """Run one step in a worker process."""
     yield from Compute("page", render)

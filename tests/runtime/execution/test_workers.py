@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.replay.effects import Activity, Compute, Flow, Race, ReceiveSignal, activity, workflow
+from raftoral.replay.effects import Activity, Compute, Flow, Race, ReceiveSignal, activity, durable
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.runtime.execution.activities.process_main import encode_frame
 from tests.runtime.execution.computing import (
@@ -51,7 +51,7 @@ def run_alone(flow: Any, **given: object) -> RunEnded:
 def test_arguments_and_results_cross_by_their_declared_types() -> None:
     """A dataclass, exact numbers, more arguments and named ones arrive as the function says."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[object]]:
         order = Order("o-1", Decimal("1.50"))
         more = yield from Compute("total", total, order, 2, 3, factor=0.5)
@@ -65,7 +65,7 @@ def test_arguments_and_results_cross_by_their_declared_types() -> None:
 def test_a_process_is_another_one_is_kept_and_knows_its_attempt() -> None:
     """Steps one after the other share a process, which is not the node's."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[list[object]]]:
         first = yield from Compute("one", where, 1)
         second = yield from Compute("two", where, 2)
@@ -84,7 +84,7 @@ def test_a_computation_ends_with_its_attempt(tmp_path: Path) -> None:
     """A timeout ends the process, whatever it computes; the next attempt has another one."""
     mark = tmp_path / "pids"
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[str]:
         try:
             yield from Compute("spin", spin, str(mark)).timeout("700ms").retry(2, first="1ms")
@@ -102,7 +102,7 @@ def test_a_computation_ends_with_its_attempt(tmp_path: Path) -> None:
 def test_a_process_is_told_that_nobody_waits_and_beats_across() -> None:
     """Its heartbeats reach the node; when its branch is cancelled it may return what it has."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[object]:
         step = Compute("watch", watch).heartbeat("1m")
         return (yield from Race("first", step, ReceiveSignal("stop", str))).name
@@ -124,7 +124,7 @@ def test_a_process_is_told_that_nobody_waits_and_beats_across() -> None:
 def test_a_process_that_dies_fails_its_attempt_alone() -> None:
     """``ProcessDied`` names the signal; a retry finds another process and the last heartbeat."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[object]]:
         try:
             yield from Compute("fall", fall)
@@ -132,7 +132,7 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
             return [error.name, error.message, error.details]
         return []
 
-    @workflow("again", version=1)
+    @durable
     def again() -> Flow[None]:
         yield from Compute("fall", fall).retry(2, first="1ms")
 
@@ -148,7 +148,7 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
 def test_whatever_ends_a_call_in_a_process_is_a_failure_of_that_name() -> None:
     """An exception, an exit, a result that cannot be stored."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[list[str]]:
         seen = []
         for kind in ("raise", "leave", "set"):
@@ -169,7 +169,7 @@ def test_a_function_that_no_worker_can_import_parks_its_run(
     """Nothing of it has run, so also a step that may be attempted once only still has that attempt."""
     gone = Activity("gone", Hidden.moved, process=True)
 
-    @workflow("w", version=1)
+    @durable
     def w(once: bool) -> Flow[int]:
         step = Compute("gone", gone)
         return (yield from (step.at_most_once() if once else step))
@@ -208,7 +208,7 @@ def test_what_no_other_process_can_import_is_refused_at_once() -> None:
 def test_a_process_remembers_parts() -> None:
     """A fork of it is refused before it does a part."""
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[object]:
         return (yield from Compute("part", part).retry(2, first="1ms"))
 

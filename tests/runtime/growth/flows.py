@@ -18,8 +18,8 @@ from raftoral import (
     StartWorkflow,
     Update,
     activity,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.machines import commands
 from raftoral.machines.placement import chains, slot_of
@@ -40,32 +40,32 @@ ONE_AT_A_TIME = Queue(OLD, concurrency=1)
 FAIR = Queue(NEW, concurrency=1, fair=True)
 
 
-@workflow("brief", version=1, retention="1s", id_retention="1m")
+@durable(retention="1s", id_retention="1m")
 def brief() -> Flow[None]:
     """Be purged soon, and keep the id for a minute."""
     yield from ()
 
 
-@workflow("waits", version=1, retention="1s", id_retention="1s")
+@durable(retention="1s", id_retention="1s")
 def waits() -> Flow[str]:
     """Return the payload of a signal, and free the id soon."""
     return (yield from ReceiveSignal("go", str))
 
 
-@workflow("leaves", version=1, retention="1s", id_retention="1s")
+@durable(retention="1s", id_retention="1s")
 def leaves() -> Flow[str]:
     """Return the id of a child that outlives this run."""
     return (yield from StartWorkflow("kid", waits))
 
 
-@workflow("works", version=1)
+@durable
 def works(what: str = "work", pause: str = "0s") -> Flow[str]:
     """Add to the ledger after a pause."""
     yield from Sleep(pause)
     return (yield from Compute("s", record, what))
 
 
-@workflow("family", version=1)
+@durable
 def family(size: int, pause: str = "0s", queue: str = "") -> Flow[list[str]]:
     """Call some children, and after ten seconds as many again."""
 
@@ -78,7 +78,7 @@ def family(size: int, pause: str = "0s", queue: str = "") -> Flow[list[str]]:
     return first + (yield from ForEach("second", range(size), lambda _: child("second")))
 
 
-@workflow("answers", version=1)
+@durable
 def answers() -> Flow[None]:
     """Respond to an update after ten seconds."""
     request = yield from Update("take", str).later()
@@ -92,7 +92,7 @@ async def publish(text: str) -> None:
     emit(text)
 
 
-@workflow("calls_back", version=1)
+@durable
 def calls_back() -> Flow[None]:
     """Stream a callback's token, and then its result."""
     pending = yield from Callback("reply", str)

@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftoral import Compute, Flow, Node, Registry, WorkflowFailed, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, WorkflowFailed, activity, durable
 from raftoral.otel import Tracing
 from raftoral.registry.interceptors import Sending
 
@@ -21,13 +21,13 @@ async def charge() -> None:
     raise WorkflowFailed("Declined", "the card is not valid")
 
 
-@workflow("order", version=1)
+@durable
 def order() -> Flow[None]:
     """Fail in the only step."""
     yield from Compute("charge", charge).at_most_once()
 
 
-@workflow("order", version=1)
+@durable("order")
 def edited() -> Flow[None]:
     """Be other code under the same version."""
     yield from Compute("other", charge)

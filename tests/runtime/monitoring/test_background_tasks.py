@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftoral import BlockingNode, Flow, Interceptor, Registry, workflow
+from raftoral import BlockingNode, Flow, Interceptor, Registry, durable
 from raftoral.codec import pack, unpack_trusted
 from raftoral.errors import CodecFailed
 from raftoral.runtime.base import background
@@ -56,7 +56,7 @@ def test_the_lag_grows_while_a_loop_reports_nothing():
     assert [tasks.codes_at(59), tasks.codes_at(60)] == [[], ["outbox_lagging"]]
 
 
-@workflow("empty", version=1)
+@durable
 def empty() -> Flow[None]:
     """Do nothing."""
     yield from ()

@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from raftoral import BlockingNode, Flow, ReceiveSignal, Registry, workflow
+from raftoral import BlockingNode, Flow, ReceiveSignal, Registry, durable
 from raftoral.cli import main
 from raftoral.codec import pack, unpack
 from raftoral.runtime.execution.driver.cache_budget import MB
@@ -18,7 +18,7 @@ from tests.runtime.execution.slow_code import compute, watched_node
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("greedy", version=3)
+@durable(version=3, since=3)
 def greedy(size: int) -> Flow[int]:
     """Loop, or keep some bytes."""
     data = bytes(size or sum(1 for _ in iter(int, 1)))

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftoral import Compute, Registry, activity, current_attempt, workflow
+from raftoral import Compute, Registry, activity, current_attempt, durable
 from raftoral.runtime.monitoring import long_attempts
 from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import cluster, in_virtual_time
@@ -24,7 +24,7 @@ async def hang(beats: bool = False) -> None:
             current_attempt().heartbeat()
 
 
-@workflow("hanging", version=1)
+@durable
 def hanging(how: str):
     """Take one step."""
     step = Compute("step", hang, how == "beats")

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from raftoral import Compute, Race, Registry, Sleep, Update, activity, workflow
+from raftoral import Compute, Race, Registry, Sleep, Update, activity, durable
 from tests.runtime.pods import Pods, eventually
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
 from tests.runtime.virtual_node import virtual_node
@@ -21,19 +21,19 @@ async def charge() -> None:
     raise Declined
 
 
-@workflow("never", version=1)
+@durable
 def never():
     """Expect the error in edition 1."""
     yield from Compute("c", charge).retry(3, never=Declined)
 
 
-@workflow("declared", version=1, edition=2)
+@durable
 def declared():
     """Expect it in edition 2."""
     yield from Compute("c", charge).raises(Declined)
 
 
-@workflow("offer", version=1, since=1)
+@durable
 def offer():
     """Wait for an update, with a time limit."""
     yield from Race(None, late=Sleep("1d"), paid=Update("pay", int))

@@ -3,7 +3,7 @@
 import asyncio
 import os
 
-from raftoral import Compute, Flow, Queue, Registry, activity, workflow
+from raftoral import Compute, Flow, Queue, Registry, activity, durable
 
 LIMIT = 10
 
@@ -23,7 +23,7 @@ async def send() -> None:
     note("end")
 
 
-@workflow("mail", version=1)
+@durable
 def mail() -> Flow[None]:
     """Send one mail."""
     yield from Compute("send", send)

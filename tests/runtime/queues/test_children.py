@@ -19,7 +19,7 @@ from raftoral import (
     StartWorkflow,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.formats import first_format
@@ -40,7 +40,7 @@ async def note(name: str) -> None:
     STARTED.append(name)
 
 
-@workflow("part", version=1)
+@durable
 def part(name: str) -> Flow[str]:
     """Hold the permit until a signal says how to continue."""
     yield from Compute("note", note, name)
@@ -52,7 +52,7 @@ def part(name: str) -> Flow[str]:
     return name
 
 
-@workflow("part", version=2)
+@durable("part", version=2, since=2)
 def part_2(name: str) -> Flow[str]:
     """Complete at once."""
     yield from Compute("note", note, name)
@@ -64,7 +64,7 @@ def call(name):
     return CallWorkflow(name, part, name).queue(ONE, key=name[0])
 
 
-@workflow("whole", version=1)
+@durable
 def whole(how: str) -> Flow[object]:
     """Start children in one of several ways."""
     if how == "both":

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Compute, Flow, Queue, Registry, WorkflowFailed, activity, workflow
+from raftoral import Compute, Flow, Queue, Registry, WorkflowFailed, activity, durable
 from raftoral.testing import World
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
@@ -24,7 +24,7 @@ async def poll(fails: bool) -> None:
         raise ValueError
 
 
-@workflow("check", version=1)
+@durable
 def check(fails: bool, once: bool) -> Flow[None]:
     """Make one call in the queue."""
     step = Compute("p", poll, fails).queue("shop").deadline("1m")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Flow, Queue, Registry, activity, workflow
+from raftoral import CallWorkflow, Compute, Flow, Queue, Registry, activity, durable
 from raftoral.formats import first_format
 from raftoral.runtime.cluster import registration
 from raftoral.runtime.queues.declarations import Declarations
@@ -20,19 +20,19 @@ async def poll() -> None:
     """Do nothing."""
 
 
-@workflow("kid", version=1)
+@durable
 def kid() -> Flow[None]:
     """Make one call, which is in no queue."""
     yield from Compute("p", poll)
 
 
-@workflow("watch", version=1)
+@durable("watch")
 def watch_1(by_child: bool) -> Flow[None]:
     """Use the queue with its old limits."""
     yield from (CallWorkflow("p", kid) if by_child else Compute("p", poll)).queue(OLD)
 
 
-@workflow("watch", version=2)
+@durable("watch", version=2, since=2)
 def watch_2(by_child: bool) -> Flow[None]:
     """Use the queue with its new limits."""
     yield from (CallWorkflow("p", kid) if by_child else Compute("p", poll)).queue(NEW)

@@ -14,7 +14,7 @@ from raftoral import (
     Registry,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
@@ -30,7 +30,7 @@ async def convert(fails: bool) -> None:
         raise ValueError("not yet")
 
 
-@workflow("document", version=1)
+@durable
 def document(how: str) -> Flow[None]:
     """Wait in the queue."""
     step = Compute("convert", convert, how == "fails").retry(2, first="30s")

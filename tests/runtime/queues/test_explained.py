@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import BlockingNode, Compute, Queue, Registry, Saga, activity, workflow
+from raftoral import BlockingNode, Compute, Queue, Registry, Saga, activity, durable
 from raftoral.cli import main
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
@@ -25,14 +25,14 @@ async def load(how: str) -> None:
     raise TimeoutError if how == "lost" else KeyError
 
 
-@workflow("job", version=1, edition=2)
+@durable
 def job(how: str):
     """Park, or hold a step."""
     assert how != "park"
     yield from Compute("load", load, how)
 
 
-@workflow("booking", version=1)
+@durable
 def booking():
     """Keep asking for a step's outcome."""
     yield from Saga(Compute("load", load, "lost").retry(2).compensate(load, ""))

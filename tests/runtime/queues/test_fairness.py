@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from raftoral import Compute, Flow, ForEach, Queue, Registry, activity, workflow
+from raftoral import Compute, Flow, ForEach, Queue, Registry, activity, durable
 from raftoral.errors import InvalidInput, Unavailable, UsageError
 from raftoral.formats import first_format
 from raftoral.interface.operations.cluster import PutQueue
@@ -23,14 +23,14 @@ async def convert(customer: str) -> None:
     await asyncio.sleep(20)
 
 
-@workflow("steps", version=1)
+@durable
 def steps(customer: str, count: int) -> Flow[None]:
     """Make calls in the queue, all at once."""
     call = Compute("convert", convert, customer).queue("documents", key=customer)
     yield from ForEach("each", range(count), lambda _: call)
 
 
-@workflow("whole", version=1)
+@durable
 def whole(customer: str) -> Flow[None]:
     """Make one call, which is in no queue."""
     yield from Compute("convert", convert, customer)

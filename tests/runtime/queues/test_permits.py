@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import Compute, Flow, ForEach, Queue, Registry, activity, current_attempt, workflow
+from raftoral import Compute, Flow, ForEach, Queue, Registry, activity, current_attempt, durable
 from raftoral.ids import NodeId
 from raftoral.runtime.execution.activities.runners import Sink
 from tests import virtual
@@ -23,7 +23,7 @@ def test_calls_that_wait_between_permit_and_code_keep_to_the_rate():
         starts.append(asyncio.get_running_loop().time())
         await asyncio.sleep(5)
 
-    @workflow("calls", version=1)
+    @durable
     def calls() -> Flow[None]:
         yield from ForEach("each", range(15), lambda _: Compute("call", call))
 
@@ -70,7 +70,7 @@ def test_the_only_voter_keeps_its_permits_through_any_pause():
         await asyncio.sleep(3)
         attempts.append(current_attempt().run_id)
 
-    @workflow("document", version=1)
+    @durable
     def document() -> Flow[None]:
         yield from Compute("parse", parse).at_most_once()
 
@@ -85,7 +85,7 @@ def test_the_only_voter_keeps_its_permits_through_any_pause():
     assert attempts == [*"aabb"]
 
 
-@workflow("limited", version=1)
+@durable
 def limited(seconds: int) -> Flow[None]:
     """Take one step in a queue."""
     yield from Compute("step", "take", seconds).queue(Queue("heavy", concurrency=1))

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Queue, ReceiveSignal, Registry, activity, workflow
+from raftoral import CallWorkflow, Compute, Queue, ReceiveSignal, Registry, activity, durable
 from raftoral.replay.history import CancelRequested, is_kind
 from tests import virtual
 from tests.runtime.virtual_node import virtual_node
@@ -13,7 +13,7 @@ ACCOUNTS = Queue("accounts", concurrency=5, per_key=1)
 RWF = """
 activity book(what: string)
 
-workflow ledger version 1 edition 2 () {
+workflow ledger version 1 () {
   signal go()
   compute book("open")
   try { await go } finally { compute book("close") }
@@ -30,11 +30,11 @@ def post():
         yield from Compute("close", "book", "close")
 
 
-current = workflow("current", version=1, since=1, edition=2)(post)
-earlier = workflow("earlier", version=1, since=1)(post)
+current = durable("current")(post)
+earlier = durable("earlier")(post)
 
 
-@workflow("parent", version=1, since=1, edition=2)
+@durable
 def parent():
     """Wait for a queued child."""
     yield from CallWorkflow("child", current).queue(ACCOUNTS, key="ann")

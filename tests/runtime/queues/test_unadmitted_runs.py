@@ -15,7 +15,7 @@ from raftoral import (
     Registry,
     Sleep,
     activity,
-    workflow,
+    durable,
 )
 from raftoral.codec import pack
 from raftoral.machines.commands import Cancel, StartRun
@@ -36,7 +36,7 @@ workflow berth version 1 () {
 """
 
 
-@workflow("moor", version=1)
+@durable
 def moor(first: str = "wait"):
     """Start in one of several ways, and free the dock at the end."""
     if first == "return":
@@ -52,7 +52,7 @@ def moor(first: str = "wait"):
         yield from Compute("free", "dock.free")
 
 
-@workflow("harbour", version=1)
+@durable
 def harbour():
     """Wait for a queued child."""
     yield from CallWorkflow("ship", moor).queue("dock")

@@ -13,7 +13,7 @@ from raftoral import (
     Unavailable,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.replay.history import decode
 from raftoral.runtime.execution.activities.attempts import Attempts
@@ -25,7 +25,7 @@ from tests.runtime.pods import Pods, eventually
 from tests.runtime.virtual_node import VirtualNode
 
 
-@workflow("one", version=1)
+@durable
 def one(name: str, args: list, how: str = "") -> Flow[object]:
     """Take one step, with an option."""
     step = Compute("s", name, *args)
@@ -42,7 +42,7 @@ def one(name: str, args: list, how: str = "") -> Flow[object]:
     return (yield from step)
 
 
-@workflow("series", version=1)
+@durable
 def series(names: list[str]) -> Flow[list]:
     """Call some activities one after the other."""
     results = []
@@ -55,7 +55,7 @@ def _item(_number: int) -> Flow[str]:
     return (yield from Compute("s", "work", 1))
 
 
-@workflow("fan", version=1)
+@durable
 def fan(count: int) -> Flow[list]:
     """Take many steps of one second at once."""
     return (yield from ForEach("items", list(range(count)), _item, by=str, limit=count))

@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftoral import Compute, activity, current_attempt, workflow
+from raftoral import Compute, activity, current_attempt, durable
 from tests.runtime.control.hold_flows import state
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
 
 
-@workflow("pay", version=1, edition=2)
+@durable
 def pay(once: bool):
     """Take one remote step."""
     step = Compute("s", "work", 20).raises(LookupError)

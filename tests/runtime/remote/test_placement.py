@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from raftoral import Compute, Flow, Parallel, Registry, activity, workflow
+from raftoral import Compute, Flow, Parallel, Registry, activity, durable
 from raftoral.machines.records import runs
 from raftoral.runtime.cluster import registration
 from tests.runtime.definitions.editing import Hotel
@@ -77,7 +77,7 @@ async def test_equal_nodes_open_no_session(tmp_path):
         assert site.engines[2].remote.offering._recording is None
 
 
-@workflow("one", version=2)
+@durable("one", version=2, since=2)
 def other_version() -> Flow[None]:
     """Stand for code that cannot continue version 1."""
     yield from Compute("s", "work")
@@ -117,7 +117,7 @@ async def imported() -> str:
     raise AssertionError
 
 
-@workflow("importing", version=1)
+@durable
 def importing() -> Flow[str]:
     """Call a function that its node does not register."""
     return (yield from Compute("s", imported))
@@ -215,7 +215,7 @@ async def test_growing_to_seven_nodes_parks_no_run(tmp_path, caplog):
     assert "parked" not in caplog.text
 
 
-@workflow("beside", version=1)
+@durable
 def beside() -> Flow[object]:
     """Call two activities at once."""
     return (yield from Parallel("both", Compute("absent", "absent"), Compute("work", "work")))

@@ -15,9 +15,9 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     emit,
     remember,
-    workflow,
 )
 from raftoral.owner import capacity
 from raftoral.replay.errors.failures import outcome_unknown
@@ -324,7 +324,7 @@ async def pack(parcel: Parcel) -> Parcel:
     return Parcel(parcel.grams + 50) if parcel.grams else "nothing"
 
 
-@workflow("packing", version=1)
+@durable
 def packing() -> Flow[int]:
     """Pass an object."""
     return (yield from Compute("pack", pack, Parcel(10))).grams
@@ -360,7 +360,7 @@ def test_the_test_world_passes_remote_arguments_through_their_stored_form(remote
     def same(first: list, second: list) -> bool:
         return first is second
 
-    @workflow("w", version=1)
+    @durable
     def w() -> Flow[bool]:
         shared = [1]
         return (yield from Compute("s", same, shared, shared))

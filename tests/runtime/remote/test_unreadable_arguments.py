@@ -5,7 +5,7 @@ from dataclasses import dataclass, make_dataclass
 
 import pytest
 
-from raftoral import Compute, Flow, ForEach, WorkflowFailed, activity, current_attempt, workflow
+from raftoral import Compute, Flow, ForEach, WorkflowFailed, activity, current_attempt, durable
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
 
 
@@ -33,13 +33,13 @@ async def old_post(parcel: OldParcel, seconds: int = 0) -> list:
     return []
 
 
-@workflow("ship", version=1)
+@durable
 def ship(seconds: int = 1) -> Flow[list]:
     """Post a parcel that uses the new field."""
     return (yield from Compute("s", post, Parcel(20, 7), seconds).at_most_once())
 
 
-@workflow("ship_both", version=1)
+@durable
 def ship_both() -> Flow[list]:
     """Post a parcel that uses the new field, beside a long step."""
     steps = Compute("s", post, Parcel(20, 7)), Compute("s", "work", 20)

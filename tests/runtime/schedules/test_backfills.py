@@ -12,7 +12,7 @@ from raftoral import (
     Sleep,
     UnknownRun,
     WorkflowFailed,
-    workflow,
+    durable,
 )
 from raftoral.machines.children import lineage
 from raftoral.machines.records import runs
@@ -20,13 +20,13 @@ from tests import virtual
 from tests.runtime.virtual_node import virtual_node
 
 
-@workflow("brief", version=1, retention="5s", id_retention="5s")
+@durable(retention="5s", id_retention="5s")
 def brief():
     """Free its id soon."""
     yield from Sleep("1ms")
 
 
-@workflow("lasting", version=1, retention="5s", id_retention="365d")
+@durable(retention="5s", id_retention="365d")
 def lasting(fails: bool = False):
     """Lose its history soon, and keep its id."""
     yield from Sleep("1ms")
@@ -34,7 +34,7 @@ def lasting(fails: bool = False):
         raise WorkflowFailed("Late")
 
 
-@workflow("waits", version=1)
+@durable
 def waits():
     """Stay live."""
     yield from ReceiveSignal("go")

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from raftoral import Queue, ReceiveSignal, Registry, Sleep, workflow
+from raftoral import Queue, ReceiveSignal, Registry, Sleep, durable
 from raftoral.advice import slips
 from raftoral.errors import Unavailable
 from raftoral.machines.schedules.schedules import run_id_of
@@ -15,13 +15,13 @@ from tests.virtual import in_virtual_time
 pytestmark = pytest.mark.long
 
 
-@workflow("billed", version=1)
+@durable
 def billed(account: str = ""):
     """End soon."""
     yield from Sleep("1ms")
 
 
-@workflow("open_ended", version=1)
+@durable
 def open_ended():
     """Stay live."""
     yield from ReceiveSignal("go")

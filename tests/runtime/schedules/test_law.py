@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from raftoral import Registry, Sleep, workflow
+from raftoral import Registry, Sleep, durable
 from raftoral.advice import slips
 from raftoral.values import instant_of
 from tests import virtual
@@ -28,7 +28,7 @@ LATENCY_MS = 60
 PUNCTUAL_MS = 10_000
 
 
-@workflow("reading", version=1)
+@durable
 def reading(edition: int = 0):
     """End soon."""
     yield from Sleep("1ms")

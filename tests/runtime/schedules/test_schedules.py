@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, workflow
+from raftoral import Checkpoint, Flow, Node, ReceiveSignal, Registry, durable
 from raftoral.errors import (
     InvalidInput,
     LimitExceeded,
@@ -23,14 +23,14 @@ pytestmark = pytest.mark.processes
 NINE = datetime(2020, 11, 25, 9, tzinfo=UTC)
 
 
-@workflow("reported", version=1)
+@durable
 def reported(day: int) -> Flow[int]:
     """Report a day."""
     yield from Checkpoint("day", day)
     return day
 
 
-@workflow("waited", version=1)
+@durable
 def waited() -> Flow[None]:
     """Go on until somebody says so."""
     yield from ReceiveSignal("go")

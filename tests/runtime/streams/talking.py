@@ -5,7 +5,7 @@ import threading
 from dataclasses import dataclass
 from typing import Any
 
-from raftoral import Compute, ReceiveSignal, activity, emit, workflow
+from raftoral import Compute, ReceiveSignal, activity, durable, emit
 
 
 @dataclass
@@ -42,7 +42,7 @@ def say_in_process(values: list[Any]) -> int:
     return len(values)
 
 
-@workflow("speech", version=1)
+@durable
 def speech(values: list[Any], waits: bool = False):
     """Say the values. If it ``waits``, emit the signal ``more`` too."""
     count = yield from Compute("say", say, values)
@@ -51,7 +51,7 @@ def speech(values: list[Any], waits: bool = False):
     return count
 
 
-@workflow("computed", version=1)
+@durable
 def computed(values: list[Any]):
     """Say the values in a worker process."""
     return (yield from Compute("say", say_in_process, values))

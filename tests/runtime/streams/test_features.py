@@ -26,9 +26,9 @@ from raftoral import (
     UsageError,
     WorkflowFailed,
     current_attempt,
+    durable,
     emit,
     remember,
-    workflow,
 )
 from raftoral.errors import CodecFailed
 from raftoral.formats import first_format
@@ -71,7 +71,7 @@ def staged(make_stage=VirtualStage):
 
 async def start(stage, flow, *args, others=(), **settings):
     """Start the stage, and the run ``r`` of a workflow or a generator function. Return the node."""
-    flow = flow if flow is speech else workflow("flow", version=1)(flow)
+    flow = flow if flow is speech else durable("flow")(flow)
     await stage.start(Registry(workflows=[flow, *others], lint=False), **settings)
     await stage.node.start_run(flow.name, [*args], id="r")
     return stage.node

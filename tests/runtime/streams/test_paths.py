@@ -18,8 +18,8 @@ from raftoral import (
     Registry,
     UnknownRun,
     current_attempt,
+    durable,
     emit,
-    workflow,
 )
 from raftoral.api import proto
 from raftoral.cli import main
@@ -41,7 +41,7 @@ def stutter() -> None:
     emit(Usage(2))
 
 
-@workflow("stuttering", version=1)
+@durable
 def stuttering():
     """Have two sources, of which the first starts again."""
     yield from Compute("talk", stutter).retry(2, first="1ms")

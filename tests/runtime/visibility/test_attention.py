@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import Race, ReceiveSignal, Registry, workflow
+from raftoral import Race, ReceiveSignal, Registry, durable
 from raftoral.interface.explanations import headline, waiting_line
 from raftoral.lang.differences import differences
 from raftoral.lang.verify import decode, new_forms
@@ -18,7 +18,7 @@ def source(body, option="unattended", version=1):
     return f"workflow plan version {version} () {{\n{signals}\n{body}\n}}"
 
 
-@workflow("plan", version=1)
+@durable
 def plan(kind: str):
     """Wait in one of three ways."""
     stop = ReceiveSignal("stop", dict, unattended=True)

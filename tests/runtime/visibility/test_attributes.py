@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftoral import BlockingNode, Checkpoint, Flow, Money, Registry, workflow
+from raftoral import BlockingNode, Checkpoint, Flow, Money, Registry, durable
 from raftoral.convert import from_json, to_json
 from raftoral.security.keys import create_ring
 
@@ -40,7 +40,7 @@ OTHERS = {
 }
 
 
-@workflow("noted", version=1, search=("value", "depot"))
+@durable(search=("value", "depot"))
 def noted(value: Any) -> Flow[None]:
     """Can be found by its input."""
     yield from Checkpoint("depot", "HAM")

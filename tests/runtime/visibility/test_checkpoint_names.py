@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Registry, errors, testing, workflow
+from raftoral import Checkpoint, Flow, Registry, durable, errors, testing
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
 
 
-@workflow("noted", version=1, search=["size"])
+@durable(search=["size"])
 def noted(size: int) -> Flow[None]:
     """Set a checkpoint."""
     yield from Checkpoint("size", size)

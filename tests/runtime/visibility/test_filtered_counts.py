@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from raftoral import Flow, Registry, Sleep, WorkflowFailed, workflow
+from raftoral import Flow, Registry, Sleep, WorkflowFailed, durable
 from raftoral.errors import InvalidInput
 from raftoral.runtime.visibility.listing import Listing
 from tests import virtual
@@ -28,7 +28,7 @@ FROM_RUNS = (
 def ends(name, version):
     """Return a workflow that completes, fails or sleeps."""
 
-    @workflow(name, version=version)
+    @durable(name, version=version, since=version)
     def code(how: str) -> Flow[None]:
         yield from Sleep("1d" if how == "sleeps" else "1ms")
         if how == "fails":

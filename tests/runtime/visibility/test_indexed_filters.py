@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftoral import Checkpoint, Flow, Money, Node, Registry, WorkflowFailed, workflow
+from raftoral import Checkpoint, Flow, Money, Node, Registry, WorkflowFailed, durable
 from raftoral.runtime.visibility import listing
 from raftoral.runtime.visibility.filters import where_of
 from raftoral.security.keys import create_ring
@@ -65,7 +65,7 @@ OTHERS = {
 }
 
 
-@workflow("noted", version=1, search=("value",))
+@durable(search=("value",))
 def noted(value: Any) -> Flow[None]:
     """Can be found by its input."""
     yield from Checkpoint("value", value)

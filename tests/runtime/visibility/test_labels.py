@@ -17,7 +17,7 @@ from raftoral import (
     UsageError,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.interface.explanations import literal
 from raftoral.interface.operations.runs import Start
@@ -41,13 +41,13 @@ async def read() -> dict:
     return current_attempt().labels
 
 
-@workflow("child", version=1)
+@durable
 def child():
     """Return what its activity sees."""
     return (yield from Compute("read", read))
 
 
-@workflow("parent", version=1, search=("labels",))
+@durable(search=("labels",))
 def parent(labels: str = ""):
     """Call a child after a signal. A parameter and a checkpoint have the name of the option."""
     yield from Checkpoint("labels", labels)

@@ -18,7 +18,7 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.machines.cluster import planner
 from tests.harness.sim.stack.service import Service
@@ -34,7 +34,7 @@ def item(how):
         yield from ReceiveSignal("go")
 
 
-@workflow("flat", version=1)
+@durable
 def flat(items: list[str]) -> Flow[None]:
     """Run two items at a time, and then wait."""
     yield from ForEach("items", items, item, limit=2).tolerate()
@@ -71,7 +71,7 @@ async def test_the_counts_follow_the_items_until_the_group_ends(is_evicted):
 async def test_nested_and_concurrent_groups_are_listed_outermost_first():
     """Other groups are not listed, and neither is the twenty-first."""
 
-    @workflow("nested", version=1)
+    @durable
     def nested(books: int) -> Flow[None]:
         def book(_number):
             return ForEach("pages", ["return", "wait"], item)
@@ -95,7 +95,7 @@ async def test_nested_and_concurrent_groups_are_listed_outermost_first():
 async def test_an_item_runs_until_its_child_ends():
     """The child's own groups are in its own view."""
 
-    @workflow("parent", version=1)
+    @durable
     def parent() -> Flow[None]:
         yield from ForEach("kids", [["wait"], []], lambda items: CallWorkflow("kid", flat, items))
 
@@ -124,7 +124,7 @@ async def test_a_retried_attempt_is_running_and_a_retried_run_forgets_the_failur
         finally:
             yield from Sleep("10s")
 
-    @workflow("fragile", version=1)
+    @durable
     def fragile() -> Flow[None]:
         flaky = Compute("work", work).retry(2, first="5s")
         yield from ForEach("items", [item("return"), flaky, item("wait"), careful()], lambda x: x)

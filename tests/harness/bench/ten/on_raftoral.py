@@ -14,7 +14,7 @@ import load
 import shapes
 from shapes import Chat, Claim, Order
 
-from raftoral import Compute, Flow, Node, Registry, __version__, activity, workflow
+from raftoral import Compute, Flow, Node, Registry, __version__, activity, durable
 
 
 def known_to(function: Callable[..., object], **options: object) -> dict[str, object]:
@@ -63,7 +63,7 @@ async def text_step(number: int, last: dict | None) -> dict:
     return shapes.edit_text(last, number)
 
 
-@workflow("ten", version=1, **WORKFLOW)
+@durable(**WORKFLOW)
 def ten(run: str, steps: int) -> Flow[int]:
     """Run tiny steps one after the other."""
     last = {"total": 0}
@@ -72,7 +72,7 @@ def ten(run: str, steps: int) -> Flow[int]:
     return last["total"]
 
 
-@workflow("ten_json", version=1, **WORKFLOW)
+@durable(**WORKFLOW)
 def ten_json(shape: str, steps: int) -> Flow[int]:
     """Give each step the JSON that the previous one returned."""
     last = None
@@ -81,7 +81,7 @@ def ten_json(shape: str, steps: int) -> Flow[int]:
     return last["total"]
 
 
-@workflow("ten_models", version=1, **WORKFLOW)
+@durable(**WORKFLOW)
 def ten_models(shape: str, steps: int) -> Flow[int]:
     """Give each step the model that the previous one returned."""
     edit = {"list_model": order_step, "wide_model": claim_step, "chat_model": chat_step}[shape]
@@ -91,7 +91,7 @@ def ten_models(shape: str, steps: int) -> Flow[int]:
     return last.total
 
 
-@workflow("ten_texts", version=1, **WORKFLOW)
+@durable(**WORKFLOW)
 def ten_texts(steps: int) -> Flow[int]:
     """Give each step the text that the previous one returned."""
     last = None

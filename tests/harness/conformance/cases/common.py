@@ -13,8 +13,8 @@ from raftoral.replay.effects import (
     RetryPolicy,
     Sleep,
     Workflow,
+    durable,
     scope,
-    workflow,
 )
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def requirement(
     """
 
     def register(body: Callable[..., Flow[Any]]) -> Callable[..., Flow[Any]]:
-        flow = workflow(f"case-{number}", version=1, raises=(Exception,))(body)
+        flow = durable(f"case-{number}", raises=(Exception,))(body)
 
         def case() -> Case:
             made = {name: make() for name, make in activities.items()}

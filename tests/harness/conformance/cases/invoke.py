@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from raftoral.errors import WorkflowFailed
-from raftoral.replay.effects import CallWorkflow, Compute, Flow, Log, workflow
+from raftoral.replay.effects import CallWorkflow, Compute, Flow, Log, durable
 from tests.harness.conformance.cases.common import NOT_EXPRESSIBLE, context, gives, requirement
 
 NOT_EXPRESSIBLE["5-8"] = "there are no tenants: a cluster belongs to one application"
 
 
-@workflow("echo", version=1, raises=(Exception,))
+@durable(raises=(Exception,))
 def echo(payload: Any) -> Flow[Any]:
     """Give the payload back."""
     yield from Log("called")
     return payload
 
 
-@workflow("failing", version=1, raises=(Exception,))
+@durable(raises=(Exception,))
 def failing(payload: Any) -> Flow[Any]:
     """Fail."""
     yield from Log("called")

@@ -31,8 +31,8 @@ from raftoral.replay.effects import (
     Sleep,
     StartWorkflow,
     Workflow,
+    durable,
     scope,
-    workflow,
 )
 from raftoral.runtime.remembering import remember
 
@@ -139,7 +139,7 @@ def activities(journal: Journal, chance: Chance) -> list[Activity[Any, Any]]:
     ]
 
 
-@workflow("sim.steps", version=1)
+@durable("sim.steps")
 def steps(n: int) -> Flow[int]:
     """Go step by step, with checkpoints and a pause."""
     total = yield from Checkpoint("total", 0)
@@ -153,7 +153,7 @@ def steps(n: int) -> Flow[int]:
     return total.get() + int(again)
 
 
-@workflow("sim.trip", version=1)
+@durable("sim.trip")
 def trip(n: int) -> Flow[str]:
     """A saga over branches that always fails at its end."""
 
@@ -173,7 +173,7 @@ def trip(n: int) -> Flow[str]:
     return "paid"
 
 
-@workflow("sim.fan", version=1)
+@durable("sim.fan")
 def fan(n: int) -> Flow[list[int]]:
     """Fan out with a limit."""
 
@@ -185,7 +185,7 @@ def fan(n: int) -> Flow[list[int]]:
     return found
 
 
-@workflow("sim.race", version=1)
+@durable("sim.race")
 def race(n: int) -> Flow[str]:
     """A race of a signal, a timer and work."""
 
@@ -198,7 +198,7 @@ def race(n: int) -> Flow[str]:
     return won.name
 
 
-@workflow("sim.parent", version=1)
+@durable("sim.parent")
 def parent(n: int) -> Flow[int]:
     """Children that are waited for, and one that is not."""
     yield from StartWorkflow("aside", steps, n)
@@ -206,7 +206,7 @@ def parent(n: int) -> Flow[int]:
     return both[0] + len(both[1])
 
 
-@workflow("sim.wait", version=1)
+@durable("sim.wait")
 def wait(n: int) -> Flow[list[Any]]:
     """Take signals in their order."""
     taken: list[Any] = []
@@ -216,7 +216,7 @@ def wait(n: int) -> Flow[list[Any]]:
     return [taken, dice < 6]
 
 
-@workflow("sim.mail", version=1)
+@durable("sim.mail")
 def mail(n: int) -> Flow[list[Any]]:
     """Take whatever signal comes first, of two names, a few times."""
     taken: list[Any] = []
@@ -228,7 +228,7 @@ def mail(n: int) -> Flow[list[Any]]:
     return taken
 
 
-@workflow("sim.loop", version=1)
+@durable("sim.loop")
 def loop(n: int) -> Flow[int]:
     """Begin anew until nothing is left."""
     left = n % 4
@@ -238,7 +238,7 @@ def loop(n: int) -> Flow[int]:
     return left
 
 
-@workflow("sim.once", version=1)
+@durable("sim.once")
 def once(n: int) -> Flow[str]:
     """A step that is attempted once at most."""
     try:
@@ -248,7 +248,7 @@ def once(n: int) -> Flow[str]:
     return "done"
 
 
-@workflow("sim.parts", version=1)
+@durable("sim.parts")
 def parts(n: int) -> Flow[list[int]]:
     """An activity that remembers parts of its work, most of them side by side."""
     found: list[int] = yield from Compute("crawl", "sim.crawl", n % 4 + 1).retry(9, first="20ms")
@@ -259,7 +259,9 @@ FLOWS: list[Workflow[Any, Any]] = [steps, trip, fan, race, parent, wait, mail, l
 SIGNALLED = ("sim.race", "sim.wait", "sim.mail")
 
 
-SECOND: list[Workflow[Any, Any]] = [workflow(each.name, version=2)(each.function) for each in FLOWS]
+SECOND: list[Workflow[Any, Any]] = [
+    durable(each.name, version=2, since=2)(each.function) for each in FLOWS
+]
 """The same code again, so that runs can move between versions at any moment."""
 
 

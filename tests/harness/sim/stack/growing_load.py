@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from typing import Final
 
-from raftoral import CallWorkflow, Compute, ForEach, Queue, RunRef, StartWorkflow, workflow
+from raftoral import CallWorkflow, Compute, ForEach, Queue, RunRef, StartWorkflow, durable
 from raftoral.errors import ResultExpired, RunConflict, Unavailable, UnknownDefinition
 from raftoral.machines import events
 from raftoral.machines.records import runs
@@ -28,39 +28,39 @@ IDS: Final = 3
 """The number of ids that are reserved, and of those that are reused."""
 
 
-@workflow("growth.brief", version=1, retention="1s", id_retention="1s")
+@durable("growth.brief", retention="1s", id_retention="1s")
 def brief():
     """End at once, and expire."""
     yield from ()
 
 
-@workflow("growth.reserved", version=1, retention="1s", id_retention="30d")
+@durable("growth.reserved", retention="1s", id_retention="30d")
 def reserved():
     """Leave only a tombstone."""
     yield from ()
 
 
-@workflow("growth.reused", version=1, retention="1s", id_retention="1s")
+@durable("growth.reused", retention="1s", id_retention="1s")
 def reused():
     """Leave only a generation counter, and a child."""
     return (yield from StartWorkflow("child", once, 1))
 
 
-@workflow("growth.family", version=1, id_retention="30d")
+@durable("growth.family", id_retention="30d")
 def family():
     """Call children that stay, and then one that expires."""
     yield from ForEach("first", range(2), lambda n: CallWorkflow("child", once, n))
     yield from CallWorkflow("last", brief)
 
 
-@workflow("growth.queued", version=1)
+@durable("growth.queued")
 def queued():
     """Hold a place in the queue of runs for two steps."""
     yield from Compute("first", "sim.work", 1)
     yield from Compute("second", "sim.work", 2)
 
 
-@workflow("growth.asking", version=1)
+@durable("growth.asking")
 def asking(target: str):
     """Start another run with a signal, and wait for its result."""
     yield from RunRef(target).signal("go", "asked", start="sim.wait", input=[0], version=1)

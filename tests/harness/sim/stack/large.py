@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 from functools import partial
 
-from raftoral import Checkpoint, Compute, Flow, Registry, activity, scope, workflow
+from raftoral import Checkpoint, Compute, Flow, Registry, activity, durable, scope
 from raftoral.groups.config import HostConfig
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines.cluster import management
@@ -28,7 +28,7 @@ async def nothing() -> None:
     """Do nothing."""
 
 
-@workflow("plain", version=1)
+@durable
 def plain(steps: int) -> Flow[None]:
     """Take steps."""
     for step in range(steps):
@@ -36,7 +36,7 @@ def plain(steps: int) -> Flow[None]:
             yield from Compute("step", nothing)
 
 
-@workflow("progress", version=1)
+@durable
 def progress(steps: int) -> Flow[None]:
     """Set a checkpoint after each step."""
     done = yield from Checkpoint("done", 0)

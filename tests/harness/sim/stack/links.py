@@ -7,7 +7,7 @@ from functools import partial
 from itertools import permutations
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral import Flow, Registry, workflow
+from raftoral import Flow, Registry, durable
 from raftoral.groups.config import HostConfig
 from raftoral.ids import GroupId, NodeId
 from raftoral.machines.commands import JOIN
@@ -40,7 +40,7 @@ SETTLE_S: Final = 25.0
 """Time for the elections and the handovers after a change."""
 
 
-@workflow("carries", version=1)
+@durable
 def carries(text: str) -> Flow[int]:
     """Add its input to the state."""
     yield from ()

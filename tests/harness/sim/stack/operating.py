@@ -17,7 +17,7 @@ from raftoral import (
     Registry,
     activity,
     current_attempt,
-    workflow,
+    durable,
 )
 from raftoral.errors import RunEnded, Unavailable, UnknownDefinition
 from raftoral.ids import MANAGEMENT, RunId
@@ -122,15 +122,15 @@ class Holding(Operated):
             if current_attempt().run_id not in self._resumed:
                 self.checkers.fail(CONFIRMED, current_attempt().run_id)
 
-        @workflow("batch", version=1)
+        @durable
         def batch(_n: int) -> Flow[None]:
             yield from Compute("work", work)
 
-        @workflow("payment", version=1)
+        @durable
         def payment(_n: int) -> Flow[None]:
             yield from Compute("pay", pay).at_most_once()
 
-        @workflow("order", version=1)
+        @durable
         def order(n: int) -> Flow[None]:
             yield from CallWorkflow("child", payment, n)
 

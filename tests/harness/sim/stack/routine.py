@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
-from raftoral import Compute, Flow, Registry, activity, current_attempt, remember, workflow
+from raftoral import Compute, Flow, Registry, activity, current_attempt, durable, remember
 from raftoral.errors import NodeRemoved
 from raftoral.ids import GroupId, NodeId, RunId
 from raftoral.machines.records import runs
@@ -35,13 +35,13 @@ KILLS_MAX: Final = 2
 GRACE_S: Final = 3.0
 
 
-@workflow("routine.pay", version=1)
+@durable("routine.pay")
 def pay(seconds: int) -> Flow[None]:
     """A step that must not be repeated."""
     yield from Compute("work", "routine.work", seconds).at_most_once()
 
 
-@workflow("routine.export", version=1)
+@durable("routine.export")
 def export(seconds: int) -> Flow[None]:
     """A step that may be repeated."""
     yield from Compute("work", "routine.work", seconds)

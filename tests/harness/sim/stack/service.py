@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, remember, workflow
+from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, durable, remember
 from raftoral.ids import NodeId, RunId
 from raftoral.machines.commands import JOIN
 from raftoral.machines.records import runs
@@ -32,21 +32,21 @@ class Attempt(NamedTuple):
     cancelled: bool
 
 
-@workflow("work", version=1)
+@durable
 def work(seconds: int) -> Flow[None]:
     """Do two things, one after the other."""
     yield from Compute("first", "take", seconds)
     yield from Compute("second", "take", 1)
 
 
-@workflow("crawls", version=1)
+@durable
 def crawls(pages: int) -> Flow[int]:
     """Do one thing that takes long and remembers its parts."""
     done: int = yield from Compute("pages", "crawl", pages)
     return done
 
 
-@workflow("waits", version=1)
+@durable
 def waits(_given: int) -> Flow[str]:
     """Wait for a word."""
     return (yield from ReceiveSignal("word", str))

@@ -6,7 +6,7 @@ from collections import Counter
 from statistics import fmean
 from typing import NamedTuple
 
-from raftoral import CallWorkflow, Flow, Registry, workflow
+from raftoral import CallWorkflow, Flow, Registry, durable
 from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines.cluster import management
 from raftoral.machines.commands import JOIN
@@ -16,7 +16,7 @@ from tests.harness.sim.stack.large import PERIOD_S, LargeCluster, nothing, plain
 RUNS, STEPS = 24, 2
 
 
-@workflow("parent", version=1)
+@durable
 def parent(steps: int) -> Flow[None]:
     """Take the steps in a child, which is started by its name."""
     yield from CallWorkflow("child", "plain", steps)

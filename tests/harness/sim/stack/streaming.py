@@ -22,9 +22,9 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     emit,
     remember,
-    workflow,
 )
 from raftoral.convert import result_as
 from raftoral.errors import Unavailable
@@ -208,7 +208,7 @@ class Streaming(Operated):
         def step():
             return (yield from Compute("talk", talk).retry(100, first="50ms", longest="50ms"))
 
-        @workflow("chat", version=1)
+        @durable
         def chat(texts: Any):
             left, right = yield from Parallel("both", step(), step())
             if not texts:

@@ -25,8 +25,8 @@ from raftoral import (
     WorkflowFailed,
     activity,
     current_attempt,
+    durable,
     remember,
-    workflow,
 )
 from raftoral.errors import SessionEnded, Unavailable
 from raftoral.machines.records import runs
@@ -81,7 +81,7 @@ def _step(name, timeout="1h"):
     )
 
 
-@workflow("job", version=1)
+@durable("job")
 def _job(_input: Any):
     return [
         *(yield from Parallel("all", _pay(), _step("load"), _step("send"), _step("poll", "1s")))

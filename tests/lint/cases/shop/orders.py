@@ -1,6 +1,6 @@
 """A workflow that follows into the other files of its package."""
 
-from raftoral import Compute, Flow, workflow
+from raftoral import Compute, Flow, durable
 
 from . import clocks, restamped
 from .activities import charge
@@ -8,7 +8,7 @@ from .clocks import Watch, stamp
 from .missing import nothing
 
 
-@workflow("shop.order", version=1)
+@durable("shop.order")
 def order(name: str, watch: Watch) -> Flow[float]:
     yield from Compute("charge", charge, name)
     charge(name)  ### RPY05: the activity `charge`
