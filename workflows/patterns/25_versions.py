@@ -1,7 +1,7 @@
 """Two versions side by side, and steps that are data.
 
-A run keeps the version that it started with. Both functions stay registered until the last run of the old one
-has ended.
+A run keeps the version that it started with. One function usually serves all versions, but here the parameters have
+changed. So `since` leaves version 1 to its own function, which stays until its last run has ended.
 """
 
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ class Step:
     text: str = ""
 
 
-@durable("patterns.versions")
+@durable("patterns.versions", version=1)
 def one_question(who: str) -> Flow[bool]:
     answer: bool = yield from Compute("answer", "chat.ask", who)
     return answer
