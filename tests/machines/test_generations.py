@@ -529,7 +529,7 @@ def test_the_code_follows_a_retried_history() -> None:
     assert again.started is not None
     assert again.started.generation == 0
     assert [history.decode(data) for data in again.outbox] == [
-        RunEnded("failed", ["Told", "to fail", {}])
+        RunEnded("failed", ["Told", "to fail", {}], edition=2)
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 
 import pytest
@@ -18,6 +19,7 @@ from raftoral import (
     Registry,
     Saga,
     Sleep,
+    UsageError,
     WorkflowFailed,
     durable,
 )
@@ -67,7 +69,7 @@ class Outage:
 
 def call(name):
     """Return a step of the outage."""
-    return Compute(name, "call", name)
+    return Compute(name, "call", name).raises("Down")
 
 
 @durable
@@ -79,21 +81,25 @@ def child(name: str) -> Flow[str]:
 BANKS = [f"bank{number}" for number in range(4)]
 
 
+def to_the_end(group):
+    """Let all branches end, so that none is interrupted in doubt, and then fail."""
+    (yield from group.tolerate()).raise_first()
+
+
 def in_parallel():
     """Take all steps at once."""
-    yield from ForEach("each", BANKS, call)
+    yield from to_the_end(ForEach("each", BANKS, call))
 
 
 def nested():
     """Have groups in named branches."""
-    yield from Parallel(
-        "both", a=ForEach("each", BANKS[:2], call), b=Parallel("all", *map(call, BANKS[2:]))
-    )
+    first, second = ForEach("each", BANKS[:2], call), Parallel("all", *map(call, BANKS[2:]))
+    yield from to_the_end(Parallel("both", a=to_the_end(first), b=to_the_end(second)))
 
 
 def as_children():
     """Take each step in a child."""
-    yield from ForEach("each", BANKS, lambda name: CallWorkflow("kid", child, name))
+    yield from to_the_end(ForEach("each", BANKS, lambda name: CallWorkflow("kid", child, name)))
 
 
 def collecting():
@@ -128,7 +134,7 @@ def reporting():
 @pytest.mark.sampled
 @pytest.mark.parametrize("message", ["down", "{} is down"])
 @pytest.mark.parametrize(
-    "body", [in_parallel, nested, as_children, collecting, translating, reporting]
+    "body", [in_parallel, nested, as_children, collecting, translating]
 )
 def test_one_retry_revives_all_that_one_outage_failed(body, message):
     """Each step works once, whatever the shape of the workflow."""
@@ -167,8 +173,8 @@ def test_a_failure_with_a_fallback_is_not_attempted_again():
     assert outage.done == {"invoice": 1, "bank-fee": 1}
 
 
-def test_a_handled_failure_stays_when_the_cut_is_before_it():
-    """The retry goes back to an earlier failure of another branch."""
+def with_a_later_fallback():
+    """Pay by invoice in one branch, after the failure of another that ends the run."""
 
     def late():
         yield from Sleep("5s")
@@ -181,46 +187,46 @@ def test_a_handled_failure_stays_when_the_cut_is_before_it():
             yield from Sleep("1m")
             raise
 
-    def body():
-        yield from Parallel("both", early(), late())
-
-    outage = Outage(body, message="{} is down")
-    outage.ends()
-    assert outage.retry().ends() == "completed"
-    assert outage.done == {"invoice": 1, "bank-fee": 1}
+    yield from Parallel("both", early(), late())
 
 
-def test_a_saga_behind_an_error_of_its_own_is_done_again():
-    """What was compensated is no progress."""
+def compensating():
+    """Fail with an error of its own in a saga."""
 
     def book():
         yield from call("hotel").compensate("call", "refund")
         yield from translating()
 
-    def body():
-        yield from Saga(book())
-
-    outage = Outage(body)
-    outage.ends()
-    assert outage.retry().ends() == "completed"
-    assert outage.done == {"hotel": 2, "refund": 1, **dict.fromkeys(BANKS, 1)}
+    yield from Saga(book())
 
 
-def test_all_callbacks_that_timed_out_are_opened_again():
-    """Each has its whole time again."""
+def interrupting():
+    """Cancel the attempts of the other branches at the first failure."""
+    yield from ForEach("each", BANKS, call)
 
-    def approval(_name):
-        yield from (yield from Callback("ok").timeout("1h")).wait()
 
-    def body():
-        yield from ForEach("each", BANKS, approval)
+def by_callback():
+    """Wait an hour for a callback."""
+    yield from (yield from Callback("ok").timeout("1h")).wait()
 
+
+@pytest.mark.parametrize(
+    ("body", "path"),
+    [
+        (reporting, "mail"),
+        (with_a_later_fallback, "both[1]/invoice"),
+        (compensating, "hotel"),
+        (interrupting, "each[1]/bank1"),
+        (by_callback, "ok"),
+    ],
+)
+def test_a_retry_past_work_is_refused(body, path):
+    """The refusal names the first step that may have had an effect."""
     outage = Outage(body)
     assert outage.ends() == "failed"
-    retried_at = outage.world.clock
-    outage.retry().world.at("59m", lambda: None)
-    outage.world.run(until=lambda: outage.world.clock > retried_at)
-    assert outage.world.status(RUN) == "running"
+    with pytest.raises(UsageError, match=re.escape(f"`{path}`")):
+        outage.retry()
+    assert outage.ends() == "failed"
 
 
 def by_deadline():
@@ -230,17 +236,20 @@ def by_deadline():
 
 def by_race():
     """Race a step against a sleep."""
-    won = yield from Race("race", call("bank").retry(1000, first="1m", longest="1m"), Sleep("1h"))
+    step = call("bank").retry(1000, first="1m", longest="1m").compensate("call", "refund")
+    won = yield from Race("race", step, Sleep("1h"))
     if won.index:
         raise WorkflowFailed("TooLate")
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("how", [commands.Cancel, commands.Terminate])
 @pytest.mark.parametrize("body", [by_deadline, by_race])
-@pytest.mark.parametrize("takes", ["1s", "20m"])
+@pytest.mark.parametrize(
+    ("how", "takes"),
+    [(commands.Cancel, "1s"), (commands.Terminate, "1s"), (commands.Terminate, "20m")],
+)
 def test_a_stopped_run_gets_new_time_limits(body, how, takes):
-    """Also if it was stopped in its first attempt, of which the history knows nothing."""
+    """Also if it was terminated in its first attempt, of which the history knows nothing."""
     outage = Outage(body, takes=takes)
     outage.stop(how)
     assert outage.retry().ends() == "completed"
@@ -250,11 +259,6 @@ def by_signal():
     """Wait an hour for a signal."""
     if (yield from ReceiveSignal("go", int).timeout("1h")) is None:
         raise WorkflowFailed("TooLate")
-
-
-def by_callback():
-    """Wait an hour for a callback."""
-    yield from (yield from Callback("ok").timeout("1h")).wait()
 
 
 @pytest.mark.parametrize("body", [by_signal, by_callback])

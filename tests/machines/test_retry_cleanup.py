@@ -1,4 +1,4 @@
-"""A retry withdraws a run's end: clean-up runs again, closed children are revived, lost attempts are resolved."""
+"""What a run's end has done decides its retry: clean-up and closed children prevent it, lost attempts are resolved."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from raftoral import (
     RESULT,
     CallWorkflow,
     Compute,
-    ForEach,
     Parallel,
     Race,
     ReceiveSignal,
@@ -16,6 +15,7 @@ from raftoral import (
     Saga,
     Sleep,
     StartWorkflow,
+    UsageError,
     WorkflowFailed,
     current_attempt,
     durable,
@@ -62,9 +62,9 @@ class Service:
         self.world.at(after, lambda: self.world.propose(how(RUN, "")))
         self.world.run(until=lambda: not runs.find(self.world.reader, RUN).live)
 
-    def retry(self, *, new_keys=False, is_down=False):
-        """Retry the run; by default the outage is over."""
-        self.is_down = is_down
+    def retry(self, *, new_keys=False):
+        """End the outage and retry the run."""
+        self.is_down = False
         generation = runs.find(self.world.reader, RUN).generation
         self.world.propose(commands.RetryRun(RUN, generation, new_keys, thorough=True))
         return self
@@ -72,7 +72,7 @@ class Service:
 
 def call(name):
     """Return a step that calls the service."""
-    return Compute(name, "call", name)
+    return Compute(name, "call", name).raises("Down")
 
 
 @durable
@@ -114,91 +114,22 @@ CLEANUPS = {
 @pytest.mark.parametrize(
     "body", [reraising, *(guarded(lambda: call("bad"), each) for each in CLEANUPS.values())]
 )
-def test_cleanup_runs_again_with_a_new_key_after_each_retry(body):
-    """The failed step keeps its key."""
+def test_cleanup_after_a_failure_prevents_a_retry(body):
+    """The repeated step could need what was deleted."""
     service = Service(body, sweep)
     assert service.ends() == "failed"
-    assert service.retry(is_down=True).ends() == "failed"
-    assert service.retry().ends() == "completed"
-    assert [name for name in service.names() if name != "other"] == ["bad", "delete"] * 3
-    assert len({*service.keys("delete")}) == 3
-    assert len({*service.keys("bad")}) == 1
+    with pytest.raises(UsageError, match="may have had an effect"):
+        service.retry()
+    assert [name for name in service.names() if name != "other"] == ["bad", "delete"]
 
 
 @pytest.mark.parametrize("cleanup", CLEANUPS)
-def test_cleanup_after_a_cancellation_runs_again(cleanup):
+def test_cleanup_after_a_cancellation_prevents_a_retry(cleanup):
     """The clean-up may be a step, a group or a child."""
     service = Service(guarded(lambda: Sleep("1h"), CLEANUPS[cleanup]), sweep)
     service.stop(commands.Cancel)
-    assert service.retry().ends() == "completed"
-    assert len({*service.keys("delete")}) == 2
-
-
-def test_one_retry_repeats_all_failed_branches_and_their_cleanup():
-    """Clean-up is not a fallback, so the failure before it does not count as handled."""
-
-    def item(name):
-        return guarded(lambda: call(name), lambda: call(f"delete-{name}"))()
-
-    def body():
-        yield from ForEach("each", ["good", "bad1", "bad2"], item)
-
-    service = Service(body)
-    assert service.ends() == "failed"
-    assert service.retry().ends() == "completed"
-    deletions = {name: len(service.keys(f"delete-{name}")) for name in ("good", "bad1", "bad2")}
-    assert deletions == {"good": 1, "bad1": 2, "bad2": 2}
-
-
-def test_cleanup_after_the_workflows_own_error_follows_the_repeated_saga():
-    """No step failed, and the `finally` is outside the saga."""
-
-    def booking():
-        yield from call("hold").compensate("call", "free")
-        if service.is_down:
-            raise WorkflowFailed("Rejected")
-
-    service = Service(guarded(lambda: Saga(booking()), CLEANUPS["step"]))
-    assert service.ends() == "failed"
-    assert service.retry().ends() == "completed"
-    assert service.names() == ["hold", "free", "delete", "hold", "delete"]
-
-
-def test_ordinary_work_after_a_saved_error_is_not_repeated():
-    """A step is not clean-up just because it follows the failure that ends the run."""
-
-    def body():
-        errors = []
-        for name in ("bad", "pay"):
-            try:
-                yield from call(name)
-            except WorkflowFailed as error:
-                errors.append(error)
-        if errors:
-            raise errors[0]
-
-    service = Service(body)
-    assert service.ends() == "failed"
-    assert service.retry().ends() == "completed"
-    assert service.names() == ["bad", "pay", "bad"]
-
-
-def test_cleanup_that_the_end_did_not_cause_is_not_repeated():
-    """The cut drops a `finally` after a success and one of a race loser; both are reused."""
-
-    def booking():
-        yield from call("hold").compensate("call", "free")
-        yield from guarded(lambda: call("use"), CLEANUPS["step"])()
-        yield from Race("race", guarded(lambda: Sleep("1h"), lambda: call("lost"))(), Sleep("1m"))
-        yield from call("bad")
-
-    def body():
-        yield from Saga(booking())
-
-    service = Service(body)
-    assert service.ends() == "failed"
-    assert service.retry().ends() == "completed"
-    assert [len(service.keys(name)) for name in ("hold", "use", "delete", "lost")] == [2, 1, 1, 1]
+    with pytest.raises(UsageError, match="may have had an effect"):
+        service.retry()
 
 
 def test_failed_cleanup_is_attempted_again_with_its_key():
@@ -210,31 +141,24 @@ def test_failed_cleanup_is_attempted_again_with_its_key():
 
 
 @durable
-def watch(fails: bool):
-    """Wait for an hour, unless the first step fails."""
-    if fails:
-        yield from call("bad")
+def watch():
+    """Wait for an hour."""
     yield from Sleep("1h")
 
 
 @pytest.mark.parametrize("policy", ["cancel", "terminate"])
-def test_only_children_that_the_end_closed_are_revived(policy):
-    """A revived child is closed again by the next end; one that failed by itself stays failed."""
+def test_a_child_that_the_end_closed_prevents_a_retry(policy):
+    """The child stays closed."""
 
     def body():
-        yield from StartWorkflow("closed", watch, False).on_close(policy)
-        yield from StartWorkflow("failed", watch, True).on_close(policy)
-        yield from Sleep("1m")
-        yield from call("bad-parent")
-        yield from Sleep("2h")
+        yield from StartWorkflow("closed", watch).on_close(policy)
+        yield from call("bad")
 
     service = Service(body, watch)
     assert service.ends() == "failed"
-    assert service.retry(is_down=True).ends() == "failed"
+    with pytest.raises(UsageError, match="has closed its child `closed`"):
+        service.retry()
     assert service.world.status("run/0/closed") == {"cancel": "cancelled"}.get(policy, "terminated")
-    assert service.retry().ends() == "completed"
-    assert service.world.status("run/0/closed") == "completed"
-    assert service.world.status("run/0/failed") == "failed"
 
 
 @pytest.mark.sampled
@@ -260,17 +184,16 @@ def test_a_loser_that_was_in_flight_at_terminate_is_compensated(new_keys, was_pa
     assert len({*service.keys("slow")}) == 1
 
 
-def test_new_keys_spare_a_step_whose_unknown_outcome_was_not_resolved_before_terminate():
-    """The retry drops its failure, and only its first key can lead to what it may have booked."""
+def test_new_keys_spare_a_step_that_was_in_doubt_at_terminate():
+    """Only its first key can lead to what it may have booked."""
 
     def body():
-        hold = call("slow-hold").timeout("10m").compensate("call", "free", RESULT)
-        yield from Saga(Parallel("both", hold, call("slow").compensate("call", "free", RESULT)))
+        hold = call("slow-hold").timeout("10m").retry(3, first="1h", longest="1h")
+        yield from Saga(hold.compensate("call", "free", RESULT))
 
     service = Service(body)
-    service.world.at("5m", lambda: service.world.propose(commands.Cancel(RUN, "")))
     service.stop(commands.Terminate, after="20m")
-    assert service.names() == ["slow-hold", "slow"]
+    assert service.names() == ["slow-hold"]
     service.retry(new_keys=True).world.run(until=lambda: len(service.keys("slow-hold")) == 2)
     first, second = service.keys("slow-hold")
     assert first == second

@@ -10,8 +10,8 @@ from raftoral import (
     CallWorkflow,
     Compute,
     ForEach,
+    Log,
     Parallel,
-    Race,
     Registry,
     Saga,
     Sleep,
@@ -32,7 +32,7 @@ from raftoral.testing import Takes, World
 
 def step(name, *arguments):
     """Return a call of the service ``name``."""
-    return Compute(name, "serve", name, *arguments)
+    return Compute(name, "serve", name, *arguments).raises("NoRoute")
 
 
 def steps(*names):
@@ -84,7 +84,7 @@ class Shipping:
 
     def _serve(self, name, *_):
         if name in self.down:
-            return Takes("1s", ConnectionRefusedError("no route"))
+            return Takes("1s", WorkflowFailed("NoRoute"))
         self.done.append(name)
         is_lost = name in self.silent and self.done.count(name) == 1
         return Takes("1s", TimeoutError() if is_lost else len(self.done))
@@ -117,60 +117,76 @@ def packed(middle):
     return body
 
 
+def billed(middle):
+    """Return a workflow that executes ``middle``, and bills."""
+
+    def body():
+        yield from middle()
+        yield from step("bill")
+
+    return body
+
+
+def booking(name):
+    """Return a step that may lose a race, since it can be recalled."""
+    return step(name).compensate("serve", f"recall-{name}")
+
+
+def bookings(*names):
+    """Book services in order."""
+    for name in names:
+        yield from booking(name)
+
+
+def racing(*names):
+    """Call services in order, whose work may stay if they lose a race."""
+    for name in names:
+        yield from step(name).best_effort()
+
+
 FALLBACKS = {
-    "equal error": lambda _: ship(),
-    "changed arguments": lambda box: either(step("air", box), step("road")),
-    "changed child": lambda box: either(
-        CallWorkflow("kid", errand, ["air", f"box{box}"]), step("road")
-    ),
-    "alternatives": lambda _: Parallel("any", step("air"), step("road")).enough(1).limit(1),
+    "step": ship,
+    "child": lambda: either(CallWorkflow("kid", errand, ["air"]), step("road")),
+    "alternatives": lambda: Saga(Parallel("any", booking("air"), booking("road")).enough(1).limit(1)),
 }
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("fallback", FALLBACKS)
-def test_a_failure_with_a_fallback_stays_in_a_repeated_saga(fallback):
+def test_a_failure_with_a_fallback_stays_in_every_retry(fallback):
     """All failures have the same text."""
-    run = Shipping(packed(FALLBACKS[fallback]), "air bill")
+    run = Shipping(billed(FALLBACKS[fallback]), "air bill")
     assert run.causes == ["bill"]
-    assert run.retry() == ("completed", "pack bill")
+    assert run.retry("bill") == ("failed", "")
+    assert run.retry() == ("completed", "bill")
 
 
-def test_a_step_that_was_resolved_and_compensated_stays_failed_for_its_fallback():
-    """Neither it nor its compensation is executed again."""
-    body = packed(lambda _: either(Saga(step("air").compensate("serve", "recall")), step("road")))
-    run = Shipping(body, "bill", silent="air")
-    assert run.done == ["pack", "air", "air", "recall", "road", "unpack"]
-    assert run.retry("bill") == ("failed", "pack unpack")
-    assert run.retry() == ("completed", "pack bill")
+def test_a_saga_that_has_compensated_is_not_repeated():
+    """Its retry is refused."""
+    run = Shipping(packed(lambda _: ship()), "air bill")
+    with pytest.raises(UsageError, match="step `pack` may have had an effect"):
+        run.retry()
+    assert run.done == ["pack", "road", "unpack"]
 
 
-def test_a_failure_stays_although_the_last_generation_did_not_reach_its_fallback():
-    """That history alone shows no work after the failure."""
-
-    def body():
-        yield from either(step("air"), packed(lambda _: step("road"))())
-
-    run = Shipping(body, "air bill")
-    assert run.retry("pack") == ("failed", "")
-    assert run.retry() == ("completed", "pack bill")
+def test_a_saga_that_was_compensated_stays_failed_for_its_fallback():
+    """Neither its step, whose first response was lost, nor its compensation is executed again."""
+    run = Shipping(
+        billed(lambda: either(Saga(bookings("air", "pilot")), step("road"))), "pilot bill", "air"
+    )
+    assert run.done == ["air", "air", "recall-air", "road"]
+    assert run.retry("bill") == ("failed", "")
+    assert run.retry() == ("completed", "bill")
 
 
 @pytest.mark.parametrize("depth", [0, 2])
-@pytest.mark.parametrize(
-    ("down", "work"),
-    [
-        ("air label", "label"),
-        pytest.param("air road", "air", marks=pytest.mark.warns("was never yielded")),
-    ],
-)
-def test_a_failed_child_is_a_fallback_if_it_has_done_work(depth, down, work):
-    """Otherwise the first choice gets another attempt."""
+def test_a_failed_child_is_a_fallback_if_it_has_done_work(depth):
+    """The first choice gets no other attempt."""
 
     def body():
         yield from either(step("air"), CallWorkflow("kid", errand, ["road", "label"], depth))
 
-    assert Shipping(body, down).retry() == ("completed", work)
+    assert Shipping(body, "air label").retry() == ("completed", "label")
 
 
 def raising_the_first_error():
@@ -186,7 +202,8 @@ def raising_the_first_error():
 
 def trying_alternatives():
     """Try one way after the other, as a group."""
-    outcomes = yield from Parallel("any", step("air"), steps("road", "label")).enough(1).limit(1)
+    group = Parallel("any", racing("air"), racing("road", "label"))
+    outcomes = yield from group.enough(1).limit(1)
     if not outcomes.values():
         outcomes.raise_first()
 
@@ -206,20 +223,17 @@ def wrapped(flow):
 
 
 @pytest.mark.parametrize("wrap", [iter, wrapped])
-def test_a_saved_error_is_the_cause_and_later_decisions_stay(wrap):
-    """The race would now be won by the step that had run out of time."""
-
-    def hurry():
-        if (yield from Race("race", step("rail").retry(99), Sleep("5s"))).index:
-            yield from step("sea")
+def test_a_saved_error_is_the_cause_and_later_work_prevents_a_retry(wrap):
+    """The parcel was shipped after the failure."""
 
     def body():
-        for error in (yield from errors_of(wrap(step("notify")), ship(), hurry())):
+        for error in (yield from errors_of(wrap(step("notify")), ship())):
             raise error
 
-    run = Shipping(body, "notify air rail")
+    run = Shipping(body, "notify air")
     assert run.causes == ["notify"]
-    assert run.retry() == ("completed", "notify")
+    with pytest.raises(UsageError, match="step `road` may have had an effect"):
+        run.retry()
 
 
 def test_an_error_that_follows_a_fallback_has_no_cause():
@@ -239,33 +253,24 @@ def test_an_error_that_follows_a_fallback_has_no_cause():
 def from_a_group():
     """Report before failing."""
     outcomes = yield from ForEach("each", "ab", step).tolerate()
-    yield from step("report")
+    yield from Log("report")
     outcomes.raise_first()
 
 
 def from_a_list():
     """Name all errors as causes."""
-    if errors := (yield from errors_of(step("a"), step("b"), step("report"))):
+    if errors := (yield from errors_of(step("a"), step("b"))):
         raise WorkflowFailed("Incomplete") from ExceptionGroup("failed", errors)
 
 
 @pytest.mark.parametrize("body", [from_a_group, from_a_list])
 def test_an_error_can_have_several_causes(body):
-    """Work follows each of them."""
-    assert Shipping(body, "a b").retry() == ("completed", "a b")
-
-
-def test_each_saved_error_becomes_a_cause_in_its_turn():
-    """A failure that has stayed is not lost for later retries."""
-
-    def body():
-        for error in (
-            yield from errors_of(step("a"), CallWorkflow("kid", errand, ["b"]), step("report"))
-        ):
-            raise error
-
+    """One retry attempts all of them."""
     run = Shipping(body, "a b")
-    assert [run.retry(), run.retry()] == [("failed", "a"), ("completed", "b")]
+    assert len(run.causes) == 2
+    assert run.retry() == ("completed", "a b")
+
+
 
 
 def test_a_sleep_that_has_passed_is_not_repeated_for_an_earlier_failure():

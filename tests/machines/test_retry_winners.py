@@ -2,15 +2,16 @@
 
 import pytest
 
-from raftoral import CallWorkflow, Parallel, Race, Sleep, WorkflowFailed
+from raftoral import CallWorkflow, Parallel, Race, Saga, Sleep, WorkflowFailed
 from tests.machines.test_retry_safety import (
     Shipping,
+    booking,
+    bookings,
     either,
     errand,
     errors_of,
-    packed,
+    racing,
     step,
-    steps,
 )
 
 
@@ -22,20 +23,20 @@ def in_order(*flows):
 
 def fly():
     """Fail after three seconds, and wait."""
-    yield from either(in_order(Sleep("2s"), step("air")), Sleep("1d"))
+    yield from either(in_order(Sleep("2s"), booking("air")), Sleep("1d"))
 
 
 GROUPS = {
     "race": lambda other: Race("any", fly(), other),
     "named": lambda other: Race("any", slow=other, fast=fly()),
-    "enough": lambda other: Parallel("any", fly(), other).enough(1),
+    "enough": lambda other: Saga(Parallel("any", fly(), other).enough(1)),
     "nested": lambda other: Race("any", Parallel("a", fly()), Parallel("b", other)),
 }
 WINNERS = {
-    "works after the failure": lambda: in_order(Sleep("5s"), step("road")),
-    "works before the failure": lambda: in_order(step("road"), Sleep("5s")),
+    "works after the failure": lambda: in_order(Sleep("5s"), booking("road")),
+    "works before the failure": lambda: in_order(booking("road"), Sleep("5s")),
     "has a failed child": lambda: either(
-        CallWorkflow("kid", errand, ["road", "toll"]), Sleep("5s")
+        CallWorkflow("kid", errand, ["road", "toll"]).best_effort(), Sleep("5s")
     ),
 }
 
@@ -43,7 +44,7 @@ WINNERS = {
 def labelled(flow):
     """Follow a flow with optional steps. If a retry attempts them again, the loser has time to win."""
     yield from flow
-    yield from errors_of(steps("label", "stamp"))
+    yield from errors_of(bookings("label", "stamp"))
 
 
 @pytest.mark.sampled
@@ -62,8 +63,8 @@ def test_the_failure_of_a_winner_stays():
     """The loser would start its work meanwhile."""
 
     def body():
-        late = in_order(step("quote"), Sleep("1500ms"), step("air"))
-        yield from in_order(Race("any", late, labelled(step("road"))), step("bill"))
+        late = in_order(booking("quote"), Sleep("1500ms"), booking("air"))
+        yield from in_order(Race("any", late, labelled(booking("road"))), step("bill"))
 
     assert Shipping(body, "label bill").retry() == ("completed", "bill")
 
@@ -73,7 +74,7 @@ def test_a_time_limit_around_the_failures_that_ended_the_run_keeps_none(has_caus
     """One retry is enough, as it is without the race."""
 
     def deliver():
-        if errors := (yield from errors_of(step("road"), step("label"), step("bill"))):
+        if errors := (yield from errors_of(*map(racing, ["road", "label", "bill"]))):
             raise errors[-1] if has_cause else WorkflowFailed("Incomplete")
 
     def body():
@@ -82,12 +83,6 @@ def test_a_time_limit_around_the_failures_that_ended_the_run_keeps_none(has_caus
     assert Shipping(body, "label bill").retry() == ("completed", "label bill")
 
 
-def test_the_failure_of_a_loser_stays_in_a_repeated_saga():
-    """The second generation ends before the race."""
-    body = packed(lambda _: Race("any", fly(), labelled(in_order(Sleep("5s"), step("road")))))
-    run = Shipping(body, "air label bill")
-    assert run.retry("pack") == ("failed", "")
-    assert run.retry() == ("completed", "pack bill")
 
 
 @pytest.mark.parametrize(
@@ -101,7 +96,7 @@ def test_a_winner_that_failed_continues_if_it_has_done_work(down, work):
     """Otherwise the loser gets another attempt."""
 
     def body():
-        yield from Race("any", fly(), in_order(Sleep("5s"), steps("road", "label")))
+        yield from Race("any", fly(), in_order(Sleep("5s"), racing("road", "label")))
 
     status, done = Shipping(body, down).retry()
     assert (status, done.split()[0]) == ("completed", work)
@@ -113,12 +108,12 @@ def test_the_work_of_a_loser_keeps_no_failure():
     def pay():
         yield from Sleep("1500ms")
         try:
-            return (yield from step("pay"))
+            return (yield from booking("pay"))
         except WorkflowFailed:
             return None
 
     def body():
-        if not (yield from Race("any", pay(), in_order(step("remind"), Sleep("1d")))).value:
+        if not (yield from Race("any", pay(), in_order(racing("remind"), Sleep("1d")))).value:
             raise WorkflowFailed("Unpaid")
 
     assert Shipping(body, "pay").retry() == ("completed", "pay")
