@@ -44,6 +44,15 @@ def test_the_whole_stack_keeps_its_promises(seed: int) -> None:
     assert report.count["settled: ActivityEnded"] > 0
 
 
+@pytest.mark.long
+def test_an_operator_resolves_the_held_steps() -> None:
+    """The workflows of the simulator need each verdict, and all their runs end."""
+    with quiet():
+        report = StackCluster(0, Options(seconds=30.0, nodes=3, faults=CALM)).run()
+    assert report.violation is None, report.violation
+    assert all(report.count[f"verdicts: {each}"] for each in ("again", "done", "fail"))
+
+
 KEPT = timedelta(seconds=20)
 
 

@@ -19,6 +19,7 @@ from tests.harness.sim.stack.callers import Caller, Founder
 from tests.harness.sim.stack.flows import Journal, registry
 from tests.harness.sim.stack.process import StackProcess
 from tests.harness.sim.stack.promises import NO_DIVERGENCE, Promises
+from tests.harness.sim.stack.verdicts import Resolver
 from tests.harness.skipped_replays import LAW, audited
 
 if TYPE_CHECKING:
@@ -71,7 +72,8 @@ class StackCluster(Cluster):
         self.events.after(0.0, Founder(self).go_on)
 
     def run(self, *args, **kwargs):
-        """Run the seed, and check each replay that an owner skips."""
+        """Run the seed with an operator who gives verdicts, and check each replay that an owner skips."""
+        self.promises.on_held = Resolver(self).on_held
         with audited(lambda why: self.checkers.fail(LAW, why)) as self.skipped_replays:
             return super().run(*args, **kwargs)
 

@@ -2,7 +2,7 @@
 
 Owns a mix of everything that the engine has: sagas, fan-outs, races with timers and signals,
 children, updates, restarts, steps that may be attempted once. Activities take virtual time and fail
-by chance; a `Journal` outside of all processes notes every attempt.
+by chance, also in ways that hold their steps; a `Journal` outside of all processes notes every attempt.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ class Journal:
         """How often each idempotency key was attempted."""
         self.fragile: Counter[str] = Counter()
         """The same, of steps that may be attempted once only."""
+        self.results: dict[str, Any] = {}
+        """The result of each such step that has done its work, as an operator would look it up."""
         self.booked: dict[str, str] = {}
         """What is booked now, by idempotency key, and the run that did so."""
         self.answered: set[str] = set()
@@ -98,18 +100,28 @@ def activities(journal: Journal, chance: Chance) -> list[Activity[Any, Any]]:
             journal.answered.add(key)
             journal.booked[key] = current().run_id
         await asyncio.sleep(0.1 * chance.random())
+        if chance.random() < 0.1:
+            raise TimeoutError("the response is lost")
         return key
 
     async def unbook(key: str) -> None:
         journal.attempted()
         await asyncio.sleep(0.02 * chance.random())
-        if chance.random() < 0.3:
-            raise WorkflowFailed("Busy", "try again")
+        if (draw := chance.random()) < 0.3:
+            raise ConnectionRefusedError if draw < 0.2 else ValueError("a bug holds the step")
         journal.booked.pop(key, None)
 
     async def fragile(value: int) -> int:
-        journal.fragile[current().idempotency_key] += 1
+        key, draw = current().idempotency_key, chance.random()
+        journal.fragile[key] += 1
+        if draw < 0.1:
+            raise WorkflowFailed("Declined", f"not {value}")
+        if draw < 0.25:
+            raise TimeoutError("the request is lost")
+        journal.results[key] = value
         await asyncio.sleep(0.2 * chance.random())
+        if draw < 0.4:
+            raise TimeoutError("the response is lost")
         return value
 
     async def fetch() -> int:
@@ -164,7 +176,7 @@ def trip(n: int) -> Flow[str]:
 
     def body() -> Flow[None]:
         yield from Parallel("legs", flight=book("flight"), hotel=book("hotel"), car=book("car"))
-        yield from Compute("pay", "sim.refuse", n)
+        yield from Compute("pay", "sim.refuse", n).raises("Declined")
 
     try:
         yield from Saga(body())
@@ -201,8 +213,10 @@ def race(n: int) -> Flow[str]:
 @durable("sim.parent")
 def parent(n: int) -> Flow[int]:
     """Children that are waited for, and one that is not."""
-    yield from StartWorkflow("aside", steps, n)
-    both = yield from Parallel("both", CallWorkflow("one", steps, n), CallWorkflow("two", fan, n))
+    yield from StartWorkflow("aside", steps.at(1), n)
+    both = yield from Parallel(
+        "both", CallWorkflow("one", steps.at(1), n), CallWorkflow("two", fan.at(1), n)
+    )
     return both[0] + len(both[1])
 
 
@@ -240,9 +254,9 @@ def loop(n: int) -> Flow[int]:
 
 @durable("sim.once")
 def once(n: int) -> Flow[str]:
-    """A step that is attempted once at most."""
+    """A step that is attempted once at most. Only a verdict tells what became of it if it is in doubt."""
     try:
-        yield from Compute("fragile", "sim.fragile", n).at_most_once()
+        yield from Compute("fragile", "sim.fragile", n).at_most_once().raises("Declined")
     except WorkflowFailed as error:
         return error.name
     return "done"

@@ -58,8 +58,13 @@ RARE: Final = (
     "sleeps of all machines",
     "snapshots installed",
     "starts acknowledged",
+    "steps held",
     "takeovers from the dead",
     "takeovers from the silent",
+    "verdicts in doubt",
+    "verdicts: again",
+    "verdicts: done",
+    "verdicts: fail",
     "waits answered",
 )
 """What a long soak must have seen; what stays at zero was not tested."""

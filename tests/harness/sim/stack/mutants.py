@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.groups.host import Host
 from raftoral.machines.cluster import management
 from raftoral.machines.runs import owners
-from raftoral.owner import decisions
+from raftoral.owner import decisions, holds
 from raftoral.owner.core import RunOwner
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
@@ -38,6 +38,10 @@ def _cut_off_always(right: Callable[..., decisions.Decision]) -> object:
         return decisions.Stop(cut=True) if isinstance(decision, decisions.Stop) else decision
 
     return decide
+
+
+def _as_best_effort(right: Callable[..., Any]) -> object:
+    return lambda *arguments: right(*arguments)._replace(is_best_effort=True)
 
 
 def _forget_lost_owners(_right: object) -> object:
@@ -101,6 +105,7 @@ MOVE_MUTANTS: Final = (
 OWNER_MUTANTS: Final = (
     Mutant("take from two mailboxes at once", RunOwner, "_receive_oldest", _take_at_once),
     Mutant("cut off what may have worked", decisions, "decide", _cut_off_always),
+    Mutant("raise an error in doubt", holds, "_facts", _as_best_effort),
     Mutant(
         "count no attempt that was lost with its owner",
         owners,

@@ -119,6 +119,7 @@ class Holding(Operated):
         @activity("ops.pay")
         async def pay() -> None:
             self.journal.attempted()
+            self.journal.results[current_attempt().idempotency_key] = None
             if current_attempt().run_id not in self._resumed:
                 self.checkers.fail(CONFIRMED, current_attempt().run_id)
 

@@ -23,19 +23,21 @@ from raftoral.replay.history import (
     BranchesClosed,
     BranchesOpened,
     CallbackEnded,
+    CancelRequested,
     ChildEnded,
     ChildRequested,
     Remembered,
     RunEnded,
     RunStarted,
     SignalReceived,
+    StepResolved,
     TimerFired,
     decode,
     filter_history_events,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftoral.ids import GroupId, Index, Millis, NodeId, RunId
     from raftoral.kv import Reader
@@ -57,6 +59,8 @@ NUMBERS: Final = "each attempt of a step has a number of its own"
 REACHED: Final = "what is taken from a mailbox reaches the code"
 PARTS: Final = "an activity gets of its parts what the history has, each settled once"
 TAKEN_BACK: Final = "what a run does not keep is taken back"
+HELD: Final = "a verdict follows a hold, once, and a held step waits for it"
+DOUBT: Final = "no step that has done its work fails without a verdict or a cancellation"
 
 KEEPS: Final = {"sim.race": "work"}
 """The result with which a run of a workflow keeps what it has booked."""
@@ -92,6 +96,8 @@ class Promises:
         """Runs whose start was acknowledged, with workflow and input."""
         self.signalled: set[tuple[str, str]] = set()
         """Run and id of the signals that were acknowledged."""
+        self.on_held: Callable[[RunId], None] = lambda _run_id: None
+        """Called when any member applies a hold."""
 
     # -------------------------------------------------------------- what machines do
     def applied(
@@ -129,6 +135,8 @@ class Promises:
             )
         if isinstance(event, AttemptFailed) and event.error[0] == "NotStarted":
             self._withdrawals.setdefault((run.id, generation, event.path), set()).add(position)
+        if isinstance(event, AttemptFailed) and event.held:
+            self.on_held(run.id)
         if not isinstance(event, ONCE):
             return
         path = (run.id, generation, type(event).__name__, event.path)
@@ -167,6 +175,7 @@ class Promises:
         for run_id, (run, history) in known.items():
             self._count[f"runs {run.status}"] += 1
             self._check_history(run_id, history, known)
+            self._check_holds(run_id, history)
         for key, run_id in self._journal.booked.items():
             run, history = known[run_id]
             kept = getattr(history[-1], "value", None) == KEEPS.get(run.name, "")
@@ -200,6 +209,28 @@ class Promises:
                 key = f"{run_id}/{first.generation}/{path}"
                 if not self._journal.attempts[key] + self._journal.fragile[key]:
                     self._fail(ATTEMPTS, f"{key} is done and was never attempted")
+
+    def _check_holds(self, run_id: str, history: list[Any]) -> None:
+        held: set[str] = set()
+        resolved: set[str] = set()
+        for event in history:
+            match event:
+                case AttemptFailed(path) if event.held:
+                    self._count["steps held"] += 1
+                    held.add(path)
+                case AttemptFailed(path) | AttemptClaimed(path) if path in held:
+                    self._fail(HELD, f"run {run_id} has attempted {path}")
+                case StepResolved(path, verdict):
+                    self._count[f"verdicts: {verdict}"] += 1
+                    self._count["verdicts in doubt"] += event.in_doubt
+                    if path not in held:
+                        self._fail(HELD, f"run {run_id} has {event}")
+                    held.discard(path)
+                    resolved.add(path)
+                case ActivityEnded(path, ok=False) if path not in resolved:
+                    has_worked = f"{run_id}/{history[0].generation}/{path}" in self._journal.results
+                    if has_worked and not any(isinstance(e, CancelRequested) for e in history):
+                        self._fail(DOUBT, f"run {run_id} has {event}")
 
     def _check_signals(self, known: dict[str, tuple[runs.Run, list[Any]]]) -> None:
         taken: Counter[tuple[str, str]] = Counter()

@@ -32,7 +32,7 @@ from raftoral.errors import SessionEnded, Unavailable
 from raftoral.machines.records import runs
 from raftoral.machines.runs import listing
 from raftoral.replay.activity.remembered import Memory
-from raftoral.replay.history import Remembered, decode
+from raftoral.replay.history import Remembered, StepResolved, decode
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.dispatcher import Dispatcher
 from raftoral.runtime.execution.remote.link import Link
@@ -70,7 +70,7 @@ OUTAGES_S: Final = (0.5, 3.0, 9.0, 16.0)
 
 def _pay():
     try:
-        return (yield from Compute("pay", "pay").at_most_once())
+        return (yield from Compute("pay", "pay").at_most_once().raises("Declined"))
     except WorkflowFailed as error:
         return error.name
 
@@ -197,6 +197,7 @@ class Working(Operated):
                 self.journal.fragile[task.key] += 1
                 if self.journal.fragile[task.key] > 1:
                     self.checkers.fail(ATTEMPTED_ONCE, task.key)
+                self.journal.results[task.key] = task.key
                 return await self._work(task, random.choice((0, 0.5, 2)))
 
         @declare("load")
@@ -415,8 +416,13 @@ class Working(Operated):
                 f"{run.id}/0/all[{n}]/{name}"
                 for n, name in enumerate(("pay", "load", "send", "poll"))
             ]
-            self.count["at_most_once steps interrupted"] += history[-1].value != keys
-            if history[-1].value not in (keys, ["Interrupted", *keys[1:]]):
+            verdicts = [
+                each.verdict
+                for each in history
+                if isinstance(each, StepResolved) and each.path.endswith("/pay")
+            ]
+            self.count["at_most_once steps interrupted"] += len(verdicts)
+            if history[-1].value != (["Interrupted", *keys[1:]] if "fail" in verdicts else keys):
                 self.checkers.fail(OWN_RESULT, f"{run.id}: {history[-1]}")
 
 
