@@ -104,6 +104,7 @@ class Size:
 def max_history_size(body: Node, spans: Sequence[int] = ()) -> Size:
     """Return the size of a body's largest history, including its start and end events.
 
+    It counts only the failed attempts that a `retry` allows. Holds have no bound, since verdicts can repeat a step.
     With ``spans`` (see `Unit.spans`), the result identifies loops by line.
     """
     return Size(_START_AND_END_EVENTS) + _block_size(body, iter(spans[::2]))
