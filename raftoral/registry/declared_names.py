@@ -50,15 +50,14 @@ def names_of(registry: Registry) -> Names:
             )
     by_workflow: dict[str, dict[str, Members]] = {}
     for workflow in registry.declared_workflows():
-        if workflow.name in registry.editable:
-            own = by_workflow.setdefault(workflow.name, {})
-            models = dict(Reach.of(python_definition(workflow)).models)
-            # A stored value does not say which of two classes with one name it has.
-            own |= {
-                name: members_of(one)
-                for name, (one, *more) in enums.items()
-                if name in models and not more
-            }
+        own = by_workflow.setdefault(workflow.name, {})
+        models = dict(Reach.of(python_definition(workflow)).models)
+        # A stored value does not say which of two classes with one name it has.
+        own |= {
+            name: members_of(one)
+            for name, (one, *more) in enums.items()
+            if name in models and not more
+        }
     return Names(
         sorted("\n".join(sorted(names)) for names in name_sets),
         {name: pack_enums(own) for name, own in by_workflow.items() if own},

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 def defaults_tag(
     workflow: Workflow[Any, Any], stored: Mapping[str, Any], passed: Container[str], rules: Rules
 ) -> str:
-    """Return the tag for an input of a function with ``since``, or "" if it needs none."""
+    """Return the tag for an input of a function, or "" if it needs none."""
     version = workflow.declared.version
     if version == 1 or not rules.values.is_exact:
         return ""

@@ -23,7 +23,7 @@ _ENUMS: Final = PREFIX + b"enums/"
 
 
 class Names(NamedTuple):
-    """The ``name_sets`` of a release, one name a line, and the packed ``enums`` of its workflows with ``since``."""
+    """The ``name_sets`` of a release, one name a line, and the packed ``enums`` of its workflows."""
 
     name_sets: list[str]
     enums: dict[str, bytes]

@@ -1,4 +1,4 @@
-"""Find the receivers of messages that one version of a workflow with ``since`` can reach.
+"""Find the receivers of messages that one version of a Python workflow can reach.
 
 This is constant propagation over the source, with `run_version` as a constant. A branch is skipped only if constants
 decide its condition, so the result may have too many receivers, but lacks none.

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftoral.replay import origins
 from raftoral.replay.calls.packing import call_bytes
 from raftoral.replay.effects import Scopes, Work
-from raftoral.replay.effects.sagas import BY_ERROR, BY_REQUEST, AwaitCompensations, final_error
+from raftoral.replay.effects.sagas import AwaitCompensations, final_error
 from raftoral.replay.joins import Branch
 
 if TYPE_CHECKING:
@@ -78,11 +78,6 @@ class Compensations:
         blocked = None if caller is None else caller.blocked
         return blocked is step or (isinstance(blocked, AwaitCompensations) and blocked.over)
 
-    def trigger_of(self, path: str) -> tuple[str, int] | None:
-        """Return the `Compensate.trigger` of the running compensation of the step at ``path``."""
-        branch = self.running.get(path)
-        return branch.compensation.trigger if branch and branch.compensation else None
-
     # -------------------------------------------------------------- the end of the run
     def defer_end(self, end: Callable[[], None]) -> None:
         """Keep the function that ends the run or its generation, until no compensation is running."""
@@ -109,20 +104,6 @@ class Compensations:
         """Return a new branch for each compensation that has failed."""
         steps, self.failed = self.failed, {}
         return [self.new_branch(caller, step) for step in steps.values()]
-
-
-def mark_trigger(caller: Branch, first: Compensate, is_unwinding: Callable[[Branch], bool]) -> bool:
-    """Mark the compensations that a branch requests for its own steps, unless it is being stopped; True if it has."""
-    if first.batch is None or not caller.depth or caller.cancelling or caller.scopes.is_abandoned:
-        return False
-    trigger, steps = first.batch
-    if trigger == BY_REQUEST and is_unwinding(caller):
-        trigger = BY_ERROR
-    if not all(step.path.startswith(f"{caller.path}/") for step in steps):
-        return False
-    for step in steps:
-        step.trigger = trigger, caller.depth
-    return True
 
 
 def detach(effect: AwaitCompensations) -> None:

@@ -1,6 +1,6 @@
 """The recorded concurrency limits of groups of branches.
 
-A limit decides which branches start, so a history may not replay under another. Code with ``since`` can be rolled back
+A limit decides which branches start, so a history may not replay under another. Python code can be rolled back
 without a check. Its groups therefore record their limits in `BranchesOpened`, and a replay uses those.
 
 A retry may drop that event, and still reuse steps in the group or after it. If the code's limit has been edited, the

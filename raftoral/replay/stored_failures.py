@@ -5,7 +5,10 @@ The last two are optional; see `raftoral.replay.history.Failure`.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
+
+_REFUSED_RETRY: Final = "raftoral.refused_retry"
+"""A key in the details of what a retried parent is told if its child cannot be retried."""
 
 
 def failure_name(failure: Any) -> str:
@@ -32,6 +35,17 @@ def failure_origin(failure: Any) -> dict[str, Any]:
 def failure_classes(failure: Any) -> list[str]:
     """Return the names of the exception's class and its bases; none if they are not stored."""
     return [*failure_origin(failure).get("classes", ())]
+
+
+def as_refused_retry(failure: Any) -> list[Any]:
+    """Return a failure that says that a child was not retried."""
+    name, message, _, *rest = failure
+    return [name, message, {**failure_details(failure), _REFUSED_RETRY: True}, *rest]
+
+
+def is_refused_retry(failure: Any) -> bool:
+    """Return whether a failure comes from `as_refused_retry`."""
+    return _REFUSED_RETRY in failure_details(failure)
 
 
 def without_origin(failure: Any) -> list[Any]:

@@ -1,7 +1,7 @@
 """Fault injection: fails each attempt of a test block once with each error that its activity can raise.
 
 The test's own expectations no longer apply to such a run. The only requirement is that it ends, either
-successfully or with a declared error. In edition 2 it may also be held.
+successfully or with a declared error. It may also be held.
 
 A *trial* is a test block of a `.rwf` file (Raftoral's own workflow language), and its *baseline* is the result of
 running it without faults. A *unit* is one compiled workflow; its types are `Node` lists such as ``["list", item]``.

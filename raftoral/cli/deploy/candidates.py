@@ -35,9 +35,9 @@ class Candidate(NamedTuple):
         return self.definition.name, self.definition.version
 
     @property
-    def has_since(self) -> bool:
-        """Whether it is a Python function that is edited in place."""
-        return bool(getattr(self.code, "since", None))
+    def is_function(self) -> bool:
+        """Whether it is a Python function, which is edited in place."""
+        return self.definition.kind == "python" and self.code is not None
 
 
 def load_candidates(files: Sequence[str]) -> list[Candidate]:
@@ -89,12 +89,12 @@ def as_first_deployed(http: Client, candidate: Candidate) -> Candidate:
     return candidate._replace(definition=local.comparable_to(deployed))
 
 
-def editable_in(candidates: Sequence[Candidate]) -> dict[str, list[Workflow[Any, Any]]]:
-    """Return the functions of each workflow that has ``since``, by name."""
-    from raftoral.registry.accepted import editable_functions
+def functions_in(candidates: Sequence[Candidate]) -> dict[str, list[Workflow[Any, Any]]]:
+    """Return the functions of each Python workflow, by name."""
+    from raftoral.registry.accepted import functions_by_name
     from raftoral.replay.effects import Workflow
 
-    return editable_functions(each.code for each in candidates if isinstance(each.code, Workflow))
+    return functions_by_name(each.code for each in candidates if isinstance(each.code, Workflow))
 
 
 def _load_bundle(path: str) -> Bundle:

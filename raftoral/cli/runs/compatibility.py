@@ -240,17 +240,13 @@ def replay_by_shape(
     With ``http``, so does code that changes the type of a live run's unread signal, and the warnings for
     compatible runs are printed.
     """
-    from raftoral.cli.runs.move_warnings import MoveWarnings
-    from raftoral.registry.app import Registry
+    from raftoral.cli.shared.options import print_error
     from raftoral.replay.checking.compatibility import FITS
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.replays.watchdog import Watchdog
     from raftoral.testing.histories import check_history, render_verdict
 
     by_key: dict[Hashable, Shape] = {}
-    warnings = None
-    if http is not None and code is not None and not isinstance(code, Registry):
-        warnings = MoveWarnings(http, code)
     watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
     watchdog.start()
     try:
@@ -259,8 +255,9 @@ def replay_by_shape(
             divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
             if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
                 divergence, verdict = [unread], FITS
-            if warnings is not None and run is not None and not divergence:
-                warnings.report(run, history, verdict.warnings)
+            if http is not None and run is not None and not divergence:
+                for warning in verdict.warnings:
+                    print_error(f"warning: if run {run.id} moves to the new code: {warning}")
             events = [*map(decode, history.events)]
             steps = _steps_of(events)
             problem = "" if verdict.position else verdict.reason  # A divergence may name its run.

@@ -98,7 +98,7 @@ class AtMostOnce:
 
 @node
 class BestEffort:
-    """``best_effort``: in edition 2, the step is never held, and may lose a race."""
+    """``best_effort``: the step is never held, and may lose a race."""
 
     span: Span
 

@@ -16,7 +16,7 @@ error Declined { code: string }
 policy gentle = 5 backoff 1s..1m
 activity mail.send(to: string) -> string timeout 5s idempotent
 fn twice(n: int) -> int { return n * 2 }
-workflow order version 1 edition 2 (id: string) -> string { ... }
+workflow order version 1 (id: string) -> string { ... }
 signal approve(by: string)
 update add(n: int) -> int
 query total -> int = count

@@ -98,7 +98,7 @@ _CONTENTS: Final = {
     ),
     "workflow": (
         "statements must be inside a workflow",
-        "`workflow name version 1 edition 2 () { ... }`",
+        "`workflow name version 1 () { ... }`",
     ),
 }
 
@@ -194,7 +194,7 @@ class UnexpectedToken:
                 is_confident=True,
             )
         if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
-            help_ = "a file starts like `workflow order version 1 edition 2 (id: string) { ... }`"
+            help_ = "a file starts like `workflow order version 1 (id: string) { ... }`"
             yield Guess(
                 "RWF0005",
                 "a `.rwf` file is not YAML, JSON or XML",
@@ -721,7 +721,7 @@ def _expected(accepted: set[str]) -> str:
     names = sorted(
         {
             DESCRIPTIONS.get(terminal, f"`{terminal}`")
-            for terminal in accepted - {"UNAME" if "NAME" in accepted else ""}
+            for terminal in accepted - {"UNAME" if "NAME" in accepted else "", "EDITION"}
         }
     )
     return f"expected {' or '.join(names[:5])}" if names else "nothing is allowed here"

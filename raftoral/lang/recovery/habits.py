@@ -890,12 +890,6 @@ MEANING: Final = (
     _word("this", "self"),
     Habit(r"\breturn(?= [A-Z])", "raise an error with `fail` instead of returning it", "fail"),
     Habit(_S + r"return\b", "a branch ends with `give`", "give"),
-    Habit(
-        r"^(workflow [\w.]+)(?=\((?!.*\btakes\b).*\{)",  # A contract has no edition.
-        "start with `version 1 edition 2`",
-        r"\1 version 1 edition 2 ",
-        safe=True,
-    ),
     Habit(r"^(workflow [\w.]+)(?=\()", "start with `version 1`", r"\1 version 1 ", safe=True),
     Habit(_S + r"give\b", "a workflow or a function ends with `return`", "return"),
     Habit(

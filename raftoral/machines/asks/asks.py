@@ -34,7 +34,7 @@ REPLY: Final = "/"
 FITS_LATER: Final = pack(
     ["InvalidInput", "the message fits only a later version of its target", {}]
 )
-"""The reply for which a sender of edition 2 parks. It is never encrypted, and the sender's code does not see it."""
+"""The reply for which a sender parks. It is never encrypted, and the sender's code does not see it."""
 
 PARK_REASON: Final = "the target of a message is on a version that refuses it: "
 

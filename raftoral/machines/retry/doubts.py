@@ -1,6 +1,6 @@
 """Remembers across retries that a step may have worked under an idempotency key which it would not send again.
 
-With ``since`` or edition 2, the owner *withholds* such a step: it fails unattempted until a retry with new keys.
+The owner *withholds* such a step: it fails unattempted until a retry with new keys.
 """
 
 from __future__ import annotations

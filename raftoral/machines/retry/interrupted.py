@@ -1,4 +1,4 @@
-"""In edition 2, a retry continues what the engine itself has stopped: by a full history, a time limit or a close.
+"""A retry continues what the engine itself has stopped: by a full history, a time limit or a close.
 
 Such a stop interrupts the steps in flight. Refusing the retry for their sake would strand all finished work, so a step
 that may not be repeated is held again instead, and a closed child is retried with its parent. After a time limit,

@@ -1,8 +1,8 @@
 """What is known about the errors of client libraries, in one table: `CLIENTS`.
 
 Libraries are recognized by package and class name, without importing them. `raftoral.replay.errors.outcomes` reads the
-table for edition 1, and `raftoral.replay.errors.error_kinds` for edition 2. To add a library, give it a `Client` with
-``edition_2`` rows, and a test against the real library in tests/replay/test_clients.py.
+table for the outcome, and `raftoral.replay.errors.error_kinds` for the kind. To add a library, give it a `Client` with
+``kind_rows``, and a test against the real library in tests/replay/test_clients.py.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FAILED: Final = "failed"
 """The attempt did not take effect."""
 
 Finding: TypeAlias = str | int
-"""One of those verdicts, or an HTTP status, which each edition judges itself. Empty if a row does not apply."""
+"""One of those verdicts, or an HTTP status, which the reader of the table judges. Empty if a row does not apply."""
 
 Rows: TypeAlias = "Mapping[str, Finding | Callable[[Any], Finding]]"
 """The finding for each exception class, by its name, or a function that derives the finding from the exception."""
@@ -52,13 +52,13 @@ class Client(NamedTuple):
     """The rows of one library."""
 
     rows: Rows = _NO_ROWS
-    """For both editions. The results of edition 1 are frozen, so do not change these."""
-    edition_2: Rows = _NO_ROWS
-    """Edition 2 tries these rows first."""
+    """For the outcome, which a stored failure has and workflow code can read, and for the kind."""
+    kind_rows: Rows = _NO_ROWS
+    """Only for the kind. They are tried first."""
     may_have_resent: Callable[[Any, Sequence[FrameType]], bool] = _always
     """Whether an earlier request may precede an error that has passed through these frames."""
     readers: tuple[str, ...] = ()
-    """The functions that run only after a request was sent. In edition 2, any error inside them is *lost*."""
+    """The functions that run only after a request was sent. Any error inside them is *lost*."""
 
 
 def name_of(frame: FrameType) -> str:
@@ -190,7 +190,7 @@ _GRPC_STATUSES: Final = {
     "RESOURCE_EXHAUSTED": 429,
     **dict.fromkeys(("DATA_LOSS", "INTERNAL", "UNKNOWN"), 500),
 }
-"""The HTTP status that means the same as each code for edition 2."""
+"""The HTTP status that means the same as each code, for the kind."""
 
 
 def _classify_grpc(error: Any) -> str:
@@ -332,7 +332,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
         _never,
     ),
     "socket": Client(_rows(unreached="gaierror herror"), may_have_resent=_never),
-    "sqlite3": Client(edition_2=_rows(OperationalError=_sqlite_conflict), may_have_resent=_never),
+    "sqlite3": Client(kind_rows=_rows(OperationalError=_sqlite_conflict), may_have_resent=_never),
     "ssl": Client(
         _rows("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
         may_have_resent=_never,
@@ -409,7 +409,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
         _rows("AutoReconnect WTimeoutError", "ServerSelectionTimeoutError WaitQueueTimeoutError")
     ),
     "redis": Client(_REDIS, _rows(ResponseError=_redis_refusal)),
-    "valkey": Client(edition_2={**_REDIS, "ResponseError": _redis_refusal}),
+    "valkey": Client(kind_rows={**_REDIS, "ResponseError": _redis_refusal}),
     # Libraries between an activity and its client
     **dict.fromkeys(("backoff", "stamina", "tenacity"), Client()),
     **dict.fromkeys(("aiohappyeyeballs", "aiosqlite", "asgiref", "boto3"), _PASSES_THROUGH),

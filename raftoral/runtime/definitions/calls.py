@@ -189,7 +189,7 @@ class CallChecks:
             deployed = catalog.all_definitions(self._routing.topology)
             names = {
                 each.name for each in deployed if each.kind == "python"
-            } - self._loader.registry.editable
+            } - self._loader.registry.newest_versions.keys()
             callers = await self._with_calls(await self._in_use(names))
             return await self._compare(callers, {}, lambda key: key[0] in names)
 

@@ -309,7 +309,7 @@ class RwfWriter:
         return error if is_known else WorkflowFailed("Failed", str(error))
 
     def _with_stand_in(self, call: Call, *, always: bool) -> Call:
-        """Replace the error of a failed attempt of edition 2, if a test block cannot name it or ``always``."""
+        """Replace the error of a failed attempt, if a test block cannot name it or ``always``."""
         error, wait = call.outcome, self._tree.mocked_steps[call.step].wait
         if call.failure is None or (self._error(error) is error and not always):
             return call

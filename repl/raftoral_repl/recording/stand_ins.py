@@ -1,4 +1,4 @@
-"""Chooses the errors with which a recorded test repeats the failed attempts of edition 2.
+"""Chooses the errors with which a recorded test repeats failed attempts.
 
 There, the kind of an exception decides whether its step is retried, held or in doubt. A history has that decision, but
 not the exception. So the mock raises a *stand-in*: an error whose kind leads to the same decision.

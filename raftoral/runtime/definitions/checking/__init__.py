@@ -1,1 +1,1 @@
-"""The release check: whether the live runs of a workflow with ``since`` continue on edited code."""
+"""The release check: whether the live runs of a Python workflow continue on edited code."""

@@ -21,7 +21,7 @@ class EvictedRun(NamedTuple):
     attempts: tuple[AttemptState, ...]
     progress: tuple[Progress, ...]
     is_failing: bool
-    """Whether its code with ``since`` is failing. The release check cannot see that in the history."""
+    """Whether its Python code is failing. The release check cannot see that in the history."""
     missing_fields: tuple[str, ...] = ()
 
     @staticmethod

@@ -19,7 +19,7 @@ LONG_MS: Final = 15 * 60_000
 
 
 class LongRetries:
-    """The steps of edition 2 that are being retried in one group."""
+    """The steps that are being retried in one group."""
 
     def __init__(self) -> None:
         self.by_run: dict[RunId, dict[str, int]] = {}

@@ -1,4 +1,4 @@
-"""The rules of edition 2 that the source shows (RPY33, RPY34). What cannot be proved is not reported."""
+"""The rules on races and handlers that the source shows (RPY33, RPY34). What cannot be proved is not reported."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 _NEVER_FAILING: Final = frozenset({"Checkpoint", "Log", "Now", "SetCell", "Sleep", "SleepUntil"})
 
 
-def check_edition_2(names: Names, visitor: Visitor) -> None:
+def check_failure_rules(names: Names, visitor: Visitor) -> None:
     """Report steps that may lose a race, and handlers that no error reaches."""
     for node in own_nodes(names.function.node):
         if isinstance(node, ast.Try):

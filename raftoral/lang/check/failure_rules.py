@@ -1,4 +1,4 @@
-"""The rules of edition 2 that the source of a workflow shows: steps in races, and handlers that no error reaches."""
+"""The rules on failures that the source of a workflow shows: steps in races, and handlers that no error reaches."""
 
 from __future__ import annotations
 
@@ -28,11 +28,12 @@ _MAY_RAISE_ANYTHING: Final = (
 _RETRY: Final = "retry 20 backoff 1s..1m"
 
 
-def check_edition(checker: Body, workflow: ast.WorkflowDef) -> None:
-    """Report what a workflow's edition does not allow."""
+def check_failure_rules(checker: Body, workflow: ast.WorkflowDef) -> None:
+    """Report a workflow's undeclared races and unreachable handlers."""
     if workflow.edition not in (None, 2):
-        label = "delete it. Deployed versions continue from their stored code"
-        checker.error("RWF0220", f"there is no edition {workflow.edition}", workflow.span, label)
+        message = f"`edition {workflow.edition}` is not supported"
+        label = "delete it; deployed versions continue from their stored code"
+        checker.error("RWF0220", message, workflow.span, label)
     _check(checker, workflow.block)
 
 
