@@ -41,7 +41,14 @@ from raftoral.machines.records import runs
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader
-from raftoral.replay.history import ActivityEnded, Event, RunEnded, RunStarted, decode
+from raftoral.replay.history import (
+    ActivityEnded,
+    AttemptFailed,
+    Event,
+    RunEnded,
+    RunStarted,
+    decode,
+)
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution.activities.attempts import Attempts
 from raftoral.runtime.execution.driver.executor import CACHED_RUNS_MAX, Executor
@@ -493,3 +500,19 @@ def replays():
 
     with patch.object(Replay, "__init__", count):
         yield ids
+
+
+async def held_failures(made, count, run_id="r"):
+    """Wait until so many steps of a run were held, and return their errors, by path."""
+
+    def held():
+        failed = (each for each in events(made, run_id) if isinstance(each, AttemptFailed))
+        return {each.path: each.error for each in failed if each.held}
+
+    await made.until(lambda: len(held()) >= count, 60)
+    return [error for _, error in sorted(held().items())]
+
+
+async def held_errors(made, count, run_id="r"):
+    """Return the names of `held_failures`."""
+    return [error[0] for error in await held_failures(made, count, run_id)]

@@ -1,4 +1,4 @@
-"""An application whose runs hung on release 0.4. It uses only what release 0.3 offers."""
+"""An application whose runs hung on release 0.4."""
 
 import asyncio
 

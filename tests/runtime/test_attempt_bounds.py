@@ -56,6 +56,8 @@ def test_parts_with_changing_names_renew_no_attempts(stable, period, crashes):
     if crashes:
         crash_after_each(world, AttemptFailed)
     world.run()
+    world.resolve("run", "work", "fail")
+    world.run()
     with pytest.raises(WorkflowFailed) as failed:
         world.result()
     assert (len(world.attempts_made), failed.value.details) == (3, {})
@@ -127,7 +129,7 @@ def test_a_part_that_cannot_be_stored_is_done_once(way):
 
     world = world_of(work)
     world.run()
-    assert (world.status("run"), len(calls)) == ("failed", 3 if way == "handled" else 1)
+    assert (world.events()[-1].held, len(calls)) == ("work", 3 if way == "handled" else 1)
 
 
 def test_a_part_for_which_the_history_has_no_room_is_done_once(monkeypatch):
@@ -140,7 +142,7 @@ def test_a_part_for_which_the_history_has_no_room_is_done_once(monkeypatch):
 
     world = world_of(work)
     world.run()
-    assert (world.status("run"), calls) == ("failed", [1])
+    assert (world.events()[-1].held, calls) == ("work", [1])
 
 
 @pytest.mark.parametrize(
@@ -155,7 +157,7 @@ def test_failures_beyond_their_share_stay_out_of_the_history(monkeypatch, limit,
 
     def flow(step):
         yield from ForEach(
-            "rows", range(6), lambda _: Compute("row", step).retry(3), limit=2
+            "rows", range(6), lambda _: Compute("row", step).raises(OSError).retry(3), limit=2
         ).tolerate()
 
     world = world_of(work, flow)

@@ -19,7 +19,6 @@ from raftoral import (
     Node,
     Queue,
     Registry,
-    Sleep,
     activity,
     durable,
     settings,
@@ -158,33 +157,17 @@ def test_the_options_of_a_step(found, make, text):
 
 
 @pytest.mark.long
-def test_a_delay_and_an_edition_of_rwf(node, found):
-    """The second version follows the advice about its start, and forgets its edition."""
+def test_a_delay_of_rwf(node, found):
+    """The second version follows the advice about its start."""
     node.deploy(PLAN)
     node.start_run("plan")
     node.start_run("plan", delay="1h")
     step = found.pop().message.split("`")[-2]
-    node.deploy(PLAN.replace("1 edition 2", "2").replace("self.", "").replace("{", "{\n" + step))
+    node.deploy(
+        PLAN.replace("version 1", "version 2").replace("self.", "").replace("{", "{\n" + step)
+    )
     node.start_run("plan", delay="1h")
-    assert has_only(found, "write `edition 2`")
-
-
-def test_a_function_that_forgets_its_edition(node, found):
-    """The earlier version may be registered, or only deployed."""
-
-    @durable("nap")
-    def first():
-        yield from Sleep("1s")
-
-    @durable("nap", version=2, since=2)
-    def second():
-        yield from Sleep("1s")
-
-    Registry(workflows=[first, second])
-    Registry(workflows=[second, first])
-    node.deploy("workflow nap version 1 () { sleep 1s }")
-    node.deploy(second)
-    assert has_only(found, "write `edition=2`", 3)
+    assert not found
 
 
 @pytest.mark.parametrize("time", ["09.30Z", "09:30+05.30"])

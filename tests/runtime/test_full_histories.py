@@ -1,4 +1,4 @@
-"""In edition 2, one retry continues a run with a full history, whatever that has interrupted."""
+"""One retry continues a run with a full history, whatever that has interrupted."""
 
 # ruff: noqa: D103
 
@@ -108,14 +108,7 @@ def library(count: int) -> Flow[list[int]]:
     return (yield from ForEach("all", range(count), read))
 
 
-@durable
-def earlier() -> Flow[int]:
-    return (yield from item("child plain", 6))
-
-
-REGISTRY = Registry(
-    workflows=[fan, child, library, earlier], activities=[pay, embed, research, tidy]
-)
+REGISTRY = Registry(workflows=[fan, child, library], activities=[pay, embed, research, tidy])
 HELD = {"plain": 70, "once": 35, "queued": 35, "deadline": 35, "child parts": 35, "checkpoint": 35}
 HELD |= {"child plain": 35, "child child checkpoint": 35, "detached": 35}
 REPEATED = {"idempotent": 70, "best_effort": 70, "queued_idempotent": 35, "child idempotent": 35}
@@ -261,18 +254,3 @@ async def test_the_refusal_of_a_finished_part_says_that_its_work_is_done():
         shown = str(explanations.why(await node.show("r"), 0))
         assert "events and 28,00" in shown
         assert "have done their work" in shown
-
-
-@in_virtual_time
-async def test_a_child_continues_with_the_retry_of_its_cancelled_parent_of_edition_1():
-    async with virtual_node(REGISTRY) as node:
-        run = await node.start(earlier, id="r")
-        await asyncio.sleep(1)
-        await node.cancel("r")
-        await node.reaches("r", "cancelled")
-        await node.retry("r")
-        await asyncio.sleep(10)
-        [(view, hold)] = await holds(node)
-        await node.resolve(view.id, hold.path, "done", result=7)
-        await node.reaches("r", "completed")
-        assert (await run.result(), STARTED) == (7, {6: 1})

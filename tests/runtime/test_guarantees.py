@@ -31,13 +31,13 @@ CALLS = []
 """The name and the idempotency key of each attempt."""
 
 
-@activity("call")
+@activity("call", raises="Refused")
 async def call(name: str, seconds: int = 0, failures: int = 0) -> str:
     """Record the attempt, take some time, and fail in the first attempts."""
     CALLS.append((name, current_attempt().idempotency_key))
     await asyncio.sleep(seconds)
     if len(CALLS) <= failures:
-        raise ConnectionError(name)
+        raise WorkflowFailed("Refused", name)
     return name
 
 
@@ -225,16 +225,16 @@ def test_a_paused_run_starts_no_step_even_to_clean_up():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("seconds", "status"), [(5, "completed"), (100, "failed")])
-def test_a_step_in_flight_can_end_a_paused_run(seconds, status):
-    """By its result, or by its timeout."""
+@pytest.mark.parametrize(("failures", "status"), [(0, "completed"), (1, "failed")])
+def test_a_step_in_flight_can_end_a_paused_run(failures, status):
+    """By its result, or by a declared error."""
 
     async def story(node):
-        await node.start(single, seconds, id="r")
+        await node.start(single, 5, failures, id="r")
         await asyncio.sleep(1)
         await node.pause("r")
         view = await node.reaches("r", status, 25)
-        assert (view.error.name if view.error else None) == ("Timeout" if seconds > 20 else None)
+        assert (view.error.name if view.error else None) == ("Refused" if failures else None)
 
     play(story)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 from contextlib import suppress
 from dataclasses import replace
 
@@ -141,7 +142,7 @@ async def test_a_retry_keeps_a_recorded_result_and_a_fork_decides_again(monkeypa
     """The retry cuts the history before the call, whose result decided on a step that is done."""
     calls = []
 
-    @activity("work")
+    @activity("work", raises=ValueError)
     async def work(name: str) -> None:
         calls.append(name)
         if name == "flaky" and calls.count(name) == 1:
@@ -149,29 +150,18 @@ async def test_a_retry_keeps_a_recorded_result_and_a_fork_decides_again(monkeypa
 
     @durable
     def decider() -> Flow[list[bool]]:
-        def other():
-            try:
-                yield from Compute("slow", "pause")
-            finally:
-                is_long = yield from HistoryIsLong("first")
-            yield from Compute("chosen", work, f"long: {is_long}")
-            return is_long
+        is_long = yield from HistoryIsLong("first")
+        yield from Compute("chosen", work, f"long: {is_long}")
+        yield from Compute("flaky", work, "flaky")
+        return [is_long, (yield from HistoryIsLong("second"))]
 
-        ends = yield from Parallel("both", other(), Compute("flaky", work, "flaky")).tolerate()
-        ends.raise_first()
-        return [ends.values()[0], (yield from HistoryIsLong("second"))]
-
-    @activity("pause")
-    async def pause() -> None:
-        await asyncio.sleep(1)
-
-    async with virtual_node(Registry(workflows=[decider], activities=[work, pause])) as node:
+    async with virtual_node(Registry(workflows=[decider], activities=[work])) as node:
         await node.start(decider, id="r")
         await node.reaches("r", "failed")
         monkeypatch.setattr(capacity, "is_short", lambda *_: False)
         await node.retry("r")
         assert (await node.reaches("r", "completed")).result == [False, True]
-        assert calls == ["flaky", "long: False", "flaky"]
+        assert calls == ["long: False", "flaky", "flaky"]
         await node.fork("r", 1, new_id="copy")
         assert (await node.reaches("copy", "completed")).result == [True, True]
 
@@ -208,8 +198,9 @@ def test_a_refused_part_advises_it():
     world = world_of(careless)
     world.start(careless, 140)
     world.run()
-    with pytest.raises(WorkflowFailed, match=r"no more parts.*as soon as `HistoryIsLong`"):
-        world.result()
+    held = world.events()[-1]
+    assert held.held
+    assert re.search(r"no more parts.*as soon as `HistoryIsLong`", held.error[1])
 
 
 @pytest.mark.long
@@ -251,10 +242,7 @@ def bill() -> Flow[int]:
 @pytest.mark.long
 @pytest.mark.parametrize("trouble", ["outage", "refusals"])
 @pytest.mark.parametrize("limit", ["length", "size"])
-@pytest.mark.parametrize("edition", [1, 2])
-def test_in_edition_2_a_repeated_run_finds_its_history_long_at_the_same_step(
-    monkeypatch, edition, limit, trouble
-):
+def test_a_repeated_run_finds_its_history_long_at_the_same_step(monkeypatch, limit, trouble):
     """After a restore, neither the failed attempts nor the refused updates are repeated."""
     limits = {"length": lambda length, _: length <= 20, "size": lambda _, size: size <= 5_500}
     monkeypatch.setattr(capacity, "is_short", limits[limit])
@@ -277,6 +265,6 @@ def test_in_edition_2_a_repeated_run_finds_its_history_long_at_the_same_step(
     async def main():
         code = durable("bill")(bill)
         async with virtual_node(Registry(workflows=[code], activities=[charge])) as node:
-            assert (await count(node, trouble) == await count(node, "calm")) == (edition == 2)
+            assert await count(node, trouble) == await count(node, "calm")
 
     virtual.run(main())

@@ -19,7 +19,6 @@ from raftoral import (
     durable,
 )
 from raftoral.errors import (
-    DefinitionRefused,
     NodeStopped,
     RunConflict,
     Unavailable,
@@ -57,7 +56,7 @@ def double(number: int) -> int:
     return 2 * number
 
 
-@activity("refuse")
+@activity("refuse", raises="Refused")
 async def refuse(why: str) -> str:
     """Fail for good."""
     raise WorkflowFailed("Refused", why)
@@ -172,32 +171,6 @@ def test_a_workflow_that_is_registered_late_goes_on_with_its_parked_runs(
             await node.deploy(waiting)
             view = await node.wait("w", 10)
             assert (view.status, view.result) == ("completed", 7)
-
-    asyncio.run(main())
-
-
-@pytest.mark.long
-def test_edited_code_under_a_deployed_version_is_refused_where_a_run_is_started(
-    address: str, tmp_path: Path
-) -> None:
-    """Nobody can run it, so the caller learns what to do; a run that is there is joined as ever."""
-
-    @durable("doubled")
-    def edited(number: int) -> Flow[int]:
-        result = yield from Compute("result", double, number + 1)
-        return result
-
-    async def main() -> None:
-        async with Node(_registry(), data=tmp_path / "a", listen=address) as node:
-            assert await node.run(doubled, 21, id="one") == 42
-        changed = Registry(workflows=[edited], activities=[double])
-        async with Node(changed, data=tmp_path / "a", listen=address) as node:
-            assert await node.run(edited, 21, id="one", timeout=5) == 42
-            for what in (edited, "doubled"):
-                with pytest.raises(DefinitionRefused, match="version 2"):
-                    await node.run(what, 21, id="two", timeout=2)  # type: ignore[call-overload]
-            with pytest.raises(UnknownRun):
-                await node.show("two")
 
     asyncio.run(main())
 

@@ -216,7 +216,7 @@ WITHOUT_FIELDS = """
 """The methods that return nothing, one value, or a list of any length."""
 
 
-@activity("busy")
+@activity("busy", raises="Busy")
 async def busy() -> None:
     """Always fail."""
     emit("trying")

@@ -36,7 +36,7 @@ workflow gate version 1 () -> int {
 """
 
 
-@activity("book")
+@activity("book", raises="SoldOut")
 async def book(leg: str) -> None:
     """Book a seat, unless it is for the way back."""
     CALLS.append(leg)
@@ -218,7 +218,7 @@ def test_a_live_run_parks_on_the_message_of_a_marked_run():
     [("done", 7, 7, []), ("again", None, 0, ["open"]), ("fail", None, "failed", [])],
 )
 def test_a_verdict_continues_a_restored_run(verdict, result, end, calls):
-    """The workflow has no edition."""
+    """The workflow is in `.rwf`."""
 
     async def story(stage, start_marked):
         await stage.node.deploy_all(compiled(SOURCE))

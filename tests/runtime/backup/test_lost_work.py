@@ -26,7 +26,7 @@ DECLINED = set()
 NOTED = {}
 
 
-@activity("check")
+@activity("check", raises="Declined")
 async def check(order: str) -> None:
     """Fail for a declined order."""
     if order in DECLINED:

@@ -82,15 +82,9 @@ def wait(run: str) -> Flow[object]:
     return paid
 
 
-@durable
-def earlier() -> Flow[int | None]:
-    """Wait for a signal in edition 1."""
-    return (yield from ReceiveSignal("paid", int).timeout(timedelta(seconds=SECONDS)))
-
-
 def node_of(folder, **settings):
     """Return a node with these workflows."""
-    registry = Registry(workflows=[renew, wait, earlier], activities=[note])
+    registry = Registry(workflows=[renew, wait], activities=[note])
     return BlockingNode(registry, data=folder, listen="127.0.0.1:0", groups=1, dev=True, **settings)
 
 
@@ -103,10 +97,9 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
     """Each kind of message is read while the run is parked, and a resume confirms no ``at_most_once`` step."""
     waits, loops = ["paid", "unpaid", "once", "branch", "callback", "cancel"], ["plan", "stop"]
     with node_of(tmp_path / "old") as node:
-        node.start(earlier, id="earlier")
         for run in (*waits, *loops, "sleep"):
             node.start(renew if run in loops else wait, run, id=run)
-        for run in {*waits, *loops, "sleep", "earlier"} - {"callback"}:
+        for run in {*waits, *loops, "sleep"} - {"callback"}:
             until(lambda run=run: has_started_timer(node.history(run)))
         until(lambda: "callback" in node.show("callback").waiting_for and "callback" in DONE)
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
@@ -127,7 +120,7 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
         parks(*waits, *loops)
         for run in (*waits, *loops):
             assert "The timer was due at 2" in why(node.show(run), 0).then, run
-        assert results("sleep", "earlier") == [None, None]
+        assert results("sleep") == [None]
     with node_of(new) as node:
         node.signal("paid", "paid", 5)
         node.complete_callback(DONE.pop("callback")[0], 6)
@@ -163,11 +156,11 @@ def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch
 
 
 def test_paused_timers_include_those_that_are_due_after_the_restore(tmp_path):
-    """Also in edition 1, and without a wait for a message. They fire after a restart without the setting."""
-    runs, new = ["earlier", "sleep", "paid", "resumed", "ask"], str(tmp_path / "new")
+    """Also without a wait for a message. They fire after a restart without the setting."""
+    runs, new = ["sleep", "paid", "resumed", "ask"], str(tmp_path / "new")
     with node_of(tmp_path / "old") as node:
         for run in runs:
-            node.start(*((earlier,) if run == "earlier" else (wait, run)), id=run)
+            node.start(wait, run, id=run)
             until(lambda run=run: has_started_timer(node.history(run)))
         (tmp_path / "backup").write_bytes(b"".join(node.backup()))
     assert main(["restore", str(tmp_path / "backup"), "--data", new]) == 0

@@ -8,11 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftoral import Client
-from raftoral.cli import main
-from raftoral.formats import RELEASES
 from tests.harness.bench.processes import Cluster
 from tests.runtime import growing
-from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with, run_upgrade
 from tests.waiting import until
 
 pytestmark = [
@@ -102,38 +99,3 @@ def test_three_nodes_grow_to_seven_and_shrink_again_under_load(tmp_path):
         stored = {each.status: each.runs for each in client.count("status")}
     assert sorted(journal.read_text().split()) == sorted([*load.ran_in, *waiting])
     assert stored == {"completed": len(load.ran_in) + len(waiting)}
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("old_format", [2, 3], ids=lambda number: RELEASES[number])
-def test_a_cluster_of_an_earlier_release_gets_shares_at_once_and_seats_after_its_upgrade(
-    tmp_path, capsys, old_format
-):
-    """Its old runs continue, and a seat replaces a voter that is removed."""
-    journal = tmp_path / "journal"
-    new = {"GROWTH_JOURNAL": str(journal)}
-    old = new | release_environment(EARLIER[old_format], tmp_path / "release")
-    with Cluster(
-        tmp_path, app=APP, size=4, arguments=("--groups", "1"), environment=old
-    ) as cluster:
-        first, *others = cluster.members
-        waiting = [f"old-{number}" for number in range(10)]
-        for run_id in waiting:
-            cluster.post(first, "/v1/runs", {"name": "patient", "id": run_id})
-        restart_with(cluster, first, new)
-        with Load(first) as load, Client(first.url) as client:
-            voters = client.status().groups[1].members
-            load.wait_until_shared([each for each in cluster.members if each.number in voters])
-        for member in others:
-            restart_with(cluster, member, new)
-        cluster.wait_full()
-        with Client(first.url) as client:
-            assert main(["groups", "--why", "--node", first.url]) == 0
-            assert "is in no group until the upgrade is finished" in capsys.readouterr().out
-            assert run_upgrade(first, "--finish").returncode == 0
-            (seat,) = until(lambda: seated(client))
-            until(lambda: client.run("quick") == cluster.members[seat - 1].process.pid)
-            client.remove_node(voters[-1])
-            until(lambda: client.status().groups[1].members == sorted([*voters[:-1], seat]))
-            finish(client, waiting)
-    assert max(Counter(journal.read_text().split()).values()) == 1

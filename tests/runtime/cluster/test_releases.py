@@ -1,4 +1,4 @@
-"""Two releases in one cluster: this one, and an earlier one from the repository's history."""
+"""Two releases in one cluster: this one, and the last one from the repository's history."""
 
 from __future__ import annotations
 
@@ -25,7 +25,6 @@ from raftoral.runtime.cluster.releases import Release
 from tests.harness.bench import app
 from tests.harness.bench.processes import Cluster, free_port
 from tests.runtime.cluster.releases import (
-    EARLIER,
     LAST,
     LAST_FORMAT,
     LAST_NAME,
@@ -43,14 +42,15 @@ pytestmark = pytest.mark.processes
 
 
 FAMILY = """
-workflow child version 1 () { signal never()  await never }
-workflow parent version 1 () -> string {
+workflow child version 1 edition 2 () { signal never()  await never }
+workflow parent version 1 edition 2 () -> string {
     signal finish()
     start id = child() close cancel
     await finish
     return id
 }
 """
+"""Release 1.2.0 needs `edition 2` to compile the same programs."""
 
 
 class Load:
@@ -113,7 +113,7 @@ class Resending(httpx.HTTPTransport):
         return super().handle_request(request)
 
 
-def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
+def _use_mixed_cluster(cluster: Cluster) -> None:
     """Through every node: close children, send requests that are refused, and read runs of all groups."""
     members, reasons = cluster.members, set()
     cluster.post(members[0], "/v1/definitions", {"source": FAMILY})
@@ -123,9 +123,8 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
         cluster.post(member, f"{run}/pause", {"request": "a"})
         cluster.post(member, f"{run}/resume", {"request": "b"})
         refused = [cluster.client.post(f"{member.url}{run}/retry", json={})]
-        if old_format > OLDEST:
-            body = {"step": "none", "request": "c"}
-            refused.append(cluster.client.post(f"{member.url}{run}/skip", json=body))
+        body = {"step": "none", "request": "c"}
+        refused.append(cluster.client.post(f"{member.url}{run}/skip", json=body))
         cluster.post(member, f"{run}/signals/finish", {"id": "finish"})
         child = cluster.get(member, f"{run}?wait_ms=10000")["result"]
         for action in ("pause", "resume", "cancel", "terminate"):
@@ -147,25 +146,18 @@ def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
         assert cluster.get(reader, "/v1/schedules/yearly")["id"] == "yearly"
         assert len(cluster.get(reader, "/v1/schedules")["schedules"]) == 1
         for path in ("counts?by=status", "counts?by=step", "attention", "queues"):
-            if old_format > OLDEST:
-                cluster.get(reader, f"/v1/{path}")
+            cluster.get(reader, f"/v1/{path}")
 
 
-@pytest.mark.in_ci("last")
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("old_format", "commit"),
-    [*EARLIER.items(), (LAST_FORMAT, LAST)],
-    ids=[*map(RELEASES.get, EARLIER), "last"],
-)
 def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_finished(
-    tmp_path: Path, old_format: int, commit: str
+    tmp_path: Path,
 ) -> None:
     """No run is lost, replicas stay identical, and a node can be rolled back until `--finish`.
 
     With four nodes, each group is missing from one of them, so reads cross between releases.
     """
-    old, new = release_environment(commit, tmp_path / "release"), {}
+    old, new = release_environment(LAST, tmp_path / "release"), {}
     cluster = Cluster(tmp_path, size=4, environment=old)
     # On a busy machine, the first deploy can outlast the usual timeout.
     cluster.client = httpx.Client(transport=Resending(), timeout=120)
@@ -174,28 +166,23 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
     with cluster, Load(cluster) as load:
         restart_with(cluster, second, new, "--zone", "b", kill=True)
         cluster.wait_full()
-        _use_mixed_cluster(cluster, old_format)  # Each group has members of both releases.
-        if old_format < NEWEST:
+        _use_mixed_cluster(cluster)  # Each group has members of both releases.
+        if LAST_FORMAT < NEWEST:
             refused = run_upgrade(second, "--finish")
             assert (refused.returncode, "node 1 (node-1) runs" in refused.stderr) == (2, True)
-        release = "before 0.3" if old_format == OLDEST else f"{RELEASES[old_format]}.0"
-        if commit == LAST:
-            release = LAST_NAME
         shown = run_upgrade(second)
-        assert f"node 1 (node-1) runs release {release}: stop it, install" in shown.stdout, shown
+        assert f"node 1 (node-1) runs release {LAST_NAME}: stop it, install" in shown.stdout, shown
         restart_with(cluster, first, new, "--zone", "a")
         restart_with(cluster, fourth, new, "--zone", "d")
         # All nodes run the new release, and one is rolled back.
         restart_with(cluster, third, old)
         restart_with(cluster, third, new, "--zone", "c")
-        assert cluster.get(first, "/v1/status")["format"] == old_format
-        if old_format == OLDEST:
-            assert _zones(cluster) == ""
+        assert cluster.get(first, "/v1/status")["format"] == LAST_FORMAT
         cluster.wait_full()
         shown = run_upgrade(third, "--finish")
         assert (shown.returncode, "the upgrade is finished" in shown.stdout) == (0, True), shown
         until(lambda: _zones(cluster) == "abcd")
-        if old_format < NEWEST:
+        if LAST_FORMAT < NEWEST:
             third.stop()
             third.environment, third.arguments = old, ()
             third.start()

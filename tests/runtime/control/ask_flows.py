@@ -2,15 +2,15 @@
 
 import asyncio
 import re
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from unittest.mock import patch
 
 from raftoral import (
     RESULT,
     Compute,
     ContinueAsNew,
     Flow,
-    ForEach,
     Race,
     ReceiveSignal,
     Registry,
@@ -19,13 +19,14 @@ from raftoral import (
     Sleep,
     StartWorkflow,
     ThisRun,
+    Unavailable,
     Update,
     WorkflowFailed,
     activity,
     durable,
-    undo_now,
 )
 from raftoral.machines import outbox
+from raftoral.runtime.control.delivery.outbox import _Lane
 from tests.runtime.virtual_node import virtual_node
 
 LEDGER: list[str] = []
@@ -40,19 +41,13 @@ class Note:
     weight: float = 0.5
 
 
-@activity("record")
+@activity("record", raises="Broken")
 async def record(what: str) -> str:
     """Add to the ledger and return a new name, or fail."""
     if what in BROKEN:
         raise WorkflowFailed("Broken")
     LEDGER.append(what)
     return f"{what}{LEDGER.count(what)}"
-
-
-@activity("arrive")
-async def arrive(name: str) -> None:
-    """Take a time that reverses the order of the names once nothing is broken."""
-    await asyncio.sleep(int(name) if BROKEN else 4 - int(name))
 
 
 @durable(signals={"note": Note, "give": str, "end": str}, updates={"take": str})
@@ -142,34 +137,7 @@ def asker(target: str, verbs: list[str]):
     return (yield from Saga(_steps(target, verbs)))
 
 
-@durable
-def lock():
-    """Have one holder at a time."""
-    while True:
-        yield from Update("take", str)
-        yield from ReceiveSignal("give")
-
-
-def _member(name):
-    yield from Compute(None, arrive, name).compensate(arrive, "0")
-    yield from RunRef("d").update("take", name).compensate(RunRef("d").signal("give"))
-    yield from Compute(None, record, name)
-    yield from undo_now()
-
-
-def _team():
-    yield from ask_of("d", "undone")
-    yield from ForEach(None, ["1", "2", "3"], lambda name: Saga(_member(name)))
-    yield from ask_of("d", "work")
-
-
-@durable
-def team():
-    """Take the lock in three branches."""
-    yield from Saga(_team())
-
-
-REGISTRY = Registry(workflows=[desk, asker, lock, team], activities=[record, arrive])
+REGISTRY = Registry(workflows=[desk, asker], activities=[record])
 
 
 @asynccontextmanager
@@ -185,3 +153,14 @@ async def cluster(*broken, registry=REGISTRY, **settings):
         assert not outbox.count(state)
         assert not [*state.scan(b"v/")]
         assert not [key for key, _ in state.scan(b"r/") if re.match(b"r/[^/]+/[rs]/", key)]
+
+
+@contextmanager
+def delayed_deliveries():
+    """Deliver no message between runs until the end of the block."""
+
+    async def unavailable(_lane):
+        raise Unavailable("the target's group has no leader")
+
+    with patch.object(_Lane, "_send_batch", unavailable):
+        yield

@@ -1,4 +1,4 @@
-"""Workflows of edition 2, and a service whose faults the tests choose."""
+"""Workflows whose steps may be held, and a service whose faults the tests choose."""
 
 import asyncio
 from contextlib import asynccontextmanager

@@ -7,7 +7,7 @@ import pytest
 
 from raftoral import UsageError
 from raftoral.machines.runs import mail
-from tests.runtime.control.ask_flows import BROKEN, LEDGER, Note, asker, cluster, desk, lock, team
+from tests.runtime.control.ask_flows import BROKEN, LEDGER, Note, asker, cluster, desk
 from tests.virtual import run
 
 
@@ -146,7 +146,7 @@ async def test_a_cancelled_ask_leaves_its_target_running(verb, delay, ledger, by
 @pytest.mark.long
 @virtual
 async def test_a_posted_signal_is_not_recalled_nor_repeated(monkeypatch):
-    """Its run is cancelled while the mailbox is full, and is then retried."""
+    """Its run is cancelled while the mailbox is full, and cannot be retried."""
     monkeypatch.setattr(mail, "MAILBOX_MAX", 1)
     async with cluster() as node:
         await node.start(desk, id="d")
@@ -158,7 +158,8 @@ async def test_a_posted_signal_is_not_recalled_nor_repeated(monkeypatch):
         await node.resume("d")
         await asyncio.sleep(6)
         assert LEDGER == ["first", "hello"]
-        await retried(node)
+        with pytest.raises(UsageError, match="`send#0` may have had an effect"):
+            await retried(node)
     assert LEDGER == ["first", "hello"]
 
 
@@ -166,14 +167,19 @@ async def test_a_posted_signal_is_not_recalled_nor_repeated(monkeypatch):
 @pytest.mark.parametrize(("delay", "error"), [("1m", "RunEnded"), ("0s", "Unanswered")])
 @virtual
 async def test_the_end_of_the_target_fails_an_update(delay, error):
-    """After both runs are retried, it has taken effect once."""
+    """It takes effect once: a retry sends it again only if it was not read."""
     async with cluster() as node:
         await node.start(desk, delay, id="d")
         await ask(node, "update")
         await node.terminate("d")
         assert (await node.reaches("r", "failed")).error.name == error
         await node.retry("d")
-        assert (await retried(node)).result == "['seat1']"
+        if error == "Unanswered":
+            with pytest.raises(UsageError, match="`send#0` may have had an effect"):
+                await retried(node)
+            await asyncio.sleep(15)
+        else:
+            assert (await retried(node)).result == "['seat1']"
     assert LEDGER == ["seat"]
 
 
@@ -203,17 +209,6 @@ async def test_messages_and_waiters_carry_over_at_the_target():
 
 
 # ------------------------------------------------------------------ retry
-@pytest.mark.long
-@virtual
-async def test_a_retry_repeats_only_compensated_asks():
-    """The completed ones after it stay, through two retries."""
-    async with cluster("work") as node:
-        await node.start(desk, id="d")
-        await ask(node, "hold", "signal", "update", "work", until="failed")
-        await node.retry("r")
-        await node.reaches("r", "failed", 20)
-        assert (await retried(node)).result == "['seat4', None, 'seat2', 'work1']"
-    assert LEDGER == ["seat", "hello", "seat", "-seat1", "seat", "-seat3", "seat", "work"]
 
 
 @pytest.mark.long
@@ -264,16 +259,6 @@ async def test_a_retry_continues_an_interrupted_update(delay, new_keys):
     assert LEDGER == ["seat"]
 
 
-@pytest.mark.long
-@virtual
-async def test_a_retry_repeats_the_asks_to_a_replaced_child():
-    """They wait until the earlier child has been cancelled."""
-    async with cluster("work") as node:
-        await ask(node, "undone", "child", "signal", "update", "work", until="failed")
-        assert (await retried(node)).result == "['book2', None, 'seat2', 'work1']"
-    assert LEDGER == ["book", "hello", "seat", "-book", "book", "hello", "seat", "work"]
-
-
 @virtual
 async def test_a_retry_reads_a_result_again():
     """It neither retries the target nor cancels it a second time."""
@@ -289,24 +274,15 @@ async def test_a_retry_reads_a_result_again():
 
 @pytest.mark.long
 @virtual
-async def test_a_repeated_update_holds_no_parallel_branch_back():
-    """The branches now get a lock in another order, and the holder must be able to release it."""
+async def test_a_retry_repeats_no_completed_ask():
+    """They stay through two retries."""
     async with cluster("work") as node:
-        await node.start(lock, id="d")
-        await node.start(team, id="r")
-        await node.reaches("r", "failed")
-        await retried(node)
-    assert LEDGER == ["book", "1", "2", "3", "-book", "book", "work"]
-
-
-@virtual
-async def test_a_repeated_update_keeps_its_time_limit():
-    """It won its race before the retry, but the lock is taken now."""
-    async with cluster("work") as node:
-        await node.start(lock, id="d")
-        await ask(node, "briefly hold", "work", until="failed")
-        await node.update("d", "take", "other")
-        assert (await retried(node)).result == "['late', 'work1']"
+        await node.start(desk, id="d")
+        await ask(node, "signal", "update", "work", until="failed")
+        await node.retry("r")
+        await node.reaches("r", "failed", 20)
+        assert (await retried(node)).result == "[None, 'seat1', 'work1']"
+    assert LEDGER == ["hello", "seat", "work"]
 
 
 # ------------------------------------------------------------------ fork

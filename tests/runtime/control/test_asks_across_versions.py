@@ -49,18 +49,22 @@ async def test_only_added_defaults_are_omitted():
             assert (await node.reaches(run, "completed")).result == 1
         for number, fields in enumerate([{"copies": 2}, {"copies": True}, {"other": None}]):
             await node.start(donor, fields, id=f"r{number}")
-            assert (await node.reaches(f"r{number}", "failed")).error.name == "InvalidInput"
+            if number:
+                assert (await node.reaches(f"r{number}", "failed")).error.name == "InvalidInput"
+            else:
+                assert "Migrate the target" in (await node.reaches(f"r{number}", "parked")).reason
+                await node.cancel(f"r{number}")
 
 
 @durable
 def patron(fields: dict, start: str | None = None):
-    """Like `donor`, in edition 2."""
+    """Like `donor`, and perhaps start the target."""
     return (yield from RunRef("s").update("put", {"cover": "Soft", **fields}, start=start))
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
 @virtual
-async def test_a_sender_of_edition_2_parks_until_its_target_is_migrated(tmp_path, encrypted):
+async def test_a_sender_parks_until_its_target_is_migrated(tmp_path, encrypted):
     """A message that fits no version still raises."""
     create_ring(keys := tmp_path / "keys")
     encryption = str(keys) if encrypted else None

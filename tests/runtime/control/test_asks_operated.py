@@ -9,7 +9,6 @@ from raftoral import Node, RunConflict
 from raftoral.cli import main
 from raftoral.interface.explanations import why
 from raftoral.runtime.backup.recovery import Recovery
-from raftoral.runtime.cluster import registration
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.runtime.control.ask_flows import BROKEN, LEDGER, REGISTRY, asker, cluster, desk
@@ -31,21 +30,6 @@ async def test_a_paused_run_sends_nothing():
         await node.resume("r")
         await node.reaches("r", "completed")
     assert LEDGER == ["seat", "hello"]
-
-
-@virtual
-async def test_an_ask_waits_until_the_upgrade_is_finished(monkeypatch):
-    """`ThisRun` does not wait."""
-    monkeypatch.setattr(registration, "NEWEST", 4)
-    async with cluster() as node:
-        await node.start(desk, id="d")
-        await ask(node, "me", "work", "signal")
-        assert "upgrade --finish" in (await node.show("r")).reason
-        assert LEDGER == ["work"]
-        monkeypatch.undo()
-        await node.finish_upgrade()
-        await node.reaches("r", "completed")
-    assert LEDGER == ["work", "hello"]
 
 
 @pytest.mark.long

@@ -17,13 +17,15 @@ def parent():
 
 
 def test_a_refused_retry_says_what_a_fork_repeats_and_how_edited_code_is_corrected(tmp_path):
-    """Code with ``since`` cannot be amended."""
+    """Python code cannot be amended."""
     app = Project(tmp_path)
 
     @app.play
     async def _():
         app.fail("c")
-        await app.release("yield from Compute('x', 'send', n)", parameters="n", more=PARENT)
+        await app.release(
+            "yield from Compute('x', 'send', n).raises('Refused')", parameters="n", more=PARENT
+        )
         refusal = (await app.start("parent")).retry_refusal
         assert "may repeat 1 completed step and all steps of 3 child runs" in refusal
         assert "restart the nodes on the fix and run `raftoral retry r`" in refusal

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral import CallWorkflow, Compute, Flow, Registry, activity, durable
 from raftoral.advice import slips
-from raftoral.errors import RunConflict
+from raftoral.errors import RunConflict, UsageError
 from tests.runtime.virtual_node import compiled, virtual_node
 from tests.virtual import run
 
@@ -59,21 +59,18 @@ BODIES = {
     "plain": ('call c = CHILD("ann")', ["ann"]),
     "timeout": ('call c = CHILD("ann") timeout 30s best_effort', ["ann"]),
     "fan-out": ('for who in ["a", "b", "c"] by who parallel limit 3 {\n call c = CHILD(who)\n}', ["a", "b", "c"]),
-    "saga": ('saga {\n compute hold = note("hold") compensate note("free")\n call c = CHILD("ann")\n}', None),
     "sibling": ('parallel {\n branch a {\n call c = CHILD("ann")\n}\n branch b {\n call d = other("bob")\n}\n}', None),
 }  # fmt: skip
 
 
-def loan(contract, shape="plain", edition=2, version=1):
+def loan(contract, shape="plain", version=1):
     """Return a workflow that does one step, and then calls a child."""
     body = BODIES[shape][0].replace("CHILD", contract.split()[0])
-    if edition == 1:
-        body = body.removesuffix(" best_effort")
     return f"""
 activity note(text: string) -> string timeout 5s idempotent
 workflow {contract} -> string
 workflow other version 1 (patron: string) -> string
-workflow loan version {version} edition {edition} () {{
+workflow loan version {version} () {{
   compute first = note("first")
   {body}
 }}
@@ -106,49 +103,31 @@ async def amend(node, source):
 @pytest.mark.sampled
 @pytest.mark.parametrize("how", ["amend", "version"])
 @pytest.mark.parametrize(
-    ("slip", "shape", "edition"),
+    ("slip", "shape"),
     [
-        ("parameter", "plain", 2),
-        ("name", "plain", 1),
-        ("version", "plain", 2),
-        ("parameter", "timeout", 1),
-        ("name", "timeout", 2),
-        ("parameter", "fan-out", 1),
-        ("version", "fan-out", 2),
+        ("parameter", "plain"),
+        ("name", "plain"),
+        ("version", "plain"),
+        ("parameter", "timeout"),
+        ("name", "timeout"),
+        ("parameter", "fan-out"),
+        ("version", "fan-out"),
     ],
 )
-def test_a_refused_call_is_made_anew(slip, shape, edition, how):
+def test_a_refused_call_is_made_anew(slip, shape, how):
     """The run completes under its id, and no work is repeated."""
 
     async def main():
-        async with failed(loan(SLIPS[slip], shape, edition)) as (node, warnings):
+        async with failed(loan(SLIPS[slip], shape)) as (node, warnings):
             if how == "amend":
-                await amend(node, loan(RIGHT, shape, edition))
+                await amend(node, loan(RIGHT, shape))
                 await node.retry("r")
             else:
-                await node.deploy(loan(RIGHT, shape, edition, version=2))
+                await node.deploy(loan(RIGHT, shape, version=2))
                 await node.retry("r", version=2)
             await node.reaches("r", "completed")
             assert sorted(LEDGER) == [*BODIES[shape][1], "first"]
             assert not warnings
-
-    run(main())
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("how", ["amend", "version"])
-def test_a_refused_call_in_a_saga_is_no_work_to_keep(how):
-    """The retry goes back before the compensated step, and the new code need not repeat the request."""
-
-    async def main():
-        async with failed(loan(SLIPS["parameter"], "saga", 1)) as (node, _):
-            if how == "amend":
-                await amend(node, loan(RIGHT, "saga", 1))
-            else:
-                await node.deploy(loan(RIGHT, "saga", 1, version=2))
-            await node.retry("r", version=None if how == "amend" else 2)
-            await node.reaches("r", "completed")
-            assert LEDGER == ["first", "hold", "free", "hold", "ann"]
 
     run(main())
 
@@ -169,12 +148,12 @@ def test_a_python_call_is_made_anew_after_a_futile_retry():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("shape", ["plain", "timeout", "sibling"])
+@pytest.mark.parametrize("shape", ["plain", "timeout"])
 def test_the_same_call_reaches_a_child_that_is_deployed_later(shape):
     """The caller's code was right all along."""
 
     async def main():
-        async with failed(loan(SLIPS["name"], shape, 1)) as (node, warnings):
+        async with failed(loan(SLIPS["name"], shape)) as (node, warnings):
             await node.deploy('workflow fines version 1 (patron: string) -> string { return "" }')
             await node.retry("r")
             await node.reaches("r", "completed")
@@ -184,21 +163,31 @@ def test_the_same_call_reaches_a_child_that_is_deployed_later(shape):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("contract", "shape"),
-    [("relay version 1 (patron: string)", "plain"), (SLIPS["parameter"], "sibling")],
-    ids=["the child has started", "another child was requested later"],
-)
-def test_a_request_that_must_stay_is_corrected_by_a_fork(contract, shape):
-    """The retry is still accepted, and says that it repeats the old call."""
+def test_a_refused_call_stays_if_another_child_was_requested_later():
+    """That child may have done work."""
 
     async def main():
-        async with failed(loan(contract, shape, 1)) as (node, warnings):
+        async with failed(loan(SLIPS["parameter"], "sibling")) as (node, _):
+            await node.deploy(loan(RIGHT, "sibling", version=2))
+            with pytest.raises(
+                UsageError, match=r"b/d` may have had an effect.*raftoral fork r --at"
+            ):
+                await node.retry("r", version=2)
+
+    run(main())
+
+
+@pytest.mark.long
+def test_a_request_that_must_stay_is_corrected_by_a_fork():
+    """The child has started. The retry is still accepted, and says that it repeats the old call."""
+
+    async def main():
+        async with failed(loan("relay version 1 (patron: string)")) as (node, warnings):
             done = [*LEDGER]
-            await node.deploy(loan(RIGHT, shape, 1, version=2))
+            await node.deploy(loan(RIGHT, version=2))
             with pytest.raises(RunConflict, match="`raftoral fork r --at"):
                 await node.retry("r", version=2)
-            await amend(node, loan(RIGHT, shape, 1))
+            await amend(node, loan(RIGHT))
             await node.retry("r")
             assert (await node.reaches("r", "failed")).generation == 1
             assert done == LEDGER

@@ -25,13 +25,13 @@ from tests.runtime.virtual_node import virtual_node
 
 def poll():
     """Wait for the file."""
-    while not (yield from Compute(None, "look")):
+    while not (yield from Compute(None, "look").best_effort()):
         yield from Sleep("7s")
 
 
 def remind():
     """Sleep after another step, so that the sleep is no time limit."""
-    yield from Compute("first", "look")
+    yield from Compute("first", "look").best_effort()
     yield from Sleep("30s")
 
 
@@ -52,7 +52,11 @@ def day(wait: str, limit: str):
     if wait == "poll":
         file = poll()
     else:
-        file = ReceiveSignal("file") if wait == "signal" else CallWorkflow("poller", poller)
+        file = (
+            ReceiveSignal("file")
+            if wait == "signal"
+            else CallWorkflow("poller", poller).best_effort()
+        )
     if (yield from Race("wait", file=file, late=late)).name == "late":
         raise WorkflowFailed("LateFile")
 
@@ -90,7 +94,8 @@ def test_a_retry_after_a_cutoff_is_refused(wait, limit):
     """The policy that the refusal names does the work."""
 
     async def test(node):
-        assert "whose end has passed" in (await node.show("r")).retry_refusal
+        reason = "never goes back past work" if wait == "child" else "whose end has passed"
+        assert reason in (await node.show("r")).retry_refusal
         with pytest.raises(UsageError, match="`retry_failed` starts it"):
             await node.retry("r")
         await node.start(day, wait, limit, id="r", policy="retry_failed")
@@ -102,8 +107,7 @@ def test_a_retry_after_a_cutoff_is_refused(wait, limit):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wait", ["poll", "child"])
-def test_a_time_limit_starts_again(wait):
+def test_a_time_limit_starts_again():
     """So its retry is accepted."""
 
     async def test(node):
@@ -111,7 +115,7 @@ def test_a_time_limit_starts_again(wait):
         await node.retry("r")
         assert (await node.wait("r")).status == "completed"
 
-    after_failure(test, day, wait, "sleep")
+    after_failure(test, day, "poll", "sleep")
 
 
 @pytest.mark.long

@@ -5,35 +5,78 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import CallWorkflow, Registry, UnknownDefinition, activity, durable
+from raftoral import (
+    CallWorkflow,
+    Compute,
+    Registry,
+    Saga,
+    UnknownDefinition,
+    UsageError,
+    WorkflowFailed,
+    activity,
+    durable,
+)
 from raftoral.cli.runs.lifecycle import _step_lines
 from raftoral.console.actions import recovery_action
 from raftoral.replay import rules
 from raftoral.replay.history import decode
 from raftoral.runtime.control.retry import cuts
-from tests.machines.test_retry_safety import either, errand, errors_of, packed, ship, step
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
 
+def step(name):
+    """Return a call of a service."""
+    return Compute(name, "serve", name).raises("NoRoute")
+
+
+def either(first, fallback):
+    """Execute ``fallback`` if ``first`` fails."""
+    try:
+        yield from first
+    except WorkflowFailed:
+        yield from fallback
+
+
 @durable
 def saving():
-    """Raise the first of two equal failures, of which the second has a fallback."""
-    shipping = either(CallWorkflow("kid", errand, ["air"]), step("road"))
-    for error in (yield from errors_of(step("bill"), shipping)):
-        raise error
+    """Raise the first of three equal failures, of which the second has a fallback."""
+    errors = []
+    for flow in (
+        step("bill"),
+        either(step("air"), step("road")),
+        Compute("last", "serve", "bill").raises("NoRoute"),
+    ):
+        try:
+            yield from flow
+        except WorkflowFailed as error:
+            errors.append(error)
+    raise errors[0]
 
 
-order = durable("order")(packed(lambda _: ship()))
+@durable
+def order():
+    """Ship by air or else by road, and bill."""
+    yield from either(step("air"), step("road"))
+    yield from step("bill")
+
+
+@durable
+def packed():
+    """Pack in a saga, ship and bill."""
+
+    def steps():
+        yield from step("pack").compensate("serve", "unpack")
+        yield from either(step("air"), step("road"))
+        yield from step("bill")
+
+    yield from Saga(steps())
 
 
 @durable
 def parent():
-    """Fall back on a child that fails halfway, and clean up."""
-    try:
-        yield from either(step("air"), CallWorkflow("kid", order))
-    finally:
-        yield from step("unlock")
+    """Fall back on a child that fails halfway."""
+    yield from either(step("air"), CallWorkflow("kid", order))
 
 
 @asynccontextmanager
@@ -44,12 +87,12 @@ async def failed(name, source=""):
     @activity("serve")
     async def serve(what: str) -> int:
         if what in down:
-            raise ConnectionRefusedError("no route")
+            raise WorkflowFailed("NoRoute")
         done.append(what)
         return 1
 
     async with virtual_node(
-        Registry(workflows=[saving, order, parent, errand], activities=[serve])
+        Registry(workflows=[saving, order, parent, packed], activities=[serve])
     ) as node:
         if source:
             await node.deploy(source)
@@ -71,18 +114,13 @@ async def test_a_retry_executes_exactly_the_listed_steps():
     """The command line adds those of the child, whose start carries its cut."""
     async with failed("parent") as (node, done):
         views = {each: await node.show(each) for each in ("r", "r/0/kid")}
-        assert recovery_action(views["r"]).steps == (
-            "kid (failed, child r/0/kid)",
-            "unlock (cleanup)",
-        )
+        assert recovery_action(views["r"]).steps == ("kid (failed, child r/0/kid)",)
         assert _step_lines(SimpleNamespace(show=views.get), views["r"]) == [
             "  kid (failed, child r/0/kid)",
-            "    pack (compensated)",
             "    bill (failed)",
-            "  unlock (cleanup)",
         ]
         await completes(node)
-        assert done == ["pack", "bill", "unlock"]
+        assert done == ["bill"]
 
 
 @pytest.mark.parametrize("release", ["RELEASE_0_4", "RELEASE_0_5"])
@@ -92,10 +130,10 @@ async def test_a_replay_finds_the_cause_that_an_earlier_release_did_not_record(
 ):
     """The events alone do not say which of the equal failures was raised."""
     monkeypatch.setattr(rules, "CURRENT", getattr(rules, release))
-    async with failed("saving") as (node, done):
+    async with failed("saving") as (node, _):
         assert decode((await node.history("r")).events[-1]).causes is None
-        await completes(node)
-        assert done == ["bill"]
+        with pytest.raises(UsageError, match=r"never goes back past work.*`road`"):
+            await node.retry("r")
 
 
 @run
@@ -109,7 +147,7 @@ async def test_an_old_history_is_cut_safely_without_a_replay(monkeypatch):
     monkeypatch.setattr(cuts, "inspect_run", lacks_code)
     async with failed("order") as (node, done):
         await completes(node)
-        assert done == ["pack", "bill"]
+        assert done == ["bill"]
 
 
 @run
@@ -120,7 +158,7 @@ async def test_a_command_without_a_cut_is_applied_as_release_0_5_does(monkeypatc
         return b""
 
     monkeypatch.setattr(cuts.Cuts, "plan", no_plan)
-    async with failed("order") as (node, done):
+    async with failed("packed") as (node, done):
         listed = [each.path for each in (await node.show("r")).retry_steps]
         await completes(node)
         assert done == listed == ["pack", "air", "bill"]
@@ -128,37 +166,33 @@ async def test_a_command_without_a_cut_is_applied_as_release_0_5_does(monkeypatc
 
 RWF = """
 error Unbilled
-error ConnectionRefusedError { errno: int? }
-activity serve(what: string) -> int timeout 5s
+error NoRoute
+activity serve(what: string) -> int raises NoRoute timeout 5s
 workflow text version 1 () -> int {
-  saga {
-    compute pack = serve("pack") compensate serve("unpack")
-    try { compute air = serve("air") } catch { compute road = serve("road") }
-    try { compute bill = serve("bill") } HANDLER
-  }
+  try { compute air = serve("air") } catch { compute road = serve("road") }
+  try { compute bill = serve("bill") } HANDLER
   return 1
 }
 """
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "handler", ["catch ConnectionRefusedError as e { fail e }", "catch { fail Unbilled() }"]
-)
+@pytest.mark.parametrize("handler", ["catch NoRoute as e { fail e }", "catch { fail Unbilled() }"])
 @run
 async def test_the_language_records_the_cause(handler):
     """The error is raised again, or replaced."""
     async with failed("text", RWF.replace("HANDLER", handler)) as (node, done):
         assert decode((await node.history("r")).events[-1]).causes == ["bill"]
         await completes(node)
-        assert done == ["pack", "bill"]
+        assert done == ["bill"]
 
 
 REFUNDS = """
-activity serve(what: string) -> int timeout 5s idempotent
+error NoRoute
+activity serve(what: string) -> int raises NoRoute timeout 5s idempotent
 workflow refunds version 1 () -> int {
   saga {
-    compute pack = serve("pack") compensate serve("%s") retry 2
+    compute pack = serve("pack") %s
     try {
       saga {
         compute deposit = serve("deposit") compensate serve("air") at_most_once
@@ -176,16 +210,16 @@ workflow refunds version 1 () -> int {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("release", ["RELEASE_0_5", "CURRENT"])
-@pytest.mark.parametrize("unpack", ["unpack", "bill"])
+@pytest.mark.parametrize("unpack", ["", 'compensate serve("bill") retry 2'], ids=["none", "fails"])
 @run
 async def test_a_failed_compensation_with_a_fallback_stays(monkeypatch, release, unpack):
-    """If the outer compensation has failed too, the first retry attempts only that."""
+    """If an outer compensation has failed too, a retry attempts only that."""
     monkeypatch.setattr(rules, "CURRENT", getattr(rules, release))
     async with failed("refunds", REFUNDS % unpack) as (node, done):
-        if unpack == "bill":
+        if unpack:
             assert recovery_action(await node.show("r")).steps == ("undo/pack (failed)",)
             await node.retry("r")
             await node.reaches("r", "failed")
-            assert done.pop() == "bill"
-        await completes(node)
-        assert done == ["pack", "bill"]
+        else:
+            await completes(node)
+        assert done == ["bill"]

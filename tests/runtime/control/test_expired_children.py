@@ -10,16 +10,15 @@ from raftoral import (
     CallWorkflow,
     Compute,
     Registry,
-    Saga,
     StartWorkflow,
     UnknownRun,
     UsageError,
     WorkflowFailed,
     activity,
-    current_attempt,
     durable,
 )
 from raftoral.runtime.base.routing import Routing
+from tests.runtime.control.ask_flows import delayed_deliveries
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
 
@@ -27,7 +26,7 @@ LEDGER: list[str] = []
 BROKEN: set[str] = set()
 
 
-@activity("note")
+@activity("note", raises="Broken")
 async def note(what: str) -> str:
     """Record a call, or fail it."""
     await asyncio.sleep(1)
@@ -65,50 +64,10 @@ def middle():
 
 @durable
 def trip(detached: bool):
-    """Have a child after a compensated step, so that a retry drops its request."""
-
-    def steps():
-        yield from Compute("book", note, "book").compensate(note, "unbook")
-        yield from Compute("hold", note, "hold").compensate(note, "release")
-        result = yield from (StartWorkflow if detached else CallWorkflow)("c", charge)
-        yield from Compute("last", note, "last")
-        return result
-
-    return (yield from Saga(steps()))
-
-
-@activity("key")
-async def key() -> str:
-    """Record the idempotency key, and return it."""
-    LEDGER.append(current_attempt().idempotency_key)
-    return LEDGER[-1]
-
-
-@durable(retention="10s")
-def sweep(_what: str):
-    """Record a key."""
-    yield from Compute("sweep", key)
-
-
-@durable
-def tidy():
-    """Clean up with a child."""
-    try:
-        yield from Compute("last", note, "last")
-    finally:
-        yield from CallWorkflow("c", sweep, "all")
-
-
-@durable
-def rebook():
-    """Call a child with another input after each retry."""
-
-    def steps():
-        booking = yield from Compute("book", key).compensate(note, "unbook")
-        yield from CallWorkflow("c", sweep, booking)
-        yield from Compute("last", note, "last")
-
-    yield from Saga(steps())
+    """Have a child before a step that may fail."""
+    result = yield from (StartWorkflow if detached else CallWorkflow)("c", charge)
+    yield from Compute("last", note, "last")
+    return result
 
 
 @asynccontextmanager
@@ -117,8 +76,8 @@ async def started(*broken):
     LEDGER.clear()
     BROKEN.clear()
     BROKEN.update(broken)
-    workflows = [charge, charge_and_call, outer, middle, trip, sweep, tidy, rebook]
-    async with virtual_node(Registry(workflows=workflows, activities=[note, key])) as node:
+    workflows = [charge, charge_and_call, outer, middle, trip]
+    async with virtual_node(Registry(workflows=workflows, activities=[note])) as node:
         yield node
 
 
@@ -206,40 +165,19 @@ def test_a_completed_or_detached_child_is_not_needed(detached, result):
 
 @pytest.mark.long
 def test_a_child_that_expires_after_the_retry_fails_its_step():
-    """The parent is paused until then."""
+    """The parent's call is delayed until then."""
 
     async def main():
         async with started("file") as node:
             await node.start(trip, False, id="r")
             await node.reaches("r", "failed")
             BROKEN.clear()
-            await node.retry("r")
-            await node.pause("r")
-            await expire(node, "r/0/c")
-            await node.resume("r")
+            with delayed_deliveries():
+                await node.retry("r")
+                await expire(node, "r/0/c")
             view = await node.reaches("r", "failed")
             assert view.error.name == "ResultExpired"
             assert "child r/0/c has expired" in view.retry_refusal
             assert LEDGER.count("bill") == 1
-
-    run(main())
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("parent", [tidy, rebook])
-def test_a_child_that_replaces_an_expired_one_has_new_keys(parent):
-    """It cleans up again, or has another input. The earlier child still exists at one of the retries."""
-
-    async def main():
-        async with started("last") as node:
-            await node.start(parent, id="r")
-            for has_expired in (True, False, True):
-                await node.reaches("r", "failed")
-                if has_expired:
-                    await expire(node, "r/0/c")
-                await node.retry("r")
-            await node.reaches("r", "failed")
-            keys = [each for each in LEDGER if each.startswith("r/0/c/")]
-            assert len(keys) == len({*keys}) == 4
 
     run(main())

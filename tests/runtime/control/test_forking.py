@@ -44,17 +44,14 @@ async def fork_at_end(node, source, new_id, status):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("status", ["failed", "cancelled"])
 @run
-async def test_a_retried_fork_starts_a_child_of_its_own(status):
+async def test_a_retried_fork_starts_a_child_of_its_own():
     """So does a fork of a fork. The source's children stay as they are, and the detached one is not repeated."""
     async with virtual_node(Registry(workflows=[parent, child])) as node:
         await node.start("parent", id="r")
         await asyncio.sleep(1)
-        if status == "cancelled":
-            await node.cancel("r")
-        await fork_at_end(node, "r", "f", status)
-        await fork_at_end(node, "f", "g", status)
+        await fork_at_end(node, "r", "f", "failed")
+        await fork_at_end(node, "f", "g", "failed")
         await asyncio.sleep(5)
         before = [await node.history(f"r/0/{path}") for path in ("aside", "work")]
         for generation, fork in enumerate("fg", 1):

@@ -217,7 +217,7 @@ async def test_doubt_outlasts_its_generation_and_goes_with_its_run():
 
 @virtual
 async def test_callers_learn_of_a_hold_and_of_its_end_at_once():
-    """Also through ancestors without the edition."""
+    """Also through several ancestors."""
     async with serving(card="bug") as node:
         run = await node.start(parent, 2, id="r")
         for _ in range(2):
@@ -303,7 +303,7 @@ async def test_a_bad_night_stops_no_schedule(flow, arguments):
 @virtual
 async def test_a_canary_whose_runs_are_held_is_rolled_back():
     """The comparison names the error."""
-    source = 'activity work(what: string) -> json timeout 1m\nworkflow w version %d edition 2 () { compute work("%s") }'
+    source = 'activity work(what: string) -> json timeout 1m\nworkflow w version %d () { compute work("%s") }'
     async with serving(bad="bug") as node:
         await node.deploy(source % (1, "good"))
         await node.deploy(source % (2, "bad"), percent=50, max_failed=10, min_runs=5)
@@ -324,7 +324,7 @@ async def test_a_canary_whose_descendants_are_parked_is_rolled_back():
     source = """
     workflow leaf version 1 (j: json) { log decode(int, j) }
     workflow middle version 1 (j: json) { call leaf(j) }
-    workflow w version %d edition 2 () { call middle(%s) }
+    workflow w version %d () { call middle(%s) }
     """
     async with serving() as node:
         await node.deploy(source % (1, "1"))
@@ -357,27 +357,23 @@ async def test_held_steps_are_shown_first_and_their_run_is_evicted():
         assert await state(node) == "completed"
 
 
-EDITION = "version=1, since=1, edition=2"
-
-
-@pytest.mark.warns("is of edition 1")
 @pytest.mark.long
 @pytest.mark.parametrize("error", [KeyError, ConnectionResetError])
 def test_a_release_changes_a_held_call_only_without_doubt(tmp_path, error):
-    """The hold outlasts a rollback to before the edition."""
+    """The hold outlasts a restart."""
     app = Project(tmp_path)
     body = 'return (yield from Compute("s", "send", "bad"))'
 
     @app.play
     async def _():
         app.fail("bad", error=error)
-        await app.release(body, EDITION)
+        await app.release(body)
         assert (await app.start()).held
         await app.release(body)
         assert (await app.view()).held
         assert "another idempotency key" in await app.refusal(body[:-1] + '.idempotency_key("k"))')
         if error is KeyError:
-            await app.release(body.replace("bad", "good"), EDITION)
+            await app.release(body.replace("bad", "good"))
         else:
             assert "has attempted" in await app.refusal(body.replace("bad", "good"))
             app.fail()
@@ -470,7 +466,7 @@ def test_the_log_says_whether_a_compensation_will_be_retried(
     async def _():
         app.fail("bad", error=error)
         body = f"yield from {step}\nraise WorkflowFailed('Chosen')"
-        await app.release(body, "version=1, since=1, edition=2")
+        await app.release(body)
         await app.start()
         await app.view(after=10)
 

@@ -15,20 +15,16 @@ from raftoral import (
     Registry,
     RunConflict,
     RunEnded,
-    Saga,
     Sleep,
     Unanswered,
-    Unavailable,
     UnknownRun,
     Update,
     UpdateRefused,
-    Workflow,
     WorkflowFailed,
     activity,
     durable,
 )
 from raftoral.replay import history as h
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.control import update_outcomes
 from raftoral.security.keys import create_ring
 from tests import virtual
@@ -40,17 +36,12 @@ PRICES = {}
 QUOTED = []
 
 
-@activity("quote")
+@activity("quote", raises=KeyError)
 async def quote(item: str) -> int:
     """Look a price up, which takes a second."""
     await asyncio.sleep(1)
     QUOTED.append(item)
     return PRICES[item]
-
-
-@activity("void")
-async def void() -> None:
-    """Compensate a quote."""
 
 
 def named(item: str) -> None:
@@ -111,17 +102,9 @@ def racing():
 
 
 @durable
-def either():
-    """Return the index of what comes first."""
-    won = yield from Race(None, Update("add", str).later(), ReceiveSignal("order"), Sleep("5s"))
-    if won.index == 0:
-        yield from won.value.respond("first")
-    return won.index
-
-
 def booking():
-    """Respond with a price that a failure at the end compensates, and refuse unknown items."""
-    base = yield from Compute(None, quote, "base").compensate(void)
+    """Respond with prices, and refuse unknown items."""
+    base = yield from Compute(None, quote, "base")
     taken = []
     for _ in range(3):
         add = yield from Update("add", str).later()
@@ -136,18 +119,12 @@ def booking():
     return taken
 
 
-@durable
-def saga():
-    """A retry of this drops all events."""
-    return (yield from Saga(booking()))
-
-
 def registry():
     """Return the workflows of these tests, and reset the prices."""
     QUOTED.clear()
     PRICES.clear()
     PRICES.update(tea=3, pot=20, cup=0, base=100)
-    return Registry(workflows=[cart, hold, racing, either, saga], activities=[quote, void])
+    return Registry(workflows=[cart, hold, racing, booking], activities=[quote])
 
 
 def on_node(test):
@@ -273,11 +250,11 @@ async def test_a_retry_replaces_unanswered(node):
 
 
 @on_node
-async def test_after_a_retry_each_update_reaches_its_wait_and_keeps_its_response(node):
+async def test_after_a_retry_each_update_keeps_its_response(node):
     """A refusal stays too, and so does the failure that led to it."""
 
     async def outcomes():
-        assert await node.update("r", "add", "tea", id="1", start=saga) == 103
+        assert await node.update("r", "add", "tea", id="1", start=booking) == 103
         for item in "jam", "gin":
             with pytest.raises(UpdateRefused, match="KeyError"):
                 await node.update("r", "add", item, id=item)
@@ -288,15 +265,15 @@ async def test_after_a_retry_each_update_reaches_its_wait_and_keeps_its_response
     QUOTED.clear()
     await node.retry("r")
     assert (await node.wait("r")).result == ["tea"]
-    assert QUOTED == ["base", "end"]
+    assert QUOTED == ["end"]
     await outcomes()
 
 
 @pytest.mark.long
 @on_node
-async def test_an_update_that_a_retry_has_returned_to_its_mailbox_stays_accepted(node):
-    """If the run ends again before it reaches the wait, the update is unanswered, and the next retry has it."""
-    response = await accepted(node, "r", "tea", saga)
+async def test_an_open_update_stays_accepted_through_retries(node):
+    """Each end leaves it unanswered, and the next retry has it."""
+    response = await accepted(node, "r", "tea")
     await node.cancel("r")
     with pytest.raises(Unanswered):
         await response
@@ -305,7 +282,8 @@ async def test_an_update_that_a_retry_has_returned_to_its_mailbox_stays_accepted
     with pytest.raises(Unanswered, match="terminated"):
         await node.update("r", "add", "tea", id="tea")
     await node.retry("r")
-    assert await node.update("r", "add", "tea", id="tea") == 103
+    await node.signal("r", "order", "respond")
+    assert await node.update("r", "add", "tea", id="tea") == "tea"
 
 
 @on_node
@@ -400,32 +378,6 @@ async def test_a_sender_is_not_woken_by_the_steps_for_other_updates(node):
 
 
 @pytest.mark.long
-def test_until_an_upgrade_is_finished_the_run_waits_and_says_why(monkeypatch):
-    """It does not count as stalled, and neither a newer message nor a timer overtakes the update."""
-    monkeypatch.setattr(registration, "NEWEST", 4)
-
-    async def main(node):
-        with pytest.raises(Unavailable, match="upgrade --finish"):
-            await node.update("r", "add", "tea", start=either)
-        for run_id in "r", "cancelled":
-            await node.start(either, id=run_id)
-            with pytest.raises(TimeoutError, match=r"waits to accept .*upgrade --finish"):
-                await node.update(run_id, "add", "tea", id="1", timeout=1.5)
-        await node.signal("r", "order")
-        await node.cancel("cancelled")
-        await asyncio.sleep(100)
-        assert (await node.show("cancelled")).status == "cancelled"
-        view = await node.show("r")
-        assert (view.status, len(view.unread)) == ("running", 2)
-        assert "waits to accept update add" in view.reason
-        assert "upgrade --finish" in view.reason
-        await node.finish_upgrade()
-        assert await node.update("r", "add", "tea", id="1") == "first"
-
-    on_node(main)()
-
-
-@pytest.mark.long
 def test_an_open_update_migrates_with_its_run():
     """The new code may change only responses that are not recorded yet."""
 
@@ -436,14 +388,14 @@ def test_an_open_update_migrates_with_its_run():
                 yield from Sleep("5s")
                 yield from add.respond(response)
 
-        return Workflow("moving", number, flow)
+        return durable("moving", version=number, since=number)(flow)
 
     versions = [version(1, "ab"), version(2, "xb"), version(3, "ax")]
 
     async def main():
         async with virtual_node(Registry(workflows=versions)) as node:
-            assert await node.update("r", "add", "tea", start=versions[0]) == "a"
-            response = await accepted(node, "r", "pot", versions[0])
+            assert await node.update("r", "add", "tea", start=versions[0].at(1)) == "a"
+            response = await accepted(node, "r", "pot", versions[0].at(1))
             with pytest.raises(RunConflict, match="respond#0"):
                 await node.migrate("r", 2)
             await node.migrate("r", 3)

@@ -36,7 +36,7 @@ def relay(left: int):
         yield from StartWorkflow(STEP, "relay", left - 1)
 
 
-@activity("note")
+@activity("note", raises="Down")
 async def note(text: str) -> None:
     """Fail at the first call with ``flaky``."""
     calls.append(text)

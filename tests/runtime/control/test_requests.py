@@ -76,7 +76,7 @@ async def hand_out(token: str) -> None:
     TOKENS.append(token)
 
 
-@activity("requests.flaky")
+@activity("requests.flaky", raises=("First", "Second", "Sent", "Late", "Down"))
 async def flaky() -> str:
     """Fail as often as `FAILURES` says."""
     if FAILURES:
@@ -155,7 +155,7 @@ def refunds() -> Flow[str]:
 @durable
 def stays() -> Flow[str]:
     """Take back until it succeeds."""
-    return (yield from Saga(paying(Compute("back", flaky))))
+    return (yield from Saga(paying(Compute("back", flaky).retry(1_000))))
 
 
 @durable(retention="1ms")

@@ -1,35 +1,22 @@
-"""A step with an unknown outcome keeps its idempotency key, or the operator is warned."""
+"""A step with an unknown outcome keeps its idempotency key."""
 
 import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
 
-from raftoral import Compute, Registry, RunConflict, Saga, activity, current_attempt, durable
-from raftoral.cli.runs.compatibility import Sample, replay_by_shape
-from raftoral.cli.runs.lifecycle import _key_warnings
+from raftoral import (
+    Registry,
+    RunConflict,
+    UsageError,
+    activity,
+    current_attempt,
+)
 from tests.runtime.definitions.editing import Hotel
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 
-LOST, DENIED, DOWN = ConnectionResetError, ValueError, ConnectionRefusedError
-
-
-@durable
-def trip(is_cleanup: bool):
-    """Reserve a seat and then send money, as an ordinary step or as clean-up."""
-
-    def steps():
-        seat = yield from Compute("seat", "reserve").compensate("reserve")
-        send = Compute("send", "send", "" if is_cleanup else seat)
-        if not is_cleanup:
-            return (yield from send)
-        try:
-            yield from Compute("board", "deny")
-        finally:
-            yield from send
-
-    yield from Saga(steps())
+LOST, DOWN = ConnectionResetError, ConnectionRefusedError
 
 
 @asynccontextmanager
@@ -44,32 +31,8 @@ async def bank(*errors):
             raise error
         return 0
 
-    @activity("reserve")
-    async def reserve():
-        return current_attempt().idempotency_key
-
-    @activity("deny")
-    async def deny():
-        raise DENIED
-
-    async with virtual_node(Registry(workflows=[trip], activities=[send, reserve, deny])) as node:
+    async with virtual_node(Registry(activities=[send])) as node:
         yield node, keys
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("error", [LOST, DENIED])
-@pytest.mark.parametrize("is_cleanup", [False, True])
-@run
-async def test_a_retry_warns_before_an_unknown_outcome_gets_a_new_key(is_cleanup, error):
-    """The step is clean-up, or the seat in its arguments is reserved again."""
-    async with bank(error) as (node, keys):
-        await node.start(trip, is_cleanup, id="r")
-        await node.reaches("r", "failed")
-        warnings = _key_warnings(await node.show("r"), on_other_code=False)
-        await node.retry("r")
-        await node.wait("r", 60)
-    assert keys == ["r/0/send", "r/1/send"]
-    assert ("`send` is unknown" in warnings) == (error is LOST)
 
 
 def source(version, body):
@@ -108,30 +71,28 @@ async def test_a_migration_changes_a_key_only_after_a_known_outcome():
         assert keys == ["r/0/sent", "k"]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("error", [LOST, DENIED])
 @run
-async def test_a_retry_on_other_code_warns_of_an_unknown_outcome(error, caplog):
-    """It is accepted, since the step may have had no effect or be safe to repeat."""
-    async with bank(error) as (node, _):
-        await start(node, STEP, STEP.replace("sent", "paid"))
-        assert ("`sent` is unknown" in _key_warnings(await node.show("r"), on_other_code=True)) == (
-            error is LOST
-        )
-        await node.retry("r", version=2)
-        await node.reaches("r", "completed")
-    assert ("`sent` has an unknown outcome" in caplog.text) == (error is LOST)
-
-
-@run
-async def test_a_fork_warns_if_it_copies_an_unknown_outcome(caplog):
-    """A fork from before the attempt copies none."""
+async def test_a_fork_does_not_take_over_an_attempt_in_doubt():
+    """The refusal names a position that works."""
     async with bank(LOST) as (node, _):
         await start(node, PATIENT)
-        await node.fork("r", 1, new_id="early")
-        await node.fork("r", 2, new_id="late")
-    assert "fork late attempts it" in caplog.text
-    assert "fork early" not in caplog.text
+        with pytest.raises(UsageError, match=r"unknown outcome.*position 1 "):
+            await node.fork("r", 2, new_id="f")
+        await node.fork("r", 1, new_id="f")
+        await node.reaches("f", "completed")
+
+
+@run
+async def test_a_retry_on_other_code_keeps_the_name_of_a_step_in_doubt():
+    """The run was terminated between two attempts."""
+    async with bank(LOST) as (node, keys):
+        await start(node, PATIENT, PATIENT.replace("sent", "paid"))
+        await node.terminate("r")
+        with pytest.raises(RunConflict, match="sent"):
+            await node.retry("r", version=2)
+        await node.retry("r")
+        await node.reaches("r", "completed", 30)
+        assert keys == ["r/0/sent"] * 2
 
 
 @run
@@ -139,48 +100,40 @@ async def test_skip_takes_the_path_of_a_resolution():
     """That is the path which `show` reports."""
     async with bank(LOST, *[DOWN] * 99) as (node, _):
         await start(node, f'saga {{ {STEP} compensate send("back") }}')
+        await node.cancel("r")
+        await asyncio.sleep(1)
         [step] = (await node.show("r")).standing
         assert step.path == "undo/sent#outcome"
         await node.skip("r", step.path)
-        await node.reaches("r", "failed")
+        await node.reaches("r", "cancelled")
 
 
 @pytest.mark.long
 @run
-async def test_other_arguments_after_an_unknown_outcome_warn(caplog):
-    """They may repair the step, or get the result of the old ones."""
+async def test_other_arguments_after_an_unknown_outcome_are_refused():
+    """They could get the result of the old ones."""
     changed = PATIENT.replace('""', '"more"')
     async with bank(LOST) as (node, keys):
         await start(node, PATIENT, changed)
-        sample = Sample(await node.history("r"), 1, await node.show("r"))
-        (shape,) = replay_by_shape([sample], *compiled(source(2, changed)))
-        assert not shape.divergence
-        await node.migrate("r", 2)
-        assert (
-            "run r may move to w version 2, but step `sent` has an unknown outcome" in caplog.text
-        )
-        await node.terminate("r")
-        assert "earlier result" in _key_warnings(await node.show("r"), on_other_code=True)
-        await node.retry("r")
+        with pytest.raises(RunConflict, match="`sent` has an unknown outcome"):
+            await node.migrate("r", 2)
         await node.reaches("r", "completed", 30)
-    assert len(keys) == 2
+    assert keys == ["r/0/sent"] * 2
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("body", "second"),
+    "body",
     [
-        ('compute sent = send("more") key "k"', ("more", "k")),
-        ('compute sent = send("") key "other"', ("", "other")),
-        ('compute paid = send("")', ("", "r/0/paid")),
-        ('compute paid = send("") key "k"', ("", "k")),
+        'compute sent = send("more") key "k"',
+        'compute sent = send("") key "other"',
+        'compute paid = send("")',
+        'compute paid = send("") key "k"',
     ],
 )
 @run
-async def test_an_attempt_that_is_lost_with_its_owner_has_an_unknown_outcome(
-    tmp_path, caplog, body, second
-):
-    """It has no event. The next owner finds amended code before it repeats the attempt."""
+async def test_an_attempt_that_is_lost_with_its_owner_has_an_unknown_outcome(tmp_path, body):
+    """It has no event. The next owner finds amended code, and repeats the same call under the same key."""
     calls = []
 
     @activity("send")
@@ -197,5 +150,4 @@ async def test_an_attempt_that_is_lost_with_its_owner_has_an_unknown_outcome(
         await pods.stop(0)
         await pods.add(0, registry=registry)
         await pods.node().reaches("r", "completed", 30)
-    assert calls == [("", "k"), second]
-    assert ("step `sent` has an unknown outcome" in caplog.text) == (second != calls[0])
+    assert calls == [("", "k")] * 2

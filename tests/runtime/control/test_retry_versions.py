@@ -1,16 +1,14 @@
 """Retries on another version or on amended code, on one node in virtual time."""
 
 import asyncio
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 
 import pytest
 
 from raftoral import (
-    BlockingNode,
     Compute,
     Registry,
     RunConflict,
-    Saga,
     UsageError,
     WorkflowFailed,
     activity,
@@ -20,17 +18,15 @@ from raftoral import (
 from raftoral.errors import Unavailable, UnknownDefinition
 from raftoral.ids import RunId
 from raftoral.machines.commands import RetryRun
-from raftoral.registry.definition import python_definition
 from raftoral.replay.history import decode
 from raftoral.runtime.base.routing import Routing
-from raftoral.security.keys import create_ring
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 
 LEDGER: list[tuple[str, str]] = []
 
 
-@activity("note")
+@activity("note", raises="Broken")
 async def note(what: str) -> int:
     """Record a call with its idempotency key. Calls of ``broken`` fail."""
     if what == "broken":
@@ -71,12 +67,15 @@ SAGA = """saga {
   compute note("pay")
 }
 return 1"""
-SAGA_FIX = SAGA.replace("1 // zero", "zero")
+STEPS = SAGA.replace(' compensate note("release")', "")
+SAGA_FIX, STEPS_FIX = (each.replace("1 // zero", "zero") for each in (SAGA, STEPS))
 
 
 def source(version, body, head=""):
     """Return a version of the workflow ``claim``."""
-    declarations = "activity note(what: string) -> int timeout 5s idempotent\nerror Refused\n"
+    step = "activity note(what: string) -> int raises Broken timeout 5s idempotent"
+    declarations = f"{step}\nerror Broken\nerror Refused\n"
+    head = f"raises DivisionByZero {head}"
     signal = "signal approved()" * ("approved" in body)
     return f"{declarations}workflow claim version {version} () -> int {head} {{\n{signal}\n{body}\n}}\n"
 
@@ -108,17 +107,18 @@ async def amend(node, body):
 
 @pytest.mark.long
 @run
-async def test_a_saga_continues_on_the_fix_under_its_id():
-    """The compensated step is repeated with a new key, the other one is not, and the approval still counts."""
-    async with failed(SAGA, SAGA_FIX) as node:
+async def test_a_run_continues_on_the_fix_under_its_id():
+    """No step is repeated, and the approval still counts."""
+    async with failed(STEPS, STEPS_FIX) as node:
         before = await node.show("r")
-        assert (before.code_failed, before.retry_version, before.retry_refusal) == (True, 2, "")
+        assert (before.code_failed, before.retry_version) == (True, 2)
+        assert "retry r --version N" in before.retry_refusal
         assert await node.retry("r", version=2, dry_run=True) == 1
         assert await node.show("r") == before
         assert await node.retry("r", version=2) == 1
         view = await node.reaches("r", "completed")
         assert (view.version, view.generation, view.unread) == (2, 1, [])
-        assert calls() == ["hold", "tell", "release", "hold", "pay"]
+        assert calls() == ["hold", "tell", "pay"]
         assert len({key for _, key in LEDGER}) == len(LEDGER)
         histories = [await node.history("r", generation=each) for each in (0, 1)]
         assert [decode(each.events[0]).version for each in histories] == [1, 2]
@@ -132,9 +132,9 @@ async def test_a_saga_continues_on_the_fix_under_its_id():
     [
         (f'compute zero = note("a")\n{BUG}', f'compute zero = note("b")\n{FIX}', "zero"),
         (f'compute zero = note("a")\n{BUG}', f'compute zero = note("a")\n{BUG} + 1', "same way"),
-        (SAGA, SAGA_FIX.replace("told", "renamed"), "told"),
-        (SAGA, SAGA_FIX.replace('"tell"', '"tell again"'), "told"),
-        (SAGA, SAGA.replace("return 1", "return 2"), "same way"),
+        (STEPS, STEPS_FIX.replace("told", "renamed"), "told"),
+        (STEPS, STEPS_FIX.replace('"tell"', '"tell again"'), "told"),
+        (STEPS, STEPS.replace("return 1", "return 2"), "same way"),
     ],
 )
 @run
@@ -152,7 +152,7 @@ async def test_a_version_that_would_repeat_work_or_fail_again_is_refused(first, 
 @run
 async def test_a_repeated_request_takes_effect_once():
     """One for another version is refused, by the node and by the state machine."""
-    async with failed(SAGA, SAGA_FIX, SAGA_FIX) as node:
+    async with failed(STEPS, STEPS_FIX, STEPS_FIX) as node:
         for _ in range(2):
             assert await node.retry("r", generation=0, version=2) == 1
         with pytest.raises(RunConflict, match="retried already, and is on version 2"):
@@ -169,7 +169,7 @@ async def test_a_repeated_request_takes_effect_once():
 async def test_a_repeated_request_succeeds_after_the_run_has_moved_to_another_version():
     """The node and the state machine compare it with the version of the retry."""
     waits = "await approved\nreturn 1"
-    first, fix = (each.removesuffix("return 1") + waits for each in (SAGA, SAGA_FIX))
+    first, fix = (each.removesuffix("return 1") + waits for each in (STEPS, STEPS_FIX))
     async with failed(first, fix, fix, fix) as node:
         assert await node.retry("r", generation=0, version=2) == 1
         await asyncio.sleep(1)
@@ -185,7 +185,7 @@ async def test_a_repeated_request_succeeds_after_the_run_has_moved_to_another_ve
 @run
 async def test_requests_that_cannot_apply_say_why(monkeypatch):
     """An unknown version, a live run, and a cluster whose upgrade is not finished."""
-    async with failed(SAGA, SAGA_FIX) as node:
+    async with failed(STEPS, STEPS_FIX) as node:
         with pytest.raises(UnknownDefinition):
             await node.retry("r", version=9)
         await node.start("claim", id="live", version=1)
@@ -257,11 +257,10 @@ async def test_a_compensation_in_flight_at_a_termination_is_not_forgotten(versio
                 await node.fork("r", 3)
         await node.retry("r", version=version)
         await node.reaches("r", "cancelled")
-        await node.retry("r")
-        await node.signal("r", "approved")
-        await node.reaches("r", "completed")
+        with pytest.raises(UsageError, match="never goes back past work"):
+            await node.retry("r")
         effects = [what for what, _ in dict.fromkeys(LEDGER)]
-        assert effects == ["hold", "tell", "slow release", "hold", "pay"]
+        assert effects == ["hold", "tell", "slow release"]
 
 
 @pytest.mark.long
@@ -307,105 +306,3 @@ async def test_python_code_is_checked_too():
         await node.retry("r", version=3)
         await node.reaches("r", "completed")
         assert calls() == ["first", "second"]
-
-
-REUSING = {
-    "saga": """saga {
-  compute zero = note("slow release") compensate note("undo")
-  compute paid = note("pay")
-  compute note("broken")
-}
-return 1""",
-    "parallel": """parallel {
-  branch a { compute note("broken") }
-  branch b { compute paid = note("pay") }
-}
-return 1""",
-}
-"""Bodies whose step ``paid`` a retry drops from the history, and reuses."""
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("body", "is_late"), [("saga", False), ("saga", True), ("parallel", False)]
-)
-@pytest.mark.parametrize("name", ["paid", "renamed"])
-@run
-async def test_a_retry_takes_an_amendment_only_if_it_keeps_the_reused_steps(name, body, is_late):
-    """The call that failed may change. A late amendment comes after the retry, before the run is back at the step."""
-    fix = REUSING[body].replace('"broken"', '"fixed"').replace("paid", name)
-    async with failed(REUSING[body]) as node:
-        if not is_late:
-            await amend(node, fix)
-        await node.retry("r")
-        if is_late:
-            await amend(node, fix)
-        view = await node.wait("r", 60)
-        assert (view.status, calls().count("pay")) == (
-            "completed" if name == "paid" else "failed",
-            1,
-        )
-
-
-def broken_steps():
-    """Fail after a step that a retry reuses."""
-    yield from Compute("hold", note, "hold").compensate(note, "undo")
-    yield from Compute("paid", note, "pay")
-    yield from Compute("last", note, "broken")
-
-
-def renamed_steps():
-    """Fix the failure, and rename that step."""
-    yield from Compute("hold", note, "hold").compensate(note, "undo")
-    yield from Compute("renamed", note, "pay")
-    yield from Compute("last", note, "fixed")
-
-
-def fixed_steps():
-    """Only fix the failure."""
-    yield from Compute("hold", note, "hold").compensate(note, "undo")
-    yield from Compute("paid", note, "pay")
-    yield from Compute("last", note, "fixed")
-
-
-@durable("python")
-def broken():
-    """Run `broken_steps`."""
-    yield from Saga(broken_steps())
-
-
-@durable("python")
-def renamed():
-    """Run `renamed_steps`."""
-    yield from Saga(renamed_steps())
-
-
-@durable("python")
-def fixed():
-    """Run `fixed_steps`."""
-    yield from Saga(fixed_steps())
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("is_encrypted", [False, True])
-def test_a_retry_is_refused_if_amended_python_code_would_repeat_a_step(tmp_path, is_encrypted):
-    """No process has the previous code."""
-    LEDGER.clear()
-    create_ring(tmp_path / "keys")
-    options = {"data": tmp_path / "data", "listen": "127.0.0.1:0", "groups": 1}
-    options |= {"encryption": tmp_path / "keys"} if is_encrypted else {}
-
-    @contextmanager
-    def amended(code):
-        with BlockingNode(Registry(workflows=[code], activities=[note]), **options) as node:
-            node.amend(python_definition(code), node.definition("python", 1).meaning_hash)
-            yield node
-
-    with BlockingNode(Registry(workflows=[broken], activities=[note]), **options) as node:
-        assert node.wait(node.start("python", id="r").id).status == "failed"
-    with amended(renamed) as node, pytest.raises(UsageError, match="`paid`, which is done"):
-        node.retry("r")
-    with amended(fixed) as node:
-        node.retry("r")
-        assert node.wait("r").status == "completed"
-    assert calls() == ["hold", "pay", "undo", "hold", "fixed"]

@@ -42,7 +42,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 UP: set[str] = set()
 
 
-@activity("bank.send")
+@activity("bank.send", raises="Down")
 async def send(what: str) -> str:
     """Fail during the outage of a run; else return the idempotency key."""
     if what == "rent" and current_attempt().run_id not in UP:
@@ -157,7 +157,7 @@ def test_every_reader_gets_the_whole_history_of_a_retried_run(nodes, client, cap
     ("flow", "given", "advice"),
     [
         (reject, [False], "the workflow itself failed it"),
-        (reject, [True], "itself failed it.*amend.*caught the failure of `rent`.* --at 1"),
+        (reject, [True], "itself failed it.*on the fix.*caught the failure of `rent`.* --at 1"),
         (parent, [], "its child .*/kid would fail again"),
     ],
 )
@@ -189,7 +189,7 @@ def _suggested_position(refusal):
 def test_a_fork_does_not_keep_a_compensated_step(nodes):
     """Only positions between the step and its compensation are refused, and the suggested one is accepted."""
     id = _failed_order(nodes[0], False)
-    assert nodes[0].show(id).retry_refusal == ""
+    assert "never goes back past work" in nodes[0].show(id).retry_refusal
     last = nodes[0].show(id).events - 1
     for position in range(3, last):
         with pytest.raises(UsageError, match="compensated `hold`") as refused:
@@ -210,17 +210,17 @@ def test_a_repeated_fork_joins_even_if_its_source_has_compensated_since(nodes):
 
 
 def test_the_refusals_of_the_state_machine_are_predicted_and_reworded(nodes):
-    """A run that continued after compensating, and a fork whose retry would drop its source's signal."""
+    """A run that continued after compensating, and the fork of a compensated run."""
     gave_up = _failed_order(nodes[0], True)
     source = _failed_order(nodes[0], False)
     fork = nodes[0].fork(source, nodes[0].show(source).events - 1).id
     assert nodes[0].wait(fork, 30).status == "failed"
-    for id, reason in {gave_up: "compensated `hold`", fork: "it was forked from"}.items():
+    for id, reason in {gave_up: "compensated `hold`", fork: "never goes back past work"}.items():
         for node in nodes:
             assert reason in node.show(id).retry_refusal
             with pytest.raises(UsageError, match=reason) as refused:
                 node.retry(id)
-        assert nodes[0].fork(id, _suggested_position(refused.value)).id
+        assert id == fork or nodes[0].fork(id, _suggested_position(refused.value)).id
 
 
 def test_a_token_that_may_only_act_retries(nodes):
@@ -261,37 +261,21 @@ def test_follow_yields_every_generation_from_any_position(nodes, client):
 
 RWF = """
 activity bank.send(what: string) -> string timeout 30s
-workflow NAME version 1 (rent: string, parts: int) -> int {
-  try {
-    compute first = bank.send(rent)
-    require parts > 0 else "no parts"
-  } finally {
-    compute last = bank.send("close")
-  }
+workflow amended version 1 (rent: string, parts: int) -> int {
+  compute first = bank.send(rent)
+  require parts > 0 else "no parts"
   return parts
 }
 """
 
 
-def test_the_language_cleans_up_again_after_a_retry(client):
-    """The second `finally` has a new idempotency key, which is the result of its step."""
-    client.deploy(RWF.replace("NAME", "closing"))
-    id = client.start_run("closing", {"rent": "rent", "parts": 1}).id
-    assert client.wait(id, 30).status == "failed"
-    UP.add(id)
-    client.retry(id)
-    assert client.wait(id, 30).status == "completed"
-    assert f"{id}/1/last".encode() in b"".join(client.history(id).events)
-
-
 def test_a_retry_is_offered_once_an_amendment_can_continue_the_run(client):
     """An amendment that cannot replay the history does not help."""
-    source = RWF.replace("NAME", "amended")
-    client.deploy(source)
+    client.deploy(RWF)
     id = client.start_run("amended", {"rent": "mail", "parts": 0}).id
     assert client.wait(id, 30).status == "failed"
     assert "raftoral amend" in client.show(id).retry_refusal
-    fixed = source.replace("> 0", ">= 0")
+    fixed = RWF.replace("> 0", ">= 0")
     for text, helps in ((fixed.replace("send(rent)", 'send("other")'), False), (fixed, True)):
         definition = rwf_definition(compile_source(Source("<text>", text)).units[0])
         client.amend(definition, client.definition("amended", 1).meaning_hash)

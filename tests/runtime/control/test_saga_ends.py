@@ -29,7 +29,7 @@ LEDGER: list[str] = []
 BROKEN: set[str] = set()
 
 
-@activity("create")
+@activity("create", raises="Broken")
 async def create(what: str, seconds: int) -> str:
     """Return a new id for a resource, even if the attempt is cancelled."""
     with suppress(asyncio.CancelledError):
@@ -60,7 +60,7 @@ def _make(what, seconds=0, undo_seconds=0):
 
 
 def _poll(vm, waits_in):
-    while not (yield from Compute(None, ready, vm, 4 if waits_in == "step" else 0)):
+    while not (yield from Compute(None, ready, vm, 4 if waits_in == "step" else 0).best_effort()):
         if waits_in == "signal":
             return (yield from ReceiveSignal("up"))
         yield from Sleep("3s")
@@ -68,11 +68,11 @@ def _poll(vm, waits_in):
 
 
 @durable
-def boot(waits_in: str, compensates: bool):
+def boot(waits_in: str):
     """Poll with a time limit. The loser's last wait leaves no cancellation in the history."""
 
     def steps():
-        vm = yield from (_make("vm") if compensates else Compute("vm", create, "vm", 0))
+        vm = yield from Compute("vm", create, "vm", 0)
         if (yield from Race("boot", up=_poll(vm, waits_in), late=Sleep("10s"))).name == "late":
             raise WorkflowFailed("NeverReady")
 
@@ -100,7 +100,7 @@ def owner(how: str, last: str):
         yield from StartWorkflow("c", machine, last).on_close("cancel")
         yield from Sleep("1h")
     elif how == "race":
-        yield from Race("limit", CallWorkflow("c", machine, last), Sleep("2s"))
+        yield from Race("limit", CallWorkflow("c", machine, last).best_effort(), Sleep("2s"))
     else:
         yield from CallWorkflow("c", machine, last)
 
@@ -138,22 +138,25 @@ async def started(*broken):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("compensates", [True, False])
 @pytest.mark.parametrize("waits_in", ["sleep", "step", "signal"])
-def test_a_limit_that_ended_a_polling_loop_starts_again(waits_in, compensates):
-    """The machine comes up five seconds after the retry."""
+def test_a_limit_that_ended_a_polling_loop_starts_again(waits_in):
+    """The machine comes up five seconds after the retry. A step that the limit interrupted refuses the retry."""
 
     async def main():
         async with started("boot") as node:
-            await node.start(boot, waits_in, compensates, id="r")
-            assert not (await node.reaches("r", "failed", 20)).retry_refusal
+            await node.start(boot, waits_in, id="r")
+            refusal = (await node.reaches("r", "failed", 20)).retry_refusal
+            if waits_in == "step":
+                assert "may have had an effect" in refusal
+                return
+            assert not refusal
             await node.retry("r")
             await asyncio.sleep(5)
             BROKEN.clear()
             if waits_in == "signal":
                 await node.signal("r", "up")
             await node.reaches("r", "completed", 20)
-            assert [*LEDGER] == (["vm", "-vm1", "vm"] if compensates else ["vm"])
+            assert [*LEDGER] == ["vm"]
 
     run(main())
 
@@ -163,7 +166,7 @@ def test_a_limit_that_ended_a_polling_loop_starts_again(waits_in, compensates):
     ("how", "last"), [("call", "undone"), ("call", "plain"), ("call", "branch"), ("race", "undone")]
 )
 def test_a_child_that_nobody_awaits_compensates_its_last_step(how, last):
-    """A retry of the parent does the work again."""
+    """So the parent cannot be retried."""
 
     async def main():
         async with started() as node:
@@ -175,9 +178,8 @@ def test_a_child_that_nobody_awaits_compensates_its_last_step(how, last):
             await node.reaches(child.id, "cancelled")
             assert LEDGER[2:] == ["-disk1"] * (last != "plain") + ["-vm1"]
             if how == "call":
-                await node.retry("r")
-                await node.reaches("r", "completed", 20)
-                assert LEDGER.count("vm") == 2
+                with pytest.raises(UsageError, match="never goes back past work"):
+                    await node.retry("r")
 
     run(main())
 

@@ -7,7 +7,6 @@ import pytest
 
 from raftoral import (
     Compute,
-    DefinitionRefused,
     Interceptor,
     InvalidInput,
     LimitExceeded,
@@ -20,7 +19,6 @@ from raftoral import (
     Unavailable,
     UnknownDefinition,
     UnknownRun,
-    Workflow,
     WorkflowFailed,
     activity,
     durable,
@@ -137,7 +135,6 @@ async def test_bad_input_starts_nothing(node):
             1,
             {"start": other, "input": ["x" * LARGE_BYTES_MAX]},
         ),
-        (DefinitionRefused, "code", "r", "item", 1, {"start": Workflow("take", 1, other.function)}),
     ]:
         with pytest.raises(kind, match=words):
             await node.signal(run_id, name, payload, **{"start": take, **options})

@@ -41,7 +41,7 @@ def booking(guest: str) -> Flow[None]:
     yield from ReceiveSignal("arrive", int)
     yield from Compute("table", book, guest).retry(9, first="1h", longest="1h")
 
-@durable
+@durable("stay", version=1, since=1)
 def stay(guest: str) -> Flow[int]:
     yield from ReceiveSignal("ask", int)
     price = yield from Compute("quote", quote, "hello")
@@ -60,10 +60,8 @@ RUNS = {"new": 0, "quoted": 1, "booked": 2, "busy": 3, "arrived": 3}
 RENAMED_STEP = {'Compute("quote"': 'Compute("offer"'}
 HARMLESS = {"retry(9": "retry(12"}
 SECOND = {"version=1": "version=2"}
-FIXED = {", since=1": ""}
-DURABLE = {
-    "run_version, workflow,": "run_version, workflow, durable,",
-    '@durable("stay")': "@durable",
+UNNAMED = {
+    '@durable("stay", version=1, since=1)': "@durable",
     "Registry(workflows=[stay], activities=[quote, book, free])": "Registry.of(__name__)",
 }
 WITH_TOUR = {

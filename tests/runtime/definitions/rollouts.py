@@ -58,10 +58,10 @@ class Shop(Hotel):
         if name in self.errors:
             raise self.errors[name]
 
-    def release(self, body, field="", version=1, edition=2):
+    def release(self, body, field="", version=1):
         """Return the registry of a release."""
         path, body = self._folder / f"shop_{next(_numbers)}.py", indent(dedent(body), "    ")
-        path.write_text(SOURCE.format(body=body, field=field, version=version, edition=edition))
+        path.write_text(SOURCE.format(body=body, field=field, version=version))
         return load_app(f"{path}:registry")
 
     async def roll_out(self, *releases):

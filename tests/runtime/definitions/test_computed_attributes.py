@@ -36,7 +36,7 @@ PRIVATE = "def model_post_init(self, context): self._total = self.id * 7"
 ONCE = '@field_validator("id", mode="before")\ndef parse(cls, text): return int(text.strip())'
 
 
-def release(folder, head, members="", *, edition=2, parameter="order: Order", body=GO, result="0"):
+def release(folder, head, members="", *, parameter="order: Order", body=GO, result="0"):
     """Return the registry of a release."""
     path = folder / f"{folder.name}_{len([*folder.glob('*.py')])}.py"
     members, body = (each.replace("\n", "\n    ") for each in (members, body))
@@ -64,7 +64,7 @@ def release(folder, head, members="", *, edition=2, parameter="order: Order", bo
     ],
 )
 @run
-async def test_edition_2_refuses_and_a_property_works(tmp_path, head, members):
+async def test_the_check_refuses_and_a_property_works(tmp_path, head, members):
     """The workflow's own source does not change, and builds no object."""
     async with Shop(tmp_path) as shop:
         await shop.roll_out(release(tmp_path, head))
@@ -103,22 +103,21 @@ async def test_other_stored_objects_count_too(tmp_path, source):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("edition", "is_live", "members"),
+    ("is_live", "members"),
     [
-        (1, True, POST_INIT),
-        (2, False, POST_INIT),
-        (2, True, f"{TOTAL}\ndef __post_init__(self): raise OSError"),
+        (False, POST_INIT),
+        (True, f"{TOTAL}\ndef __post_init__(self): raise OSError"),
     ],
 )
 @run
-async def test_the_check_only_warns(tmp_path, caplog, edition, is_live, members):
-    """That is so in edition 1, for a completed run, and if the initializer fails."""
+async def test_the_check_only_warns(tmp_path, caplog, is_live, members):
+    """That is so for a completed run, and if the initializer fails."""
     async with Shop(tmp_path) as shop:
-        await shop.roll_out(release(tmp_path, DATACLASS, edition=edition))
+        await shop.roll_out(release(tmp_path, DATACLASS))
         await shop.order()
         if not is_live:
             await shop.go()
-        await shop.roll_out(release(tmp_path, DATACLASS, members, edition=edition))
+        await shop.roll_out(release(tmp_path, DATACLASS, members))
         assert "in 1 run of flow (r), a stored object lacks `Order.total`" in caplog.text
 
 

@@ -17,7 +17,7 @@ from raftoral.machines.commands import Cancel
 from raftoral.owner.decisions import is_failed_attempt
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.effects import Activity
-from raftoral.replay.history import ActivityEnded, AttemptFailed, RunEnded, encode
+from raftoral.replay.history import ActivityEnded, AttemptFailed, encode
 from raftoral.runtime.execution.driver import live_runs
 from tests import virtual
 from tests.runtime.executors import cluster, end, events, run
@@ -121,15 +121,14 @@ async def test_a_changed_signature_undoes_nothing_until_the_run_is_cancelled():
 
 @pytest.mark.long
 @run
-async def test_a_type_error_of_the_body_stays_a_failure():
+async def test_a_type_error_of_the_body_holds_its_step():
     registry = having([])
     registry.activities["a"] = Activity("a", lambda: len(1))
     async with cluster(registry) as made:
         made.start("r", steps, names=["a"])
-        await made.ended("r")
-        ended = end(made, "r")
-        assert isinstance(ended, RunEnded)
-        assert (ended.status, ended.value[0]) == ("failed", "TypeError")
+        await made.until(lambda: isinstance(events(made, "r")[-1], AttemptFailed))
+        failed = events(made, "r")[-1]
+        assert (bool(failed.held), failed.error[0]) == (True, "TypeError")
 
 
 def test_a_decorator_may_add_arguments_whatever_signature_it_advertises():
@@ -191,11 +190,11 @@ def test_a_released_claim_is_no_failed_attempt():
 def polling(polls: int) -> Flow[str]:
     def poll() -> Flow[None]:
         for _ in range(polls):
-            yield from Compute(None, "slow")
+            yield from Compute(None, "slow").best_effort()
 
     def offer() -> Flow[None]:
         yield from Sleep("7s")
-        yield from Compute("b", "b")
+        yield from Compute("b", "b").best_effort()
 
     return (yield from Race("first", poll=poll(), offer=offer())).name
 

@@ -69,13 +69,14 @@ def test_new_runs_take_new_code_once_a_second_node_has_it(tmp_path: Path) -> Non
             await asyncio.sleep(1.5)  # It is looked at each second.
             await state(first, "draft")
             assert await first.run("greet", "a") == "A"
-            assert await first.run(greet_2, "a") == "A A", "whoever has the code may take it"
+            assert await first.run(greet_2.at(2), "a") == "A A", "whoever has the code may take it"
             gaps = {each.id: each.gaps for each in await first.nodes()}
             assert sorted(map(len, gaps.values())) == [0, 1, 1], gaps
             await nodes[1].stop()
             stack.push_async_callback((await node(1, NEW).start()).stop)
             await state(first, "active")
-            assert await nodes[2].run("greet", "a") == "A A"
+            assert await first.run("greet", "a") == "A A"
+            assert await nodes[2].run("greet", "a") == "A", "it starts its own version"
             warnings = [each.text for each in (await first.status()).warnings]
             assert any("greet version 2 is a Python workflow" in each for each in warnings)
 

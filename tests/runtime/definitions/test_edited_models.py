@@ -35,10 +35,10 @@ registry = Registry(workflows=[flow], activities=[book])
 """
 
 
-def release(folder, old="", new="", edition=2):
+def release(folder, old="", new=""):
     """Return the registry of the source with one replacement."""
     path = folder / f"{folder.name}_{len([*folder.glob('*.py')])}.py"
-    path.write_text(SOURCE.replace(old, new).replace("edition=2", f"edition={edition}"))
+    path.write_text(SOURCE.replace(old, new))
     return load_app(f"{path}:registry")
 
 
@@ -56,19 +56,17 @@ async def test_a_new_validator_causes_the_check(tmp_path):
         assert (await shop.go()).status == "completed"
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("edition", [1, 2])
+@pytest.mark.long
 @run
-async def test_results_stay_readable(tmp_path, caplog, edition):
-    """Edition 1 only warns."""
+async def test_results_stay_readable(tmp_path):
+    """A new field of a result needs a default."""
     async with Shop(tmp_path) as shop:
-        await shop.roll_out(release(tmp_path, edition=edition))
+        await shop.roll_out(release(tmp_path))
         await shop.order()
         await shop.go()
-        refusal = await shop.restart(release(tmp_path, "# receipt", "paid: int", edition))
-        assert bool(refusal) == (edition == 2)
-        assert "`Receipt.paid` is a new field without a default" in (refusal or caplog.text)
-        await shop.roll_out(release(tmp_path, "# receipt", "paid: int = 0", edition))
+        refusal = await shop.restart(release(tmp_path, "# receipt", "paid: int"))
+        assert "`Receipt.paid` is a new field without a default" in refusal
+        await shop.roll_out(release(tmp_path, "# receipt", "paid: int = 0"))
 
 
 @run

@@ -1,4 +1,4 @@
-"""What an edit of a function with ``since`` may change in the steps and compensations of its runs."""
+"""What an edit of a function may change in the steps and compensations of its runs."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def app(request, tmp_path):
 
 def step(argument, options="", name="a", activity="send"):
     """Return the source of a step."""
-    return f"\n{name} = yield from Compute({name!r}, {activity!r}, {argument!r}){options}"
+    return f"\n{name} = yield from Compute({name!r}, {activity!r}, {argument!r}).raises('Refused'){options}"
 
 
 @pytest.mark.long
@@ -79,11 +79,11 @@ def test_the_mark_counts_for_a_step_with_a_compensation_only_once_it_has_ended(a
 
 
 @pytest.mark.long
-def test_a_step_in_doubt_keeps_its_call_and_its_compensation(app):
-    """Its saga may still repeat it under its key."""
+def test_a_step_in_doubt_with_a_compensation_keeps_its_call(app):
+    """It is being repeated under its key."""
 
     def body(argument, undo):
-        return f"try: {step(argument, MARK + undo).strip()}\nexcept WorkflowFailed: pass{GO}"
+        return step(argument, MARK + undo) + GO
 
     @app.play
     async def _():
@@ -91,7 +91,6 @@ def test_a_step_in_doubt_keeps_its_call_and_its_compensation(app):
         await app.release(body("old", ".compensate('undo', RESULT, 5)"))
         await app.start()
         assert "'new'" in await app.refusal(body("new", ".compensate('undo', RESULT, 5)"))
-        assert "has none" in await app.refusal(body("old", ""))
         await app.release(body("old", ".retry(2).compensate('undo', RESULT, 5)"))
 
 
@@ -177,59 +176,37 @@ def test_recorded_calls_are_encrypted(tmp_path):
 
 
 # ------------------------------------------------------------------ retry and fork
-def saga(mail):
-    """Return a body whose retry repeats ``seat``, reuses ``mail``, and attempts ``pay``."""
-    seat = step("seat", f"{SLOWLY}.compensate('undo', 0)", "seat", "book")
-    return seat + mail + step("pay", name="pay")
 
 
 def test_a_retry_is_checked_and_reuses_a_marked_step(app):
     """A failed run blocks no release, so its code may have changed in any way."""
 
+    def body(mail):
+        return mail + step("pay", name="pay")
+
     @app.play
     async def _():
         app.fail("pay")
-        await app.release(saga(step("old")))
+        await app.release(body(step("old")))
         assert (await app.start()).status == "failed"
         app.fail()
-        await app.release(saga(step("new")))
+        await app.release(body(step("new")))
         assert "--dry-run" in (await app.view()).retry_refusal
-        with pytest.raises(RunConflict, match="must not be repeated"):
+        with pytest.raises(RunConflict, match="different arguments"):
             await app.node.retry("r")
-        await app.release(saga(step("new", MARK)))
+        await app.release(body(step("new", MARK)))
         await app.node.retry("r")
         assert (await app.view()).status == "completed"
-        assert app.calls[1:] == ["send old", "send pay", "undo 0", "book seat", "send pay"]
-
-
-@pytest.mark.long
-def test_each_owner_checks_the_steps_that_a_retry_has_yet_to_reuse(app):
-    """Code that a node has run is never refused there, so the run waits for code that reuses them."""
-
-    @app.play
-    async def _():
-        renamed = await app.release(saga(step("old", name="other")))
-        right = await app.release(saga(step("old")))
-        app.fail("pay")
-        await app.start()
-        app.fail("seat")
-        await app.node.retry("r")
-        await app.view()
-        app.fail()
-        await app.release(renamed)
-        assert (await app.view(after=30)).status == "parked"
-        await app.release(right)
-        assert (await app.view()).status == "completed"
-        assert app.calls.count("send old") == 1
+        assert app.calls == ["send old", "send pay", "send pay"]
 
 
 @pytest.mark.long
 def test_a_marked_step_keeps_its_key_through_retries(app):
-    """Its lost attempt may have done the work. Only ``new_keys`` renews the key."""
+    """Only ``new_keys`` renews the key."""
 
     @app.play
     async def _():
-        app.fail("old", "new", error=TimeoutError)
+        app.fail("old", "new")
         first = await app.release(step("old"))
         await app.start()
         for code in step("new", MARK), first, step("new", MARK):

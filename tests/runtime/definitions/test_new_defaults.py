@@ -4,7 +4,7 @@ from dataclasses import make_dataclass
 
 import pytest
 
-from raftoral import Compute, Registry, ResultExpired, RunConflict, activity
+from raftoral import Compute, ResultExpired, RunConflict
 from raftoral.codec import unpack
 from raftoral.machines import deduplication
 from raftoral.replay.calls.packing import call_bytes, is_same_call
@@ -13,7 +13,8 @@ from raftoral.transactions.outbox import start_message
 from tests.runtime.definitions.releases import Project
 
 BODY = (
-    "yield from Compute('a', 'book', guest)\nyield from Compute('b', 'send', 'card')\nreturn nights"
+    "yield from Compute('a', 'book', guest)\n"
+    "yield from Compute('b', 'send', 'card').raises('Refused')\nreturn nights"
 )
 WAITING = "yield from ReceiveSignal('go')"
 PARENT = """
@@ -52,47 +53,6 @@ def test_a_retried_parent_keeps_its_child(app, monkeypatch, has_digest):
             await app.node.retry(run)
             assert (await app.view(run)).result == 2
         assert (app.calls.count("book ada"), len({*app.keys})) == (2, 4)
-
-
-@pytest.mark.long
-def test_an_old_child_is_replaced_if_the_start_of_its_replacement_was_refused(
-    tmp_path, monkeypatch
-):
-    """The parent then repeats its last call, which is not the one that started the child."""
-    app = Project(tmp_path)
-    parent = """
-    @durable
-    def parent():
-        def body():
-            guest = yield from Compute("guest", "next_guest").compensate("undo", RESULT)
-            return (yield from CallWorkflow("stay", "flow", guest))
-        return (yield from Saga(body()))
-    """
-    guests, registry_of = iter([1, "bo", "bo"]), app.registry
-
-    @activity("next_guest")
-    async def next_guest():
-        return next(guests)
-
-    app.registry = lambda module: Registry(
-        workflows=[module.flow, module.parent],
-        activities=[next_guest, *registry_of(module).activities.values()],
-    )
-
-    @app.play
-    async def _():
-        app.fail("card")
-        await app.release(BODY, FIRST[1], "guest: int, nights=2", parent)
-        with monkeypatch.context() as patch:
-            patch.setattr(deduplication, "start_digest", lambda *_: "")
-            await app.start("parent")
-        await app.node.retry("r")
-        assert (await app.view()).error.name == "InvalidInput"
-        app.fail()
-        await app.release(*ADDED, parent)
-        await app.node.retry("r")
-        assert (await app.view()).status == "completed"
-        assert app.calls[-2:] == ["book bo", "send card"]
 
 
 @pytest.mark.long
@@ -136,7 +96,7 @@ def test_a_start_in_another_form_joins_despite_a_new_parameter(app):
                 await app.node.start_run("flow", {"guest": "ada", "pets": 1}, id=run)
 
 
-SAGA = """
+TRIP = """
 from dataclasses import dataclass
 from raftoral import RunRef, StartWorkflow
 
@@ -153,21 +113,18 @@ def parent(stay: Stay):
         yield from ReceiveSignal("note", Stay)
         return
 
-    def body():
-        yield from Compute("room", "book", "room").compensate("undo", RESULT)
-        yield from Compute("mail", "send", "mail", stay)
-        yield from StartWorkflow("detached", "flow", "taxi", stay).on_close("abandon")
-        yield from RunRef("desk").signal("note", stay)
-        yield from CallWorkflow("done", "flow", "table", stay)
-        yield from %s
-    yield from Saga(body())
+    yield from Compute("mail", "send", "mail", stay)
+    yield from StartWorkflow("detached", "flow", "taxi", stay).on_close("abandon")
+    yield from RunRef("desk").signal("note", stay)
+    yield from CallWorkflow("done", "flow", "table", stay)
+    yield from %s
 """
 CHILD = (
-    "yield from Compute('a', 'book', 'for', what)\nyield from Compute('b', 'send', what, stay)",
+    "yield from Compute('a', 'book', 'for', what)\nyield from Compute('b', 'send', what, stay).raises('Refused')",
     FIRST[1],
     "what, stay: 'Stay'",
 )
-PAY = 'Compute("pay", "send", "card", stay)'
+PAY = 'Compute("pay", "send", "card", stay).raises("Refused")'
 PAY_IN_CHILD = 'CallWorkflow("pay", "flow", "card", stay)'
 
 
@@ -183,53 +140,24 @@ PAY_IN_CHILD = 'CallWorkflow("pay", "flow", "card", stay)'
     ],
 )
 def test_retries_keep_children_and_keys_if_the_default_of_a_field_changes(app, last, fields):
-    """The value was the old default, or is the new one. Only the compensated step gets new keys."""
-
-    def keys():
-        return {key for key in app.keys if not key.endswith("room")}
+    """The value was the old default, or is the new one."""
 
     @app.play
     async def _():
         app.fail("card")
-        await app.release(*CHILD, SAGA % (fields[0], last))
+        await app.release(*CHILD, TRIP % (fields[0], last))
         await app.start("parent", {"guest": "desk"}, id="desk")
         await app.start("parent", {"guest": "ada", "nights": 2})
-        before = keys()
-        await app.release(*CHILD, SAGA % (fields[1], last))
+        before = {*app.keys}
+        await app.release(*CHILD, TRIP % (fields[1], last))
         await app.node.retry("r")
         assert (await app.view()).status == "failed"
         app.fail()
         await app.node.retry("r")
         assert (await app.view()).status == "completed"
-        assert keys() == before
+        assert {*app.keys} == before
         assert (await app.view("desk")).status == "running"  # It got no second signal.
         assert sorted(map(app.keys.count, before))[-2:] == [1, 3]
-
-
-def test_a_changed_value_of_a_field_replaces_the_child(app):
-    """Although the earlier value was the default."""
-    nights = '(yield from Compute("n", "count").compensate("undo", RESULT))'
-    call = f'CallWorkflow("pay", "flow", "card", Stay("ada", nights={nights}))'
-    registry_of, results = app.registry, iter([2, 3])
-
-    @activity("count")
-    async def count():
-        return next(results)
-
-    app.registry = lambda module: Registry(
-        workflows=[module.flow, module.parent],
-        activities=[count, *registry_of(module).activities.values()],
-    )
-
-    @app.play
-    async def _():
-        app.fail("card")
-        await app.release(*CHILD, SAGA % ("nights: int = 2", call))
-        await app.start("parent", {"guest": "desk"}, id="desk")
-        await app.start("parent", {"guest": "ada"})
-        await app.node.retry("r")
-        await app.view()
-        assert app.calls.count("book for card") == 2
 
 
 @pytest.mark.parametrize("count", [1, 100])

@@ -1,4 +1,4 @@
-"""The check of edited code with `since`: offline and on starting nodes, in virtual time."""
+"""The check of edited Python code: offline and on starting nodes, in virtual time."""
 
 import asyncio
 import re
@@ -10,11 +10,9 @@ from raftoral import Queue, UsageError
 from raftoral.owner import capacity
 from raftoral.registry import accepted
 from raftoral.replay.history import AttemptFailed
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.definitions.checking import admission, check, reading
 from raftoral.security.keys import create_ring
 from tests.runtime.definitions.editing import (
-    FIXED,
     HARMLESS,
     RENAMED_STEP,
     RUNS,
@@ -284,16 +282,6 @@ async def test_a_run_that_a_bug_has_parked_blocks_no_release(tmp_path):
         await hotel.node().reaches("zero", "completed")
 
 
-@pytest.mark.long
-@run
-async def test_a_compensation_without_a_record_needs_the_deployed_code(tmp_path):
-    """Adding `since` is no edit, and a saga that has ended does not count."""
-    async with Hotel(tmp_path) as hotel:
-        await hotel.open(1, FIXED)
-        assert named(await hotel.restart(hotel.code(HARMLESS))) == {"booked", "busy"}
-        assert not await hotel.restart(hotel.code())
-
-
 @run
 async def test_a_compensation_in_flight_is_no_new_failure(tmp_path):
     """It has no event yet, so its owner reports it. Code that would drop it is refused."""
@@ -331,22 +319,15 @@ async def test_an_evicted_run_that_fails_on_its_own_code_blocks_no_release(tmp_p
 @pytest.mark.long
 @pytest.mark.parametrize("is_encrypted", [True, False])
 @run
-async def test_unread_signals_and_steps_to_reuse_are_checked(tmp_path, keys, is_encrypted):
-    """Neither is in the run's history."""
-    late_step = {
-        'yield from ReceiveSignal("arrive", int)': STEP,
-        "retry(9": "retry(1",
-        "    return what": "    import asyncio\n    return await asyncio.sleep(2, what)",
-    }
+async def test_unread_signals_are_checked(tmp_path, keys, is_encrypted):
+    """They are not in the run's history."""
     async with Hotel(tmp_path, encryption=keys if is_encrypted else None) as hotel:
-        await hotel.open(1, late_step, runs={"new": 0, "busy": 2})
+        await hotel.open(runs={"new": 0})
         await hotel.send("new", "leave")
-        await hotel.node().reaches("busy", "failed", 30)
-        await hotel.node().retry("busy")
-        assert not (await hotel.check(hotel.code(late_step, {"1h": "2h"}))).is_refused
-        edit = {'"leave", int': '"leave", list[str]', 'Compute("spa"': 'Compute("pool"'}
-        busy, new = (await hotel.check(hotel.code(late_step, edit))).incompatible
-        assert "must not be repeated" in busy.reason
+        assert not (await hotel.check(hotel.code(HARMLESS))).is_refused
+        (new,) = (
+            await hotel.check(hotel.code({'"leave", int': '"leave", list[str]'}))
+        ).incompatible
         assert "unread signal `leave`" in new.reason
 
 
@@ -383,18 +364,6 @@ async def test_a_node_without_a_replica_reads_batches_in_parts(tmp_path, monkeyp
             await hotel.stop(4)
             assert not await hotel.restart(hotel.code(RENAMED_STEP), 4)
             assert "group 1, which is unavailable" in checks[-1].warnings[0]
-
-
-@run
-async def test_since_is_refused_until_the_upgrade_is_finished(tmp_path, monkeypatch):
-    """Nodes of the previous release could not read what its runs record."""
-    monkeypatch.setattr(registration, "NEWEST", 4)
-    async with Hotel(tmp_path) as hotel:
-        first = await hotel.open(1, FIXED, runs={"new": 0})
-        assert "raftoral upgrade --finish" in await hotel.restart(hotel.code())
-        assert not await hotel.restart(first)
-        await hotel.node().finish_upgrade()
-        assert not await hotel.restart(hotel.code())
 
 
 @pytest.mark.long

@@ -8,12 +8,7 @@ from raftoral import Registry, RunConflict, WorkflowFailed
 from raftoral.machines.records import runs
 from raftoral.owner import capacity
 from raftoral.registry import accepted
-from raftoral.registry.definition import python_definition
 from raftoral.replay import history as h
-from raftoral.runtime.definitions.checking.batches import Batch
-from raftoral.runtime.definitions.checking.check import check_release
-from raftoral.runtime.execution.replays.guard import Guard
-from raftoral.runtime.execution.replays.watchdog import Watchdog
 from raftoral.security.keys import create_ring
 from raftoral.testing.histories import find_divergence
 from tests.runtime.definitions.rollouts import GO, NOTE, Shop
@@ -30,9 +25,8 @@ async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encryp
     """The run is named by `show` and in the log, and its history replays on both releases."""
     create_ring(tmp_path / "keys")
     async with Shop(tmp_path, encryption=str(tmp_path / "keys") if encrypted else None) as shop:
-        saga = 'def saga():\n    yield from Compute("a", work, "a", order).compensate(work, "undo", order)\n'
-        body = f"{saga}    {WORK('b')}    {WORK('c')}yield from Saga(saga())\n{GO}"
-        old, new = shop.release(body, edition=1), shop.release(body, NOTE, edition=1)
+        body = WORK("a") + WORK("b") + WORK("c") + GO
+        old, new = shop.release(body), shop.release(body, NOTE)
         await shop.roll_out(old, new)
         shop.errors["c"] = WorkflowFailed("No")
         assert (await shop.order(note="gift")).status == "failed"
@@ -46,7 +40,7 @@ async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encryp
         await shop.roll_out(new)
         assert (await shop.view()).missing_fields == []
         assert (await shop.go()).status == "completed"
-        assert shop.names() == ["a", "b", "c", "undo", "a", "c"]
+        assert shop.names() == ["a", "b", "c", "c"]
         for each in (old, new):
             assert (
                 find_divergence(await shop.node().history("r"), each.workflows["flow", 1]) is None
@@ -334,17 +328,3 @@ async def test_the_first_node_on_another_python_checks_unchanged_code(tmp_path, 
             assert "flow has not run on Python 3.99 before" in await shop.restart(release)
         await shop.roll_out(release)
         assert (await shop.go()).status == "completed"
-
-
-@pytest.mark.parametrize("is_finished", [False, True])
-@run
-async def test_the_check_warns_of_edition_2_before_the_upgrade(tmp_path, is_finished):
-    """A node would refuse that code."""
-    shop = Shop(tmp_path)
-    old, new = (shop.release(GO, version=n, edition=n).workflows["flow", n] for n in (1, 2))
-
-    async def batches():
-        yield Batch(versions=[(python_definition(old).encode(), 100)], ignores_timers=is_finished)
-
-    report = await check_release([new], batches(), Guard(Watchdog(5, uses_threads=False)))
-    assert any("upgrade --finish" in each for each in report.warnings) != is_finished

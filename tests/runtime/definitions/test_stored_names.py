@@ -29,7 +29,7 @@ class Order:
 async def load() -> list[{kind}]:
     return [{loaded}]
 
-@durable({options})
+@durable
 def flow(order: Order | None) -> Flow[str]:
     items = yield from Compute("load", load)
     received = yield from ReceiveSignal("item", {received})
@@ -41,7 +41,7 @@ registry = Registry(workflows=[flow], activities=[load])
 _numbers = itertools.count()
 
 
-def release(folder, classes, kind, *, loaded="", received="str", options="since=1, edition=2"):
+def release(folder, classes, kind, *, loaded="", received="str"):
     """Return the registry of a release."""
     path = folder / f"names_{next(_numbers)}.py"
     path.write_text(SOURCE.format_map(locals()))
@@ -103,14 +103,10 @@ async def test_the_check_refuses_only_a_changed_member(tmp_path, base, stored, m
             assert (refusal, (await shop.go()).result) == ("", result)
 
 
-@pytest.mark.parametrize("options", ["since=1", "edition=1"])
 @run
-async def test_an_unchecked_release_parks_the_run(tmp_path, options):
-    """That is a rollback, or any release without ``since``."""
-    old, new = (
-        release(tmp_path, plans(each), "Plan", options=options)
-        for each in ("FREE PRO", "FREE BASIC PRO")
-    )
+async def test_an_unchecked_release_parks_the_run(tmp_path):
+    """That is a rollback."""
+    old, new = (release(tmp_path, plans(each), "Plan") for each in ("FREE PRO", "FREE BASIC PRO"))
     async with Shop(tmp_path) as shop:
         await shop.roll_out(old, new)
         await start(shop, {"item": 2})
@@ -165,18 +161,15 @@ async def test_members_of_an_earlier_release(tmp_path, monkeypatch, caplog, is_r
         assert ("`Plan.PRO` has a different value" in caplog.text) is not is_recorded
 
 
-@pytest.mark.parametrize(
-    ("where", "options"),
-    [("input", "since=1"), ("result", "since=1"), ("signal", "since=1"), ("input", "edition=1")],
-)
+@pytest.mark.parametrize("where", ["input", "result", "signal"])
 @run
-async def test_a_rollback_takes_no_refund_for_a_charge(tmp_path, where, options):
+async def test_a_rollback_takes_no_refund_for_a_charge(tmp_path, where):
     """The run parks until the union is back."""
 
     def code(kind, *names):
         kinds = ("Charge", kind) if where == "signal" else (kind, "str")
         loaded = f"{names[-1]}(5)" * (where == "result")
-        more = {"received": kinds[1], "loaded": loaded, "options": options}
+        more = {"received": kinds[1], "loaded": loaded}
         return release(tmp_path, records(*names), kinds[0], **more)
 
     old, new = code("Charge", "Charge"), code("Charge | Refund", "Charge", "Refund")

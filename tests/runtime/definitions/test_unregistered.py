@@ -9,7 +9,7 @@ from raftoral import Registry, durable
 from raftoral.advice import slips
 from raftoral.registry.apps import load_app, load_file
 from raftoral.registry.unregistered import TABLE_ITEMS_MAX, Unregistered, warn_of_namesake
-from tests.runtime.definitions.editing import DURABLE, WITH_TOUR, Hotel, write_app
+from tests.runtime.definitions.editing import UNNAMED, WITH_TOUR, Hotel, write_app
 from tests.runtime.executors import run
 
 OMITTED = {"activities=[quote, book, free]": "activities=[quote, free]"}
@@ -49,15 +49,15 @@ async def test_a_renamed_function_is_told_to_keep_its_name(tmp_path):
     """That is enough, for a workflow and for an activity."""
     renamed = {"def stay(": "def visit("}
     async with Hotel(tmp_path) as hotel:
-        await hotel.open(1, DURABLE, runs={"quoted": 1})
-        refusal = await hotel.restart(hotel.code(DURABLE, renamed))
+        await hotel.open(1, UNNAMED, runs={"quoted": 1})
+        refusal = await hotel.restart(hotel.code(UNNAMED, renamed))
         assert 'pass the old name "stay" to the decorator' in refusal
         refusal = await hotel.restart(
-            hotel.code(DURABLE, {'@activity("quote")': '@activity("offer")'})
+            hotel.code(UNNAMED, {'@activity("quote")': '@activity("offer")'})
         )
         assert 'pass the old name "quote" to the decorator' in refusal
         assert not await hotel.restart(
-            hotel.code(DURABLE, renamed, {"@durable": '@durable("stay")'})
+            hotel.code(UNNAMED, renamed, {"@durable": '@durable("stay")'})
         )
         assert not await hotel.parked()
 

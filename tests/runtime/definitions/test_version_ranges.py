@@ -1,4 +1,4 @@
-"""Which version the runs of a function with ``since`` take, also while nodes have different releases."""
+"""Which version the runs of a function take, also while nodes have different releases."""
 
 import asyncio
 
@@ -51,37 +51,6 @@ def test_a_function_means_its_name_and_at_pins_a_version(app):
         assert [start_message(each, None, "x").version for each in (flow, flow.at(2))] == [None, 2]
         await app.node.set_version("flow", 2, "active", percent=50)
         assert {(await app.start(flow, id=f"e{n}")).version for n in range(8)} == {1, 2}
-
-
-def test_a_function_without_since_pins_a_version_that_was_rolled_back_and_warns_once(app, caplog):
-    """Programs rely on that choice."""
-
-    @app.play
-    async def _():
-        await app.release(BODY, "version=1")
-        flow = (await app.release(BODY, "version=2")).flow
-        await app.start(flow)
-        assert "rolled back" not in caplog.text
-        await app.node.set_version("flow", 1, "active")
-        assert [(await app.start(flow, id=id)).version for id in "ab"] == [2, 2]
-        assert caplog.text.count("flow version 2 was rolled back, but") == 1
-
-
-@pytest.mark.long
-def test_a_parent_continues_when_its_child_gets_or_loses_since(app):
-    """The recorded version of such a child is not compared."""
-
-    @app.play
-    async def _():
-        pinned = await app.release(BODY, "version=1", more=PARENT)
-        await app.start("parent")
-        await app.release(BODY, more=PARENT)
-        await app.start("parent", id="s")
-        await app.go("r/0/child")
-        assert (await app.view()).result == 1
-        await app.release(pinned)
-        await app.go("s/0/child")
-        assert (await app.view("s")).result == 1
 
 
 @pytest.mark.long

@@ -43,7 +43,7 @@ def opening(shared):
     """Open a callback and hand out its token."""
     reply = yield from Callback("reply", str).timeout("5s")
     shared.append(reply)
-    yield from Compute("hand_out", hand_out, reply.token)
+    yield from Compute("hand_out", hand_out, reply.token).best_effort()
     return reply
 
 
@@ -74,7 +74,9 @@ def review(shape: str, awaits_later: bool = False) -> Flow[str]:
             case "loser":
                 yield from Race("race", ask=asking(shared), late=Sleep("1s"))
             case "loser to an activity":
-                yield from Race("race", ask=asking(shared), late=Compute("slow", slow))
+                yield from Race(
+                    "race", ask=asking(shared), late=Compute("slow", slow).best_effort()
+                )
             case "inside a loser":
                 yield from Race("race", ask=nested(shared), late=Sleep("1s"))
             case "failed branch":
@@ -92,7 +94,7 @@ def review(shape: str, awaits_later: bool = False) -> Flow[str]:
     return (yield from shared[0].wait()) if awaits_later else "skipped"
 
 
-REGISTRY = Registry(workflows=[review], activities=[hand_out, slow], lint=False)
+REGISTRY = Registry(workflows=[review], activities=[hand_out, slow])
 
 
 async def started(node, *arguments):

@@ -10,7 +10,7 @@ import pytest
 
 from raftoral import Compute, Queue, Registry, Saga, activity, current_attempt, durable, remember
 from raftoral.errors import CorruptionError
-from raftoral.replay.attempt_outcomes import recorded_outcome, step_outcomes
+from raftoral.replay.attempt_outcomes import step_outcomes
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
@@ -46,10 +46,9 @@ TABLE = [
     ("hang unreached",  "",          "terminate retry",     "unknown     unknown      unknown"),
     ("hang",            "", "pause crash cancel resume",    "unknown     unknown      unknown"),
     ("heed",            "", "pause stop cancel resume",     "unknown     unknown      unknown"),
-    # The saga has resolved these steps before the retry.
-    ("reset unreached", "",          "wait retry",          "unknown     unknown      done"),
-    ("reset raise",     "",          "wait retry",          "no_effect   no_effect    done"),
-    ("part unreached",  "",          "wait retry",          "partial     partial      partial"),
+    ("reset unreached", "",          "again     ",          "unknown     unknown      done"),
+    ("reset raise",     "",          "again     ",          "no_effect   no_effect    done"),
+    ("part unreached",  "",          "again     ",          "partial     partial      partial"),
 ]
 # fmt: on
 
@@ -66,8 +65,8 @@ SECONDS = {"hang": 15, "heed": 2, "heed_raise": 2}
 
 @durable
 def one_step(name: str, kind: str, limit: str):
-    """Take a step of that kind in a saga."""
-    step = Compute("step", name)
+    """Take a step of that kind, with one attempt, in a saga."""
+    step = Compute("step", name).retry(1)
     if limit:
         step = getattr(step, limit)("closed" if limit == "queue" else "1s")
     if kind != "plain":
@@ -118,7 +117,7 @@ def application(stage, script, undone):
 @pytest.mark.sampled
 @pytest.mark.parametrize(("script", "limit", "actions", "expected"), TABLE)
 def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expected):
-    """It is the same in a task and in a thread, and a failed saga compensates what is done or unknown."""
+    """It is the same in a task and in a thread, and a cancelled saga compensates what is done or unknown."""
     stage, undone, seen = VirtualStage(), [], {}
     registry = application(stage, script.split(), undone)
     ids = [f"{name}-{kind}" for name, kind in product(("task", "thread"), KINDS)]
@@ -133,16 +132,23 @@ def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expecte
             if action in ("crash", "stop"):
                 await stage.stop(crash=action == "crash")
                 await stage.start(registry, **settings)
+            elif action == "again":
+                for run_id in ids:
+                    await stage.node.resolve(run_id, "step", "again")
             else:
                 for run_id in ids:
                     await getattr(stage.node, action)(run_id)
+        await asyncio.sleep(30)
         for run_id in ids:
-            status = (await stage.node.wait(run_id, 60)).status
             events = map(decode, (await stage.node.history(run_id)).events)
-            end = next(each for each in events if isinstance(each, ActivityEnded))
-            seen[run_id] = outcome = recorded_outcome(end)
-            if run_id.endswith("saga") and status != "completed":
-                assert undone.count(run_id) == (end.ok or outcome in ("done", "unknown"))
+            seen[run_id] = outcome = step_outcomes(events).get("step", "not_started")
+            if run_id.endswith("saga") and not (await stage.node.show(run_id)).ended:
+                await stage.node.cancel(run_id)
+            if (
+                run_id.endswith("saga")
+                and (await stage.node.wait(run_id, 60)).status != "completed"
+            ):
+                assert undone.count(run_id) == (outcome in ("done", "unknown")), run_id
 
     assert stage.run(story()) == []
     assert seen == dict(zip(ids, 2 * expected.split(), strict=True))

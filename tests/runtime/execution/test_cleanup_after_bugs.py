@@ -69,14 +69,14 @@ async def events(project, kind, run="r"):
     ]
 
 
-@pytest.mark.parametrize(("cleanup", "edition"), [("step", 1), *((each, 2) for each in CLEANUPS)])
-def test_the_fix_continues_the_run(cleanup, edition, tmp_path):
+@pytest.mark.parametrize("cleanup", CLEANUPS)
+def test_the_fix_continues_the_run(cleanup, tmp_path):
     """Until then, neither a restart nor `resume` takes or records anything."""
-    project, options = Project(tmp_path), f"version=1, since=1, edition={edition}"
+    project = Project(tmp_path)
 
     @project.play
     async def _():
-        parked = await park(project, rental(BUG, CLEANUPS[cleanup]), options)
+        parked = await park(project, rental(BUG, CLEANUPS[cleanup]))
         assert parked.reason.startswith("KeyError: 'dent' at ")
         assert parked.reason.endswith(".py:10; its clean-up has not run")
         assert parked.park_code == "bug"
@@ -84,7 +84,7 @@ def test_the_fix_continues_the_run(cleanup, edition, tmp_path):
         await project.release(project.running)
         await project.node.resume("r")
         assert ((await project.view()).events, project.calls) == (parked.events, ["book car"])
-        await project.release(rental(FIX, CLEANUPS[cleanup]), options)
+        await project.release(rental(FIX, CLEANUPS[cleanup]))
         assert (await project.view(after=3)).status == "completed"
         assert [each for each in project.calls if each != "undo car"] == DAMAGED
 
@@ -102,7 +102,7 @@ def test_one_cancellation_cleans_up_and_compensates(
 
     @project.play
     async def _():
-        await park(project, rental(BUG, CLEANUPS[cleanup]), "version=1, since=1, edition=2")
+        await park(project, rental(BUG, CLEANUPS[cleanup]))
         for _ in range(4):
             await project.release(project.running)
         caplog.clear()
@@ -148,7 +148,8 @@ def test_the_second_cancellation_is_fenced(tmp_path):
 def test_other_ways_to_the_fix(way, tmp_path):
     """None of them takes the withheld compensation for one that has started."""
     project, cleanup = Project(tmp_path), CLEANUPS["undo_now"]
-    fixed = f'@durable("flow", version=2, since=2)\ndef parent():\n    def body():\n{indent(rental(FIX, cleanup), " " * 8)}'
+    head = '@durable("flow", version=2, since=2)'
+    fixed = f"{head}\ndef parent():\n    def body():\n{indent(rental(FIX, cleanup), ' ' * 8)}"
 
     @project.play
     async def _():

@@ -29,6 +29,7 @@ from raftoral.replay.effects import (
     Compute,
     Flow,
     Log,
+    Parallel,
     ReceiveSignal,
     Sleep,
     activity,
@@ -51,6 +52,7 @@ from tests.runtime.executors import (
     cluster,
     end,
     events,
+    held_errors,
     registry,
     replays,
     run,
@@ -311,7 +313,7 @@ async def test_timers_of_ended_runs_are_dropped() -> None:
 async def test_a_failure_keeps_the_line_that_raised_it_and_the_code_sees_none_of_it() -> None:
     """The line is in the history for people; a workflow meets name, message and fields, as before."""
 
-    @activity("payments.charge")
+    @activity("payments.charge", raises=KeyError)
     def charge(order: dict[str, str]) -> str:
         return order["id"]
 
@@ -333,7 +335,7 @@ async def test_a_failure_keeps_the_line_that_raised_it_and_the_code_sees_none_of
             f"ActivityEnded pay = payments.charge({{}}) -> failed KeyError: 'id' at {where}"
         )
         assert seen == CellSet("seen", ["KeyError: 'id'", "'id'", {}])
-        assert last == RunEnded("failed", ["KeyError", "'id'", {}, where])
+        assert last == RunEnded("failed", ["KeyError", "'id'", {}, where], edition=2)
 
 
 @pytest.mark.long
@@ -380,7 +382,7 @@ async def test_a_last_failure_arrives_as_workflow_failed_with_its_attempts() -> 
             self.reason = reason
             self.secret = "s"
 
-    @activity("pay")
+    @activity("pay", raises=Declined)
     def pay() -> None:
         raise Declined("funds")
 
@@ -404,7 +406,7 @@ async def test_only_and_never_decide_what_is_repeated() -> None:
     """``only`` and ``never`` name the failures that are tried again, and those that are not."""
     counts: Counter[str] = Counter()
 
-    @activity("fail")
+    @activity("fail", raises=("Busy", "Gone"))
     async def fail(label: str, kind: str) -> None:
         counts[label] += 1
         raise WorkflowFailed(kind, "x")
@@ -454,7 +456,7 @@ async def test_an_attempt_that_takes_too_long_fails_with_timeout() -> None:
             Compute("block", block).timeout("20ms"),
         ):
             try:
-                yield from step
+                yield from step.best_effort()
             except WorkflowFailed as error:
                 seen.append([error.name, error.attempts])
         return seen
@@ -484,25 +486,18 @@ async def test_results_that_cannot_be_stored_are_bad_results() -> None:
         return "no number"  # type: ignore[return-value]
 
     @durable
-    def w() -> Flow[list[str]]:
-        seen = []
+    def w() -> Flow[None]:
         steps = [Compute(f"bad-{n}", give, n) for n in range(len(bad))]
-        for step in [*steps, Compute("wrong", wrong)]:
-            try:
-                yield from step
-            except WorkflowFailed as error:
-                seen.append(error.name)
-        return seen
+        yield from Parallel("all", *steps, Compute("wrong", wrong))
 
     async with cluster(registry(w)) as made:
         made.start("r", w)
-        await made.ended("r")
-        assert end(made, "r").value == ["BadResult"] * (len(bad) + 1)
+        assert await held_errors(made, len(bad) + 1) == ["BadResult"] * (len(bad) + 1)
 
 
 @run
 async def test_whatever_an_activity_raises_is_a_failure_of_that_name() -> None:
-    """`StopIteration`, `sys.exit` and a cancelled wait end one step, never the node or its loop."""
+    """`StopIteration`, `sys.exit` and a cancelled wait hold one step, never the node or its loop."""
 
     @activity("stop")
     def stop() -> int:
@@ -535,19 +530,12 @@ async def test_whatever_an_activity_raises_is_a_failure_of_that_name() -> None:
     every: list[Any] = [stop, leave, leave_async, cancelled, cancelled_run, unreadable]
 
     @durable
-    def w() -> Flow[list[str]]:
-        seen = []
-        for step in every:
-            try:
-                yield from Compute(step.name, step)
-            except WorkflowFailed as error:
-                seen.append(error.name)
-        return seen
+    def w() -> Flow[None]:
+        yield from Parallel("all", *(Compute(step.name, step) for step in every))
 
     async with cluster(registry(w)) as made:
         made.start("r", w)
-        await made.ended("r")
-        assert end(made, "r").value == [
+        assert await held_errors(made, len(every)) == [
             "StopIteration",
             "SystemExit",
             "SystemExit",
@@ -933,13 +921,13 @@ async def test_whatever_a_workflow_raises_stops_that_run_alone() -> None:
 
 
 @run
-async def test_input_that_does_not_fit_the_code_fails_the_run() -> None:
-    """An input with another name fails the run on every node alike; no node stops."""
+async def test_input_that_does_not_fit_the_code_parks_the_run() -> None:
+    """An input with another name may be meant for a later release; no node stops."""
     ours = registry(steps)
     async with cluster(ours, ours) as made:
         made.start("r", steps, wrong=1)
-        await made.ended("r")
-        assert end(made, "r").status == "failed"
+        await made.until(lambda: made.find("r").status == runs.PARKED)
+        assert "wrong" in made.find("r").reason
         made.check_same()
 
 

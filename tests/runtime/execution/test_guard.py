@@ -138,6 +138,15 @@ async def serialize(node):
         await node.signal("waits", "order", Order(""))
 
 
+async def fail_held(node):
+    """Give up a step whose arguments cannot be copied."""
+    run = await node.start(shop, "copy")
+    with pytest.raises(errors.RunHeld):
+        await run.result()
+    await run.resolve("ship", "fail")
+    await run.result()
+
+
 BAD = {"slow_in": "validator"}
 ENTRIES = {
     "step": (errors.RunParked, lambda node: node.run(shop, "step")),
@@ -158,7 +167,7 @@ ENTRIES = {
         lambda node: node.signal("new", "order", BAD, start="typed", input=[Order("")]),
     ),
     "serializer": (errors.InvalidInput, serialize),
-    "copy": (errors.WorkflowFailed, lambda node: node.run(shop, "copy")),
+    "copy": (errors.WorkflowFailed, fail_held),
     "schema": (errors.UsageError, lambda node: node.describe("opaque")),
 }
 

@@ -137,6 +137,10 @@ async def test_a_step_that_may_run_once_names_the_cause():
     """Its owner was not lost."""
     async with started("once") as node:
         await lose_permit(node, 1)
+        await asyncio.sleep(1)
+        (hold,) = (await node.show("r")).holds
+        assert hold.in_doubt
+        await node.resolve("r", "work", "fail")
         error = (await node.reaches("r", "failed")).error
         assert (error.name, len(SEEN)) == ("Interrupted", 1)
         assert error.message.startswith("its node could not renew its permit while it ran")
@@ -178,7 +182,8 @@ async def test_a_cancelled_step_that_loses_its_permit_has_an_unknown_outcome():
         await node.pause("r")
         await node.cancel("r")
         await lose_permit(node, 1, after_s=1)
-        assert (await node.show("r")).status == "cancelled"
+        await node.resume("r")
+        await node.reaches("r", "cancelled")
         assert step_outcomes(map(decode, (await node.history("r")).events)) == {"work": "unknown"}
 
 

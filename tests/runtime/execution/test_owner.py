@@ -64,6 +64,7 @@ from tests.runtime.executors import (
     cluster,
     end,
     events,
+    held_errors,
     registry,
     run,
 )
@@ -143,7 +144,7 @@ def mixed(number: int) -> Flow[list[Any]]:
         return (yield from Random(1))
 
     done = yield from Parallel("all", counted("a"), counted("b"), told(), napped())
-    won = yield from Race("first", slow=Sleep("10s"), quick=Compute(None, add, 1, 1))
+    won = yield from Race("first", slow=Sleep("10s"), quick=Compute(None, add, 1, 1).best_effort())
     return [*done, won.name]
 
 
@@ -225,7 +226,7 @@ async def test_a_signal_is_taken_while_other_branches_are_answered_all_the_time(
     def busy(name: str) -> Flow[int]:
         done = 0
         while done < 200:
-            done = yield from Compute(f"add-{done}", add, done, 1)
+            done = yield from Compute(f"add-{done}", add, done, 1).best_effort()
         return done
 
     @durable
@@ -274,7 +275,7 @@ async def test_at_most_once_is_recorded_before_it_begins() -> None:
 @pytest.mark.long
 @run
 async def test_an_owner_that_is_lost_interrupts_what_may_run_once_only() -> None:
-    """The heir does not attempt it again: the step fails with ``Interrupted``, after a restart too."""
+    """The heir does not attempt it again: the step is held with ``Interrupted``, after a restart too."""
     begun: list[str] = []
 
     @activity("pay")
@@ -284,12 +285,8 @@ async def test_an_owner_that_is_lost_interrupts_what_may_run_once_only() -> None
         return 7
 
     @durable
-    def w() -> Flow[str]:
-        try:
-            yield from Compute("pay", pay).at_most_once()
-        except WorkflowFailed as error:
-            return error.name
-        return "paid"
+    def w() -> Flow[int]:
+        return (yield from Compute("pay", pay).at_most_once())
 
     ours = registry(w)
     async with cluster(ours, ours) as made:
@@ -300,8 +297,8 @@ async def test_an_owner_that_is_lost_interrupts_what_may_run_once_only() -> None
         kept = made.owner("kept")
         kept.restart(made)
         made.publish(kept)
-        await made.ended("moved", "kept")
-        assert end(made, "moved") == end(made, "kept") == RunEnded("completed", "Interrupted")
+        for run_id in ("moved", "kept"):
+            assert await held_errors(made, 1, run_id) == ["Interrupted"]
         assert len(begun) == 2
 
 
@@ -311,7 +308,7 @@ async def test_a_step_that_was_interrupted_is_tried_again_if_its_retry_names_tha
     """Each attempt is claimed before it begins; another failure than the named one ends the step."""
     begun: list[str] = []
 
-    @activity("pay")
+    @activity("pay", raises="Declined")
     async def pay() -> int:
         begun.append(current().run_id)
         if len(begun) == 1:
@@ -354,15 +351,19 @@ async def test_a_deadline_bounds_all_attempts_together() -> None:
             cancelled.append(current().attempt)
             raise
 
-    @activity("fail")
+    @activity("fail", raises=ConnectionRefusedError)
     async def fail() -> None:
-        raise ConnectionError("no")
+        raise ConnectionRefusedError("no")
 
     @durable
     def w() -> Flow[list[Any]]:
         seen: list[Any] = []
         for step in (
-            Compute("hang", hang).deadline("500ms").timeout("250ms").retry(9, first="1ms"),
+            Compute("hang", hang)
+            .deadline("500ms")
+            .timeout("250ms")
+            .retry(9, first="1ms")
+            .best_effort(),
             Compute("fail", fail).deadline("500ms").retry(9, first="10s"),
         ):
             try:
@@ -376,7 +377,7 @@ async def test_a_deadline_bounds_all_attempts_together() -> None:
         made.start("r", w)
         await made.ended("r")
         # A pause that would end after the deadline is not waited for: the failure is the last.
-        assert end(made, "r").value == [["DeadlineExceeded", 2], ["ConnectionError", 1]]
+        assert end(made, "r").value == [["DeadlineExceeded", 2], ["ConnectionRefusedError", 1]]
         await made.until(lambda: cancelled == [1, 2])
 
 
@@ -475,9 +476,9 @@ async def test_the_losers_of_a_race_are_stopped_and_waited_for() -> None:
     def w() -> Flow[str]:
         won = yield from Race(
             "first",
-            Compute("task", task),
-            Compute("thread", thread),
-            Compute("deaf", deaf),
+            Compute("task", task).best_effort(),
+            Compute("thread", thread).best_effort(),
+            Compute("deaf", deaf).best_effort(),
             Sleep("30ms"),
         )
         return str(won.name)

@@ -130,7 +130,7 @@ async def test_what_a_workflow_lists_ends_the_run_and_compensates_it() -> None:
     async with cluster(registry(refusing)) as made:
         made.start("r", refusing)
         await made.ended("r")
-        assert end(made, "r") == RunEnded("failed", ["KeyError", "'desk'", {}])
+        assert end(made, "r") == RunEnded("failed", ["KeyError", "'desk'", {}], edition=2)
         assert Counter(desk=0) == LEDGER
 
 

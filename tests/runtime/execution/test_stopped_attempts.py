@@ -180,7 +180,7 @@ def test_a_retry_keeps_a_handled_unknown_outcome_that_followed_a_withdrawn_attem
 
     def handled(_step):
         with suppress(WorkflowFailed):
-            yield from Compute("step", Activity("work", time_out)).at_most_once()
+            yield from Compute("step", Activity("work", time_out)).at_most_once().best_effort()
         raise WorkflowFailed("GaveUp")
 
     def time_out():
@@ -227,7 +227,10 @@ def test_a_worker_that_gets_sigterm_with_its_node_fails_no_attempt(tmp_path, mon
             if taker := taker_of(member.attempts):
                 await taker.drain(60)
             await until_async(member.executor.is_free)
-            assert [type(each).__name__ for each in events(made, "0")] == ["RunStarted"]
+            assert [type(each).__name__ for each in events(made, "0")] == [
+                "RunStarted",
+                "AttemptClaimed",
+            ]
 
     on_real_loop(story)
 
@@ -348,13 +351,15 @@ def test_a_branch_whose_step_stopped_early_is_no_success(tmp_path, monkeypatch, 
         return "whole"
 
     def lose(_=None):
-        return Compute("step", work, name, "return")
+        return Compute("step", work, name, "return").best_effort()
 
     def flow():
         return (yield from ForEach("inner", [0], lose) if shape == "nested" else lose())
 
     def branch(index):
-        return Compute("step", win) if index else lose() if shape == "step" else flow()
+        return (
+            Compute("step", win).best_effort() if index else lose() if shape == "step" else flow()
+        )
 
     @durable
     def w():
@@ -430,6 +435,9 @@ def test_a_program_that_gets_sigterm_with_its_node_fails_no_attempt(monkeypatch,
             if taker := taker_of(member.attempts):
                 await taker.drain(60)
             await until_async(member.executor.is_free)
-            assert [type(each).__name__ for each in events(made, "r")] == ["RunStarted"]
+            assert [type(each).__name__ for each in events(made, "r")] == [
+                "RunStarted",
+                "AttemptClaimed",
+            ]
 
     on_real_loop(story)

@@ -13,8 +13,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.replay.effects import Activity, Compute, Flow, Race, ReceiveSignal, activity, durable
+from raftoral.errors import UsageError
+from raftoral.replay.effects import (
+    Activity,
+    Compute,
+    Flow,
+    Parallel,
+    Race,
+    ReceiveSignal,
+    activity,
+    durable,
+)
 from raftoral.replay.history import ActivityEnded, RunEnded
 from raftoral.runtime.execution.activities.process_main import encode_frame
 from tests.runtime.execution.computing import (
@@ -28,11 +37,22 @@ from tests.runtime.execution.computing import (
     watch,
     where,
 )
-from tests.runtime.executors import cluster, end, events, registry
+from tests.runtime.executors import cluster, end, events, held_failures, registry
 from tests.waiting import is_alive
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+
+def held_alone(flow: Any, steps: int = 1) -> list[Any]:
+    """Run a workflow on one member; return the errors of its held steps, by path."""
+
+    async def story() -> list[Any]:
+        async with cluster(registry(flow)) as made:
+            made.start("r", flow)
+            return await held_failures(made, steps)
+
+    return asyncio.run(story())
 
 
 def run_alone(flow: Any, **given: object) -> RunEnded:
@@ -85,14 +105,10 @@ def test_a_computation_ends_with_its_attempt(tmp_path: Path) -> None:
     mark = tmp_path / "pids"
 
     @durable
-    def w() -> Flow[str]:
-        try:
-            yield from Compute("spin", spin, str(mark)).timeout("700ms").retry(2, first="1ms")
-        except WorkflowFailed as error:
-            return error.name
-        return ""
+    def w() -> Flow[None]:
+        yield from Compute("spin", spin, str(mark)).timeout("700ms").retry(2, first="1ms")
 
-    assert run_alone(w) == RunEnded("completed", "Timeout")
+    assert held_alone(w)[0][0] == "Timeout"
     pids = [int(line) for line in mark.read_text().split()]
     assert len(set(pids)) == 2
     assert not any(map(is_alive, pids))
@@ -104,7 +120,7 @@ def test_a_process_is_told_that_nobody_waits_and_beats_across() -> None:
 
     @durable
     def w() -> Flow[object]:
-        step = Compute("watch", watch).heartbeat("1m")
+        step = Compute("watch", watch).heartbeat("1m").best_effort()
         return (yield from Race("first", step, ReceiveSignal("stop", str))).name
 
     async def story() -> None:
@@ -125,18 +141,14 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
     """``ProcessDied`` names the signal; a retry finds another process and the last heartbeat."""
 
     @durable
-    def w() -> Flow[list[object]]:
-        try:
-            yield from Compute("fall", fall)
-        except WorkflowFailed as error:
-            return [error.name, error.message, error.details]
-        return []
+    def w() -> Flow[None]:
+        yield from Compute("fall", fall)
 
     @durable
     def again() -> Flow[None]:
         yield from Compute("fall", fall).retry(2, first="1ms")
 
-    assert run_alone(w).value == [
+    assert held_alone(w)[0][:3] == [
         "ProcessDied",
         "the process of the activity ended by signal 9",
         {"last_heartbeat": {"page": 7}},
@@ -149,16 +161,12 @@ def test_whatever_ends_a_call_in_a_process_is_a_failure_of_that_name() -> None:
     """An exception, an exit, a result that cannot be stored."""
 
     @durable
-    def w() -> Flow[list[str]]:
-        seen = []
-        for kind in ("raise", "leave", "set"):
-            try:
-                yield from Compute(kind, refuse, kind)
-            except WorkflowFailed as error:
-                seen.append(error.name)
-        return seen
+    def w() -> Flow[None]:
+        yield from Parallel(
+            "all", *(Compute(kind, refuse, kind) for kind in ("raise", "leave", "set"))
+        )
 
-    assert run_alone(w).value == ["ValueError", "SystemExit", "BadResult"]
+    assert [each[0] for each in held_alone(w, 3)] == ["ValueError", "SystemExit", "BadResult"]
 
 
 @pytest.mark.long

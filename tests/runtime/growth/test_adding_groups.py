@@ -7,11 +7,10 @@ from unittest.mock import patch
 import pytest
 
 from raftoral.errors import InvalidInput, NoMajority, Unavailable, UnknownRun, UsageError
-from raftoral.formats import first_format
 from raftoral.machines import commands
 from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
-from raftoral.runtime.cluster import growth, registration
+from raftoral.runtime.cluster import growth
 from raftoral.runtime.monitoring import growth_warnings
 from raftoral.security.keys import create_ring, rotate_ring
 from tests.runtime.control.ask_flows import asker, desk
@@ -41,14 +40,10 @@ async def warnings(node, *codes):
 
 @pytest.mark.long
 @in_virtual_time
-async def test_a_bad_request_changes_nothing(tmp_path, monkeypatch):
+async def test_a_bad_request_changes_nothing(tmp_path):
     """Each error says what to do. A repeated request is no bad one, even while a node is down."""
-    monkeypatch.setattr(registration, "NEWEST", first_format("addgroups") - 1)
     async with rig.cluster(tmp_path, 3, groups=2) as site:
         node = site.client
-        with pytest.raises(UsageError, match="raftoral upgrade"):
-            await node.grow_groups(3)
-        await node.finish_upgrade()
         with pytest.raises(UsageError, match="never merge; ask for a total from 2 to 256"):
             await node.grow_groups(1)
         for count in (0, 257, "many", True):

@@ -9,7 +9,16 @@ from pathlib import Path
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProcessor
 
-from raftoral import CallWorkflow, Compute, Flow, Parallel, ReceiveSignal, Registry, current_attempt
+from raftoral import (
+    CallWorkflow,
+    Compute,
+    Flow,
+    Parallel,
+    ReceiveSignal,
+    Registry,
+    current_attempt,
+    durable,
+)
 from raftoral.otel import Tracing
 
 file = Path(os.environ["SPANS"]).open("a")  # noqa: SIM115 - as long as the process
@@ -48,14 +57,18 @@ async def hold() -> None:
     provider.get_tracer("shop").start_span("UPDATE stock").end()
 
 
-@registry.workflow("payment", version=1)
+@durable
 def payment() -> Flow[None]:
     """The child."""
     yield from Compute("charge", charge).retry(3, first="2s")
 
 
-@registry.workflow("order", version=1)
+@durable
 def order() -> Flow[None]:
     """A child beside an activity, and then a signal."""
     yield from Parallel("both", pay=CallWorkflow("child", payment), stock=Compute("hold", hold))
     yield from ReceiveSignal("ship")
+
+
+registry.add_workflow(payment)
+registry.add_workflow(order)

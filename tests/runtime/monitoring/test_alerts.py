@@ -15,7 +15,7 @@ from raftoral.otel import Tracing
 from raftoral.registry.interceptors import Sending
 
 
-@activity("card.charge")
+@activity("card.charge", raises="Declined")
 async def charge() -> None:
     """Fail for good."""
     raise WorkflowFailed("Declined", "the card is not valid")
@@ -27,9 +27,9 @@ def order() -> Flow[None]:
     yield from Compute("charge", charge).at_most_once()
 
 
-@durable("order")
-def edited() -> Flow[None]:
-    """Be other code under the same version."""
+@durable
+def other() -> Flow[None]:
+    """Have the name of a workflow that is deployed in `.rwf`."""
     yield from Compute("other", charge)
 
 
@@ -65,7 +65,8 @@ def test_counters_start_at_zero_and_all_warnings_are_exported(tmp_path) -> None:
             await node.wait((await node.start(order)).id, 20)
             after = await scrape(node)
             assert [(before[each], after[each]) for each in counters] == [(0, 1)] * len(counters)
-        async with node_of(edited, data=tmp_path) as node:
+            await node.deploy("workflow other version 1 () { sleep 1s }")
+        async with node_of(other, data=tmp_path) as node:
             warnings = (await node.status()).warnings
             assert {"not_deployed", "code_differs"} <= {each.code for each in warnings}
             assert {

@@ -124,7 +124,10 @@ def test_the_plugin_of_the_guide_works_and_none_can_swallow_a_failure(
     registry.interceptors.append(Swallowing())
     registry.activity("divide")(lambda: 1 // 0)
     with BlockingNode(registry, listen="127.0.0.1:0") as node:
-        node.deploy("activity divide() workflow w version 1 () { compute divide() }")
+        node.deploy(
+            "error ZeroDivisionError activity divide() raises ZeroDivisionError "
+            "workflow w version 1 () { compute divide() }"
+        )
         with pytest.raises(WorkflowFailed, match="ZeroDivisionError"):
             node.run("w", id="r")
     assert re.fullmatch(

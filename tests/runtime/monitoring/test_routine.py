@@ -23,13 +23,13 @@ async def charge() -> None:
 
 @durable
 def never():
-    """Expect the error in edition 1."""
-    yield from Compute("c", charge).retry(3, never=Declined)
+    """Expect the error, and exempt it from retries."""
+    yield from Compute("c", charge).raises(Declined).retry(3, never=Declined)
 
 
 @durable
 def declared():
-    """Expect it in edition 2."""
+    """Expect it, without a retry policy."""
     yield from Compute("c", charge).raises(Declined)
 
 
@@ -77,12 +77,13 @@ async def test_a_starting_node_warns_only_of_a_wait_that_lasts(tmp_path, caplog)
 @in_virtual_time
 async def test_views_name_an_awaited_update_and_the_nodes_check():
     """The console shows both on the page of a workflow."""
-    async with virtual_node(Registry(workflows=[offer, never])) as node:
+    async with virtual_node(Registry(workflows=[offer])) as node:
+        await node.deploy("workflow nap version 1 () { sleep 1s }")
         await node.start(offer)
         await asyncio.sleep(1)
         assert [each.step for each in await node.count("step")] == ["update pay"]
         checked = {each.name: each.checked_by_nodes for each in await node.definitions()}
-        assert checked == {"offer": True, "never": False}
+        assert checked == {"offer": True, "nap": False}
 
 
 @in_virtual_time

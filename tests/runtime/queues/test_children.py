@@ -21,10 +21,8 @@ from raftoral import (
     activity,
     durable,
 )
-from raftoral.errors import RaftoralError, UsageError
-from raftoral.formats import first_format
+from raftoral.errors import UsageError
 from raftoral.machines import outbox
-from raftoral.runtime.cluster import registration
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -32,7 +30,7 @@ STARTED = []
 ONE = Queue("one", concurrency=1)
 
 
-@activity("note")
+@activity("note", raises="Chosen")
 async def note(name: str) -> None:
     """Note that a child has started. Fail without a name."""
     if not name:
@@ -61,7 +59,7 @@ def part_2(name: str) -> Flow[str]:
 
 def call(name):
     """Return the call of a child in the queue."""
-    return CallWorkflow(name, part, name).queue(ONE, key=name[0])
+    return CallWorkflow(name, part.at(1), name).queue(ONE, key=name[0])
 
 
 @durable
@@ -69,16 +67,20 @@ def whole(how: str) -> Flow[object]:
     """Start children in one of several ways."""
     if how == "both":
         return (yield from ForEach("each", ["a", "b"], call, by=str))
+    if how == "one":
+        return (yield from ForEach("each", ["a"], call, by=str))
     if how == "race":
-        won = yield from Race("race", call("a"), ReceiveSignal("stop", str))
+        won = yield from Race("race", call("a").best_effort(), ReceiveSignal("stop", str))
         yield from ReceiveSignal("end", str)
         return won.value
     if how == "nested":
         return (yield from CallWorkflow("inner", "whole", "both"))
     for name, priority in ("a", 5), ("b", 9), ("c", 1):
-        yield from StartWorkflow(name, part, name).queue(ONE, priority=priority).on_close("abandon")
+        yield from (
+            StartWorkflow(name, part.at(1), name).queue(ONE, priority=priority).on_close("abandon")
+        )
     if how == "stays":
-        yield from CallWorkflow("free", part, "free")
+        yield from CallWorkflow("free", part.at(1), "free")
     return None
 
 
@@ -147,18 +149,16 @@ async def test_a_child_cannot_wait_for_the_permit_of_a_run_that_waits_for_it(how
 @pytest.mark.long
 @pytest.mark.parametrize("end", ["cancel", "terminate"])
 @run
-async def test_children_leave_the_queue_with_their_parent_and_return_with_its_retry(end):
+async def test_children_leave_the_queue_with_their_parent(end):
     """No child runs a step without its permit."""
     async with started("both", closed=True) as node:
         await getattr(node, end)("p")
         assert await counts(node) == (0, 0)
         assert (await node.show(A)).status == "cancelled"
-        await node.retry("p")
-        assert (await counts(node), STARTED) == ((0, 2), [])
+        with pytest.raises(UsageError, match="never goes back past work"):
+            await node.retry("p")
         await node.set_queue(ONE)
-        for child in A, B:
-            await node.signal(child, "go", "")
-        assert (await node.reaches("p", "completed")).result == ["a", "b"]
+        assert (await counts(node), STARTED) == ((0, 0), [])
 
 
 @pytest.mark.warns("has no effect in queue")
@@ -166,12 +166,12 @@ async def test_children_leave_the_queue_with_their_parent_and_return_with_its_re
 @run
 async def test_a_failed_child_waits_again_when_its_parent_is_retried():
     """Its permit was returned meanwhile."""
-    async with started("both") as node:
+    async with started("one") as node:
         await node.signal(A, "go", "fail")
         assert await counts(node) == (0, 0)
         await node.set_queue(Queue("one", concurrency=0))
         await node.retry("p")
-        assert await counts(node) == (0, 2)
+        assert await counts(node) == (0, 1)
 
 
 @pytest.mark.warns("has no effect in queue")
@@ -207,25 +207,6 @@ async def test_an_outbox_that_is_full_of_queued_children_drains(monkeypatch):
     monkeypatch.setattr(outbox, "OUTBOX_MAX", 2)
     async with started("both") as node:
         assert await counts(node) == (1, 1)
-
-
-@pytest.mark.long
-@run
-async def test_a_parent_waits_for_the_upgrade_and_delays_no_other_run(monkeypatch):
-    """It says why, and then continues by itself."""
-    monkeypatch.setattr(registration, "NEWEST", first_format("event:child.queue") - 1)
-    async with started("both") as node:
-        await node.start_run(part_2, ["other"], id="other")
-        await asyncio.sleep(100)
-        assert (await node.show("other")).status == "completed"
-        view = await node.show("p")
-        assert view.status == "running"
-        assert "a child in queue one: this needs release 0.5" in view.reason
-        with pytest.raises(RaftoralError, match=r"`call \.\.\. limit`"):
-            await node.deploy(RWF)
-        await node.finish_upgrade()
-        await asyncio.sleep(5)
-        assert (await counts(node), (await node.show("p")).reason) == ((1, 1), "")
 
 
 @pytest.mark.warns("has no effect in queue")
@@ -265,7 +246,7 @@ workflow part version 1 (name: string) -> string
 workflow batch version 1 (customer: string) -> string {
   start a = part(name: "a") close terminate limit "one" by customer
   try {
-    call b = part(name: "b") limit "one" by "{customer}/b" timeout 1m
+    call b = part(name: "b") limit "one" by "{customer}/b" timeout 1m best_effort
   } catch Timeout {
     log "late"
   }

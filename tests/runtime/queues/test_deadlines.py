@@ -65,7 +65,10 @@ async def test_earlier_attempts_are_counted():
         await node.start(check, True, False, id="r")
         await asyncio.sleep(60)
         error = (await node.reaches("r", "failed")).error
-        assert (error.message, error.attempts) == (message(2), 1)
+        assert (error.message, error.attempts) == (
+            f"{message(2)}; the last error was ValueError",
+            1,
+        )
 
 
 @pytest.mark.parametrize("once", [False, True])

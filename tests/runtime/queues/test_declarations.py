@@ -5,8 +5,6 @@ import asyncio
 import pytest
 
 from raftoral import CallWorkflow, Compute, Flow, Queue, Registry, activity, durable
-from raftoral.formats import first_format
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.queues.declarations import Declarations
 from tests.machines.queued import Queues
 from tests.runtime.executors import run
@@ -44,7 +42,7 @@ REGISTRY = Registry(workflows=[kid, watch_1, watch_2], activities=[poll])
 async def limit_after(node, *workflows, by_child=False):
     """Start a run of each workflow in turn, and return the queue's concurrency."""
     for each in workflows:
-        await node.start_run(each, [by_child])
+        await node.start_run(each.at(each.version), [by_child])
         await asyncio.sleep(2)
     await asyncio.sleep(2)
     return (await node.queues())[0].concurrency
@@ -76,18 +74,12 @@ async def test_a_rollback_restores_the_limits_of_the_registry():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_upgraded", [False, True])
 @pytest.mark.parametrize("order", [(watch_1, watch_2), (watch_2, watch_1)])
 @run
-async def test_a_hold_survives_the_repeated_declarations_of_two_versions(
-    order, is_upgraded, monkeypatch
-):
+async def test_a_hold_survives_the_repeated_declarations_of_two_versions(order):
     """A new process has no memory of what the previous one declared."""
-    if not is_upgraded:
-        monkeypatch.setattr(registration, "NEWEST", first_format("queue.source") - 1)
     async with virtual_node(REGISTRY) as node:
         services = node.engine.services
-        assert services.routing.supports("queue.source") == is_upgraded
         assert await limit_after(node, *order) == 2
         await node.set_queue(Queue("shop", concurrency=0))
         services.declarations = Declarations(

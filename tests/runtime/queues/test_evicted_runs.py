@@ -35,7 +35,7 @@ def document(how: str) -> Flow[None]:
     """Wait in the queue."""
     step = Compute("convert", convert, how == "fails").retry(2, first="30s")
     if how == "races":
-        yield from Race("first", step, ReceiveSignal("stop", str))
+        yield from Race("first", step.best_effort(), ReceiveSignal("stop", str))
     else:
         yield from step.deadline("10s") if how == "hurries" else step
 

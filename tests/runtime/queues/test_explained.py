@@ -34,8 +34,8 @@ def job(how: str):
 
 @durable
 def booking():
-    """Keep asking for a step's outcome."""
-    yield from Saga(Compute("load", load, "lost").retry(2).compensate(load, ""))
+    """Keep asking for a step's outcome, also after a cancellation."""
+    yield from Saga(Compute("load", load, "lost").compensate(load, ""))
 
 
 registry = Registry(workflows=[job, booking], activities=[load], queues=[IMPORTS])
@@ -69,6 +69,8 @@ async def test_a_step_has_one_count_of_attempts():
     """Those that ask for its outcome continue the count."""
     async with virtual_node(registry) as node:
         await node.start(booking, id="b")
+        await asyncio.sleep(0.1)
+        await node.cancel("b")
         await asyncio.sleep(3)
         view = await node.show("b")
         assert view.attempts[0].path == "undo/load#outcome"

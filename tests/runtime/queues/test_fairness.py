@@ -1,15 +1,12 @@
 """Fair queues through whole nodes: owners request the permits, and the queue's group grants them."""
 
 import asyncio
-import logging
 
 import pytest
 
 from raftoral import Compute, Flow, ForEach, Queue, Registry, activity, durable
-from raftoral.errors import InvalidInput, Unavailable, UsageError
-from raftoral.formats import first_format
+from raftoral.errors import InvalidInput, UsageError
 from raftoral.interface.operations.cluster import PutQueue
-from raftoral.runtime.cluster import registration
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -88,25 +85,6 @@ async def test_whole_runs_take_turns_in_a_queue_that_their_start_declares():
         await node.set_queue(Queue("imports", concurrency=1))
         await until(lambda: len(STARTED) == 8)
         assert "".join(STARTED) == "aaba" + "aabb"
-
-
-@run
-async def test_a_declared_queue_has_its_limits_before_an_upgrade_and_is_fair_after_it(
-    monkeypatch, caplog
-):
-    """A request for fairness is refused until then."""
-    monkeypatch.setattr(registration, "NEWEST", first_format("queue.fair") - 1)
-    with caplog.at_level(logging.WARNING, "raftoral.queues"):
-        async with node_with(Queue("documents", concurrency=1, fair=True)) as node:
-            assert [(each.concurrency, each.fair) for each in await node.queues()] == [(1, False)]
-            assert "queue documents has its limits, but is not fair yet" in caplog.text
-            with pytest.raises(Unavailable, match="upgrade --finish"):
-                await node.set_queue(Queue("other", fair=True))
-            with pytest.raises(Unavailable, match="upgrade --finish"):
-                await node.start_run(whole, ["ann"], queue=Queue("other", fair=True))
-            await node.finish_upgrade()
-            await asyncio.sleep(5)
-            assert [(each.concurrency, each.fair) for each in await node.queues()] == [(1, True)]
 
 
 @pytest.mark.parametrize("wrong", ["yes", 2])

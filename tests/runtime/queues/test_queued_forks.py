@@ -1,4 +1,4 @@
-"""In edition 2, a fork waits in the queue of its source."""
+"""A fork waits in the queue of its source."""
 
 import asyncio
 
@@ -21,17 +21,14 @@ workflow ledger version 1 () {
 """
 
 
-def post():
+@durable
+def current():
     """Work on an account until a signal arrives."""
     yield from Compute("open", "book", "open")
     try:
         yield from ReceiveSignal("go")
     finally:
         yield from Compute("close", "book", "close")
-
-
-current = durable("current")(post)
-earlier = durable("earlier")(post)
 
 
 @durable
@@ -49,7 +46,7 @@ def bookings_in(story):
         booked.append(what)
 
     async def main():
-        workflows = [current, earlier, parent]
+        workflows = [current, parent]
         registry = Registry(workflows=workflows, activities=[book], queues=[ACCOUNTS])
         async with virtual_node(registry) as node:
             await node.deploy(RWF)
@@ -87,19 +84,6 @@ def test_a_fork_waits_for_the_key_of_its_source(name, position):
         await finish(node, source, "b", "c")
 
     assert bookings_in(story) == ["open", "close"] * 3
-
-
-@pytest.mark.long
-def test_a_fork_of_edition_1_starts_at_once():
-    """As in earlier releases."""
-
-    async def story(node):
-        await node.start_run(earlier, id="a", queue="accounts", key="ann")
-        await asyncio.sleep(2)
-        await node.fork("a", 1, new_id="b")
-        await finish(node, "b", "a")
-
-    assert bookings_in(story) == ["open", "open", "close", "close"]
 
 
 def test_a_cancelled_fork_cleans_up_without_a_permit():

@@ -108,18 +108,13 @@ def test_only_a_run_that_was_admitted_in_some_generation_cleans_up(name, before,
 
 
 def test_neither_a_closed_child_nor_its_fork_cleans_up():
-    """The parent's retry puts the child back in its queue."""
+    """The child has never left its queue."""
 
     async def story(node):
         await node.start_run(harbour, id="p")
-        for action, status in [
-            ("cancel", "cancelled"),
-            ("retry", "paused"),
-            ("terminate", "cancelled"),
-        ]:
-            await asyncio.sleep(1)
-            await getattr(node, action)("p")
-            child = await node.reaches("p/0/ship", status)
+        await asyncio.sleep(1)
+        await node.cancel("p")
+        child = await node.reaches("p/0/ship", "cancelled")
         await node.fork(child.id, child.events - 1, new_id="f")
         await node.reaches("f", "cancelled")
 

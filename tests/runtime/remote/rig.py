@@ -169,6 +169,12 @@ class Site(Pods):
         """Return a run's events after the first."""
         return [*map(decode, (await self.client.history(run_id)).events[1:])]
 
+    async def held(self, run_id):
+        """Wait until a run's step is held, and return the name and message of its error."""
+        while not (await self.client.show(run_id)).holds:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        return tuple((await self.events(run_id))[-1].error[:2])
+
     async def owner(self, run_id):
         """Return the pod that owns a run."""
         owner = (await self.client.show(run_id)).owner

@@ -1,4 +1,4 @@
-"""Steps of edition 2 on workers."""
+"""Held steps on workers."""
 
 import pytest
 

@@ -25,7 +25,7 @@ def always(*_message):
 @pytest.mark.long
 @in_virtual_time
 async def test_a_silent_worker_stops_its_steps_before_they_start_elsewhere(tmp_path):
-    """That takes at most 16 s and uses no retry. An `at_most_once` step fails instead."""
+    """That takes at most 16 s and uses no retry. An `at_most_once` step is held instead."""
     async with cluster(tmp_path) as site:
         first = await site.worker(site.work("v"))
         await site.start_work("r", 20)
@@ -35,8 +35,8 @@ async def test_a_silent_worker_stops_its_steps_before_they_start_elsewhere(tmp_p
         await eventually(lambda: "w" in site.running, 16)
         assert site.running == ["w"]
         assert now() - lost_at > 10
-        error = (await site.client.reaches("once", "failed")).error
-        assert (error.name, interruptions.WORKER_LOST in error.message) == ("Interrupted", True)
+        name, message = await site.held("once")
+        assert (name, interruptions.WORKER_LOST in message) == ("Interrupted", True)
         assert (await site.client.wait("r")).result == "w"
         assert len(site.started) == 3
 
@@ -110,7 +110,7 @@ async def test_a_job_that_arrives_after_its_lease_does_not_start(tmp_path):
 
         worker.loses = freeze
         await site.client.start("one", "work", [], "once", id="r")
-        assert (await site.client.wait("r")).error.name == "Interrupted"
+        assert (await site.held("r"))[0] == "Interrupted"
         assert site.started == []
 
 
@@ -123,7 +123,7 @@ async def test_a_killed_owners_port_ends_its_session(tmp_path):
         await site.start_work("r", 100, "once")
         await site.stop(await site.owner("r"))
         await eventually(lambda: not site.running, 1)
-        assert (await site.client.wait("r")).error.name == "Interrupted"
+        assert (await site.held("r"))[0] == "Interrupted"
 
 
 @in_virtual_time
@@ -137,7 +137,7 @@ async def test_a_step_that_waits_for_its_turn_survives_a_crash(tmp_path):
         assert await site.events("waiting") == []
         await site.stop(0)
         await site.add(0, registry=app())
-        assert (await site.client.wait("running")).error.name == "Interrupted"
+        assert (await site.held("running"))[0] == "Interrupted"
         assert (await site.client.wait("waiting")).result == "w"
         assert [*map(type, await site.events("waiting"))][:2] == [AttemptClaimed, ActivityEnded]
 

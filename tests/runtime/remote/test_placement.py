@@ -7,10 +7,9 @@ import pytest
 
 from raftoral import Compute, Flow, Parallel, Registry, activity, durable
 from raftoral.machines.records import runs
-from raftoral.runtime.cluster import registration
 from tests.runtime.definitions.editing import Hotel
 from tests.runtime.pods import eventually
-from tests.runtime.remote.rig import VirtualWorker, app, cluster, in_virtual_time
+from tests.runtime.remote.rig import app, cluster, in_virtual_time
 
 WRITE_AND_READ = """
 activity write() -> string timeout 10s idempotent
@@ -92,7 +91,7 @@ async def test_a_member_without_the_workflow_takes_the_step(tmp_path, caplog, wo
     def registry(site, pod):
         return Registry(workflows=workflows, activities=[site.work("b")]) if pod else app()
 
-    async with cluster(tmp_path, 2, registry) as site:
+    async with cluster(tmp_path, 2, registry, allow_incompatible_runs=True) as site:
         assert await site.client.run("one", "work", [], version=1, id="r") == "b"
         assert await site.owner("r") == 0
     assert "parked" not in caplog.text
@@ -235,27 +234,6 @@ async def test_a_step_without_a_worker_does_not_keep_its_run_from_moving(tmp_pat
         await eventually(lambda: len(site.started) == 6, 2)
         await site.worker(site.work("w", "absent"))
         assert [[*await each.result()] for each in runs] == [["w", "b"]] * 6
-
-
-@in_virtual_time
-async def test_nothing_is_remote_until_the_upgrade_is_finished(tmp_path, monkeypatch):
-    """A worker waits, and says why."""
-    monkeypatch.setattr(registration, "NEWEST", 4)
-    async with cluster(tmp_path, 1, lambda site, _: app(site.work("a", remote=True))) as site:
-        site.workers.append(
-            worker := VirtualWorker(site, Registry(activities=[site.work("w", "other")]), 1)
-        )
-        await site.client.start("one", "other", [], id="r")
-        assert await site.client.run("one", "work", [1]) == "a"
-        assert "raftoral upgrade --finish" in worker.enrolment.waiting
-        assert (site.sessions(), [*site.engines[0].services.routing.topology.scan(b"offers/")]) == (
-            [],
-            [],
-        )
-        await site.client.finish_upgrade()
-        assert (await site.client.reaches("r", "completed")).result == "w"
-        assert await site.client.run("one", "work", []) == "a"
-        assert {each.node for each in site.sessions()} == {0, 1}
 
 
 @pytest.mark.long

@@ -207,7 +207,8 @@ async def test_a_damaged_report_is_refused_or_is_another_valid_one(tmp_path):
                 with suppress(InvalidInput):
                     await hand.exchange(2, bytes(data), Exit(hand.job))
                     break
-            assert (await site.client.wait(f"r{number}", 1)).ended
+            view = await site.client.wait(f"r{number}", 1, or_parked=True)
+            assert view.ended or view.holds, view
 
 
 def test_the_waits_of_workers_have_their_own_share():

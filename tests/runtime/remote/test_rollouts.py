@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftoral import WorkflowFailed, activity, current_attempt, remember
+from raftoral import activity, current_attempt, remember
 from tests.runtime.execution import computing
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, now
 from tests.runtime.remote.test_losses import always
@@ -165,5 +165,5 @@ async def test_the_error_for_large_details_names_the_heartbeat(tmp_path):
         current_attempt().heartbeat(bytes(17_000))
 
     async with cluster(tmp_path, 1, lambda *_: app(activity("work")(work))) as site:
-        with pytest.raises(WorkflowFailed, match=r"LimitExceeded: a heartbeat's .* 16,384"):
-            await site.client.run("one", "work", [])
+        await site.client.start("one", "work", [], id="r")
+        assert re.match(r"LimitExceeded: a heartbeat's .* 16,384", ": ".join(await site.held("r")))

@@ -12,6 +12,7 @@ from raftoral import (
     Flow,
     LimitExceeded,
     Queue,
+    RunHeld,
     WorkflowFailed,
     activity,
     current_attempt,
@@ -20,7 +21,6 @@ from raftoral import (
     remember,
 )
 from raftoral.owner import capacity
-from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import Remembered
 from raftoral.runtime.execution.remote import protocol, taken
 from raftoral.security.keys import create_ring
@@ -31,7 +31,7 @@ from tests.runtime.pods import eventually
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, now
 
 
-@activity("moody")
+@activity("moody", raises="Stale")
 async def moody(mood: str) -> object:
     """Behave in one of several ways."""
     me = current_attempt()
@@ -78,9 +78,10 @@ async def test_a_run_has_the_same_events_locally_and_remotely(tmp_path):
                 (await site.client.start("one", "moody", [m], how, id=f"{m}-{how}")).id
                 for m, how in CASES
             ]
-            errors = [getattr((await site.client.wait(each)).error, "name", "") for each in ids]
-            assert errors[-4:] == ["Timeout", "HeartbeatTimeout", "DeadlineExceeded", ""]
-            times = dict.fromkeys(("due", "next_at"))
+            errors = [(await site.held(each))[0] for each in ids[-4:-1]]
+            assert errors == ["Timeout", "HeartbeatTimeout", "DeadlineExceeded"]
+            assert (await site.client.wait(ids[-1])).status == "completed"
+            times = dict.fromkeys(("due", "next_at", "failing_since"))
             histories.append(
                 [each._asdict() | times for one in ids for each in await site.events(one)]
             )
@@ -248,8 +249,8 @@ async def test_a_full_history_refuses_the_next_part_before_it_runs(tmp_path, mon
 
     async with cluster(tmp_path) as site:
         await site.worker(activity("endless")(endless))
-        with pytest.raises(WorkflowFailed, match="LimitExceeded: full"):
-            await site.client.run("one", "endless", [], id="r")
+        await site.client.start("one", "endless", [], id="r")
+        assert await site.held("r") == ("LimitExceeded", "full")
         assert (
             len(done) == sum(isinstance(each, Remembered) for each in await site.events("r")) == 2
         )
@@ -348,7 +349,7 @@ workflow ship version 1 (parcel: Parcel) -> int {
 }""")
         assert [await site.client.run("ship", {"grams": each}) for each in (10, 1_007)] == [60, 7]
         assert await site.client.run("packing") == 60
-        with pytest.raises(WorkflowFailed, match="BadResult"):
+        with pytest.raises(RunHeld, match="BadResult"):
             await site.client.run("ship", {"grams": 0})
 
 
@@ -381,6 +382,5 @@ async def test_a_deadline_does_not_wait_long_for_a_silent_taker(tmp_path):
         assert (await site.client.show("r")).attempts[0].waits_for == "thread"
         worker.kill()
         await asyncio.sleep(4.5)
-        *_, step, end = await site.events("r")
-        assert (end.status, step.value[0]) == ("failed", "DeadlineExceeded")
-        assert outcome_unknown(step.value)
+        assert (await site.client.show("r")).holds[0].in_doubt
+        assert (await site.held("r"))[0] == "DeadlineExceeded"

@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 
 from raftoral import RunParked, activity, remember
+from raftoral.replay.history import AttemptFailed
 from raftoral.runtime.base import hard_exit
 from raftoral.runtime.base.storing import STALLED_S, Storing
 from raftoral.runtime.execution.remote.service import FIRST_OFFERS_S
@@ -181,10 +182,10 @@ def program_error(code, *, is_cause=False):
     [
         (program_error(-15), 1.5, "", "completed"),
         (program_error(143, is_cause=True), 0.5, "", "completed"),
-        (program_error(-15), 0.5, "once", "failed"),
-        (program_error(-15), 2.2, "", "failed"),
-        (program_error(1), 0.5, "", "failed"),
-        (program_error(-9), 0.5, "", "failed"),
+        (program_error(-15), 0.5, "once", "held"),
+        (program_error(-15), 2.2, "", "held"),
+        (program_error(1), 0.5, "", "held"),
+        (program_error(-9), 0.5, "", "held"),
     ],
 )
 @in_virtual_time
@@ -205,10 +206,10 @@ async def test_only_sigterm_near_a_stop_is_an_interruption(
             await site.engines[0].wind_down()
             await site.stop(0)
             await site.add(0, registry=registry)
-        run = await site.client.wait("r")
-        assert run.status == status
-        if status == "failed":
-            assert (run.error.name, len(calls)) == ("CalledProcessError", 1)
+        if status == "held":
+            assert ((await site.held("r"))[0], len(calls)) == ("CalledProcessError", 1)
+        else:
+            assert (await site.client.wait("r")).status == status
 
 
 @pytest.mark.sampled
@@ -222,8 +223,10 @@ async def test_no_limit_replaces_a_failure_that_waits_for_a_stop(tmp_path, limit
         if on_worker:
             await site.worker(convert)
         await site.client.start("one", "convert", [], limit, id="r")
-        assert (await site.client.wait("r")).error.name == "CalledProcessError"
-        assert now() - calls[0] < 3.6
+        await eventually(lambda: calls)
+        await asyncio.sleep(3.6)
+        failed = next(each for each in await site.events("r") if isinstance(each, AttemptFailed))
+        assert (failed.error[0], len(calls)) == ("CalledProcessError", 1)
 
 
 @pytest.mark.long

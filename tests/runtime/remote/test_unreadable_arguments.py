@@ -5,7 +5,7 @@ from dataclasses import dataclass, make_dataclass
 
 import pytest
 
-from raftoral import Compute, Flow, ForEach, WorkflowFailed, activity, current_attempt, durable
+from raftoral import Compute, Flow, ForEach, activity, current_attempt, durable
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
 
 
@@ -54,7 +54,7 @@ def shipping(_site, _pod):
 @pytest.mark.long
 @in_virtual_time
 async def test_another_worker_gets_the_same_attempt(tmp_path):
-    """Nothing is recorded, although that worker is busy. Raw data that none can read fails as on a node."""
+    """Nothing is recorded, although that worker is busy. Raw data that none can read holds the step as on a node."""
     async with cluster(tmp_path, registry=shipping) as site:
         for each in (old_post, old_post, post):
             await site.worker(each, slots=1)
@@ -62,8 +62,8 @@ async def test_another_worker_gets_the_same_attempt(tmp_path):
         runs += [site.client.run("one", "post", [{"grams": None, "insured": 7}]) for _ in range(3)]
         assert await asyncio.gather(*runs) == [[7, 1]] * 7
         assert [len(await site.events(f"r{n}")) for n in range(4)] == [3] * 4
-        with pytest.raises(WorkflowFailed, match="grams"):
-            await site.client.run("one", "post", [{"grams": "many"}])
+        await site.client.start("one", "post", [{"grams": "many"}], id="raw")
+        assert "grams" in (await site.held("raw"))[1]
         await asyncio.sleep(1)
         assert site.demand() == 0
 

@@ -15,10 +15,10 @@ from raftoral import (
     Forbidden,
     Node,
     Registry,
+    RunHeld,
     Unauthenticated,
     UsageError,
     Worker,
-    WorkflowFailed,
     activity,
     current_attempt,
     remember,
@@ -196,8 +196,9 @@ def test_a_worker_of_an_encrypted_cluster_logs_no_values(tmp_path, caplog):
         ):
             node._engine.services.routing.encryption.close()
             async with Worker(ACTIVITIES, node.url):
-                with pytest.raises(WorkflowFailed, match="confidential"):
-                    await node.run("one", "on_loop", ["confidential"])
+                with pytest.raises(RunHeld):
+                    await node.run("one", "on_loop", ["confidential"], id="r")
+                assert "confidential" in (await node.show("r")).attempts[0].error
 
     asyncio.run(main())
     assert ("in on_loop" in caplog.text, "confidential" in caplog.text) == (True, False)

@@ -29,7 +29,7 @@ PUNCTUAL_MS = 10_000
 
 
 @durable
-def reading(edition: int = 0):
+def reading(revision: int = 0):
     """End soon."""
     yield from Sleep("1ms")
 
@@ -92,8 +92,8 @@ class Operator:
 
     def put(self, when):
         """Return a put that may change the input."""
-        edition = [self.random.randrange(3)]
-        return self.node.put_schedule("s", reading, edition, when=when, **self.options)
+        revision = [self.random.randrange(3)]
+        return self.node.put_schedule("s", reading, revision, when=when, **self.options)
 
     async def edit(self):
         """Put the schedule, often with the same calendar."""

@@ -58,7 +58,7 @@ def test_a_schedule_starts_runs_until_it_is_paused_and_whenever_it_is_told(
             ]
             first, fourth = nodes[0], nodes[3]
             view = await fourth.put_schedule("tick", reported, {"day": 3}, when="every 1s")
-            assert (view.spec.version, view.spec.input) == (1, {"day": 3})
+            assert (view.spec.version, view.spec.input) == (0, {"day": 3})
             same = await first.put_schedule("tick", reported, {"day": 3}, when="every 1s")
             assert same.revision == view.revision, "the same again changes nothing"
             async with asyncio.timeout(20):

@@ -1,7 +1,6 @@
 """Streams where they meet the other features of runs, on whole nodes in virtual time."""
 
 import asyncio
-import logging
 from contextlib import aclosing, suppress
 from datetime import timedelta
 from functools import wraps
@@ -31,13 +30,11 @@ from raftoral import (
     remember,
 )
 from raftoral.errors import CodecFailed
-from raftoral.formats import first_format
 from raftoral.interface.operations.streams import split_item_id
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
 from raftoral.machines.runs import streams
 from raftoral.replay.activity.streams import STREAM_BYTES_MAX
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.execution.activities.streams import FLUSH_S
 from raftoral.runtime.execution.remote.taken import ITEMS_DELAY_S
@@ -326,7 +323,7 @@ async def test_a_branch_that_loses_keeps_what_it_emitted(stage):
     """The run ends before the next interval."""
 
     def flow():
-        yield from Race("race", Compute("talk", say, ["a", "b"], 10.0), Sleep("1ms"))
+        yield from Race("race", Compute("talk", say, ["a", "b"], 10.0).best_effort(), Sleep("1ms"))
 
     assert values(await read(await start(stage, flow))) == ["a"]
 
@@ -346,7 +343,7 @@ async def test_a_retried_run_continues_its_stream(stage, new_keys):
 
     def flow():
         yield from Compute("hello", emit, "hello")
-        yield from Compute("talk", talk)
+        yield from Compute("talk", talk).raises("Down")
 
     node = await start(stage, flow)
     before = await read(node)
@@ -607,30 +604,6 @@ async def test_items_are_dropped_and_counted_while_the_disk_is_full(stage):
     items = await read(node)
     assert values(items) == [*"aaaccc"]
     assert [item.missed for item in items] == [0, 0, 0, 3, 0, 0]
-
-
-@staged()
-async def test_items_are_dropped_with_one_warning_until_an_upgrade_is_finished(
-    stage, monkeypatch, caplog
-):
-    """An attempt that spans the upgrade reports its earlier items as missed."""
-    monkeypatch.setattr(registration, "NEWEST", first_format("emit") - 1)
-
-    def flow():
-        yield from Compute("early", emit, "early")
-        yield from Compute("talk", say, ["dropped", "stored"], 20.0)
-
-    with caplog.at_level(logging.WARNING, "raftoral.streams"):
-        node = await start(stage, flow)
-        await asyncio.sleep(5)
-    with pytest.raises(Unavailable, match="upgrade --finish"):
-        await read(node)
-    (warning,) = [each for each in caplog.records if each.name == "raftoral.streams"]
-    assert "upgrade --finish" in warning.getMessage()
-    assert (await node.show("r")).standing[0].path == "talk"
-    assert streams.head_of(state_of(node._engine), "r").end == 0
-    await node.finish_upgrade()
-    assert [(item.value, item.missed) for item in await read(node)] == [("stored", 1)]
 
 
 # ------------------------------------------------------------------ encryption

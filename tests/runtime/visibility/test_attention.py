@@ -79,8 +79,8 @@ async def test_an_unattended_signal_in_python_is_not_listed(kind, listed):
 def test_the_option_needs_the_upgrade_and_breaks_no_caller():
     """The word stays free as a name, even right after a declaration."""
     [old], [new] = compiled(source("await stop", option="")), compiled(source("await stop"))
-    assert (new_forms(new.ir, 3), new_forms(new.ir, 4)) == (["signal ... unattended"], [])
+    assert {*new_forms(new.ir, 3)} - {*new_forms(new.ir, 4)} == {"signal ... unattended"}
     assert differences(decode(old.ir), decode(new.ir)) == []
     body = "var unattended = 1\nsignal go()\nunattended = 2\nawait go\nreturn unattended"
     [named] = compiled(f"workflow w version 1 () -> int {{\n{body}\n}}")
-    assert new_forms(named.ir) == []
+    assert "signal ... unattended" not in new_forms(named.ir)

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from raftoral import Registry, activity, errors
+from raftoral import Registry, WorkflowFailed, activity, errors
 from raftoral.interface.explanations import why
 from raftoral.registry.notation import notation_of
 from raftoral.values import instant_of
@@ -13,7 +13,8 @@ from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
 
 SOURCE = """
-activity bank.pay() timeout 1s idempotent
+error Declined
+activity bank.pay() raises Declined timeout 1s idempotent
 workflow ask version 1 (within: duration) {
   signal yes()
   await yes timeout within else { compute bank.pay() retry 1 }
@@ -25,7 +26,7 @@ DAY = 86_400_000
 @activity("bank.pay")
 async def pay() -> None:
     """Fail."""
-    raise ConnectionError
+    raise WorkflowFailed("Declined")
 
 
 def test_a_cause_has_the_earliest_timeout_of_all_its_runs():

@@ -13,8 +13,6 @@ from raftoral import (
     Queue,
     ReceiveSignal,
     Registry,
-    Unavailable,
-    UsageError,
     activity,
     current_attempt,
     durable,
@@ -23,7 +21,6 @@ from raftoral.interface.explanations import literal
 from raftoral.interface.operations.runs import Start
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.taker import Taker
 from raftoral.runtime.visibility import listing
@@ -146,27 +143,6 @@ def test_the_world_has_labels():
     world.signal("r", "go", start=parent, labels={"tenant": tenant})
     world.run()
     assert world.result("r") == {"tenant": str(tenant)}
-
-
-@in_virtual_time
-async def test_labels_need_a_finished_upgrade(monkeypatch):
-    """Nothing starts without them meanwhile."""
-    monkeypatch.setattr(registration, "NEWEST", 5)
-    async with virtual_node(REGISTRY) as node:
-        for call in (
-            node.start_run("child", labels=ACME),
-            node.signal("r", "go", start="parent", labels=ACME),
-            node.put_schedule("s", "child", when="@daily", labels=ACME),
-            node.list(where='labels.tenant == "acme"'),
-        ):
-            with pytest.raises((Unavailable, UsageError), match=r"label.*upgrade --finish"):
-                await call
-        assert not await node.list()
-        await node.finish_upgrade()
-        await node.put_schedule("s", "child", when="@daily", labels=ACME)
-        run = await node.trigger_schedule("s")
-        await asyncio.sleep(1)
-        assert (await node.wait(run)).result == ACME
 
 
 @pytest.mark.parametrize("is_old", [False, True])

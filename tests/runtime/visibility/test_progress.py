@@ -113,7 +113,7 @@ async def test_a_retried_attempt_is_running_and_a_retried_run_forgets_the_failur
     """Items that the failure stopped are cancelled, and run again after the retry."""
     broken = True
 
-    @activity("work")
+    @activity("work", raises=ValueError)
     async def work() -> None:
         if broken:
             raise ValueError(current_attempt().attempt)

@@ -1,4 +1,4 @@
-"""The rules of edition 2 other than holds, and what a release does to them."""
+"""The rules for failures other than holds, and what a release does to them."""
 
 import asyncio
 from enum import Enum
@@ -8,13 +8,11 @@ import pytest
 
 from raftoral import Checkpoint, DefinitionRefused, RaftoralError, Registry, durable
 from raftoral.machines import entry_format
-from raftoral.runtime.cluster import registration
 from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, pay, serving, state
 from tests.runtime.control.test_asks import virtual
 from tests.runtime.definitions.releases import Project
-from tests.runtime.virtual_node import compiled, virtual_node
+from tests.runtime.virtual_node import virtual_node
 
-EDITION = "version=1, since=1, edition=2"
 SHARE = """
 record Receipt {{ what: string }}
 activity work(what: string) -> Receipt timeout 5s idempotent
@@ -98,65 +96,43 @@ def test_a_step_in_a_race_parks_before_it_starts(tmp_path):
 
     @app.play
     async def _():
-        await app.release(body.format(""), EDITION)
+        await app.release(body.format(""))
         view = await app.start()
         assert (view.status, "best_effort" in view.reason, app.calls) == ("parked", True, [])
-        await app.release(body.format(".best_effort()"), EDITION)
+        await app.release(body.format(".best_effort()"))
         assert (await app.view()).status == "completed"
 
 
-@pytest.mark.parametrize("is_recorded_in_edition", [False, True])
-def test_a_removed_timeout_is_not_taken_for_its_signal(tmp_path, is_recorded_in_edition):
-    """A history from before the edition still replays."""
+def test_a_removed_timeout_is_not_taken_for_its_signal(tmp_path):
+    """The release is refused."""
     app = Project(tmp_path)
     body = 'yield from ReceiveSignal("yes", str){}\nyield from ReceiveSignal("go")'
 
     @app.play
     async def _():
-        await app.release(body.format('.timeout("1s")'), *[EDITION] * is_recorded_in_edition)
+        await app.release(body.format('.timeout("1s")'))
         await app.start()
         await asyncio.sleep(2)
-        if is_recorded_in_edition:
-            with pytest.raises(DefinitionRefused, match="run r would not continue"):
-                await app.release(body.format(""), EDITION)
-        else:
-            await app.release(body.format(""), EDITION)
-            assert (await app.go()).status == "completed"
-
-
-def test_the_edition_waits_for_the_end_of_the_upgrade(tmp_path, monkeypatch):
-    """A node of the last release could not read a hold."""
-    monkeypatch.setattr(registration, "NEWEST", 5)
-    app, body = Project(tmp_path), 'yield from ReceiveSignal("go")'
-
-    @app.play
-    async def _():
-        await app.release(body)
-        with pytest.raises(DefinitionRefused, match="edition 2"):
-            await app.node.deploy_all(compiled("workflow w version 1 () { sleep 1s }"))
-        with pytest.raises(DefinitionRefused, match="edition 2"):
-            await app.release(body, EDITION)
-        await app.release(body)
-        await app.node.finish_upgrade()
-        await app.release(body, EDITION)
+        with pytest.raises(DefinitionRefused, match="run r would not continue"):
+            await app.release(body.format(""))
 
 
 @pytest.mark.long
 def test_a_step_that_succeeds_costs_no_further_commit(tmp_path, monkeypatch):
-    """Both editions apply the same number of entries."""
+    """Twenty more steps apply twenty more entries."""
     split, entries, counts = entry_format.split, [], []
     monkeypatch.setattr(entry_format, "split", lambda entry: entries.append(1) or split(entry))
-    app, body = Project(tmp_path), 'for n in range(20):\n    yield from Compute(None, "send", n)'
+    app, body = Project(tmp_path), 'for n in range(steps):\n    yield from Compute(None, "send", n)'
 
     @app.play
     async def _():
-        for edition in (1, 2):
-            await app.release(body, f"version={edition}, since=1, edition={edition}")
+        await app.release(body, parameters="steps")
+        for steps in (20, 40):
             entries.clear()
-            await app.node.run("flow")
+            await app.node.run("flow", steps)
             counts.append(len(entries))
 
-    assert counts[0] == counts[1] >= 20
+    assert counts[1] - counts[0] == 20
 
 
 class Stage(Enum):
@@ -176,10 +152,9 @@ def is_new(checkpoints: Checkpoints) -> bool:
     return checkpoints["stage"] is Stage.NEW
 
 
-@pytest.mark.parametrize("edition", [1, 2])
 @virtual
-async def test_a_query_gets_the_classes_that_it_names(edition, caplog):
-    """Edition 1 warns instead."""
+async def test_a_query_gets_the_classes_that_it_names():
+    """Its parameter is a `TypedDict`."""
 
     @durable(queries={"is_new": is_new})
     def staged():
@@ -187,5 +162,4 @@ async def test_a_query_gets_the_classes_that_it_names(edition, caplog):
 
     async with virtual_node(Registry(workflows=[staged])) as node:
         await node.run(staged, id="r")
-        assert await node.query("r", "is_new") == (edition == 2)
-    assert ("as plain data" in caplog.text) == (edition == 1)
+        assert await node.query("r", "is_new") is True
