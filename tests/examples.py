@@ -1,4 +1,4 @@
-"""The examples as release 0.7.0 had them: fixed texts of edition 1, for tests that pin lines, versions or hashes."""
+"""The examples as release 0.7.0 had them: fixed texts, for tests that pin lines, versions or hashes."""
 
 from pathlib import Path
 

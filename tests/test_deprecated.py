@@ -307,9 +307,9 @@ def pinned() -> raftoral.Flow[None]:
 def test_a_version_beside_a_function_of_another_is_ignored_with_a_warning() -> None:
     """The function's own version causes none."""
     with raftoral.BlockingNode(raftoral.Registry(workflows=[pinned]), listen="127.0.0.1:0") as node:
-        node.start_run(pinned, id="same", version=2)
+        node.start_run(pinned.at(2), id="same", version=2)
         with pytest.deprecated_call(match="pass the name 'pinned'"):
-            node.start_run(pinned, id="other", version=1)
+            node.start_run(pinned.at(2), id="other", version=1)
         with pytest.deprecated_call(match="version=1 with the function of version 2"):
-            node.put_schedule("s", pinned, when="0 3 1 1 *", zone="UTC", version=1)
+            node.put_schedule("s", pinned.at(2), when="0 3 1 1 *", zone="UTC", version=1)
         assert node.show("other").version == 2

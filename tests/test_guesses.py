@@ -57,8 +57,6 @@ def failure_of(guess):
         ("activity(max_retries=3)", TypeError, ".retry(3)"),
         ("activity(acks_late=True)", TypeError, "takes name, process, queue"),
         ("Registry().activity(bind=True)", TypeError, "current_attempt()"),
-        ("durable(edition=2)", TypeError, "always has edition 2"),
-        ("workflow(welcome)", TypeError, "write `@durable`"),
         ("durable('a', cron='@daily')", TypeError, "put_schedule"),
         ("Registry(raftoral)", TypeError, "Registry.of(module"),
         ("Registry.of(workflows=[welcome])", TypeError, "by position"),

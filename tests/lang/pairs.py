@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 HEAD: Final = """
 error Bad { x: int }
-activity a.b(x: int) -> int raises Bad timeout 1m
-activity a.undo(x: int) timeout 1m
+activity a.b(x: int) -> int raises Bad timeout 1m idempotent
+activity a.undo(x: int) timeout 1m idempotent
 fn f(n: int) -> int {
   var t = 0
   for i in range(3) { t = t + n * i }
@@ -57,15 +57,17 @@ workflow child version 1 (n: int) -> int raises Bad {
   return n + 1
 }
 """
+IF_RIVAL: Final = "<if rival>"
+"""Marks a step without a compensation, which needs `best_effort` if its branch can lose a race."""
 
 
-@activity("a.b")
+@activity("a.b", raises="Bad", idempotent=True)
 def work(x: int) -> int:
     """Stand for the activity; tests mock it."""
     raise NotImplementedError
 
 
-@activity("a.undo")
+@activity("a.undo", idempotent=True)
 def undo(x: int) -> None:
     """Stand for the activity that takes work back."""
     raise NotImplementedError
@@ -144,9 +146,9 @@ class Pair:
         body, python = self.block(around, ending=True, top=True)
         last = self.maybe_restart(body, python)
         head = "workflow w version 1 (n: int, round: int = 0) -> int raises Bad { signal s(x: int) update u(x: int) -> int"
-        self.text = "\n".join([HEAD, head, *indented(last[0]), "}"]) + "\n"
+        self.text = "\n".join([HEAD, head, *indented(last[0]), "}\n"]).replace(IF_RIVAL, "")
         main = ["def w(v):", "  yield from ()", *indented(last[1])]
-        self.python = self.numbered("\n".join([*self.functions, *main]) + "\n")
+        self.python = self.numbered("\n".join([*self.functions, *main, ""]).replace(IF_RIVAL, ""))
 
     def numbered(self, python: str) -> str:
         """Return the twin with its loops numbered as they stand in the text, not as they were made."""
@@ -385,6 +387,8 @@ class Pair:
             keep = f'v.__setitem__("{name}", r)' if name else "r"
             made = f'Compute(None, undo, {back_py}).timeout("1m")'
             python += f".undone_by(lambda r: ({keep}, {made})[1])"
+        else:
+            text, python = text + IF_RIVAL, python + IF_RIVAL
         python = f"yield from {python}"
         return (
             ([text], [f'v["{name}"] = {python}' if name else python]),
@@ -423,7 +427,7 @@ class Pair:
             return ([text], [python]), "", ""
         name = self.name("y")
         python = f'v["{name}"] = yield from CallWorkflow("{name}", "child", n={value_py}).at(1)'
-        return ([f"call {name} = child(n: {value})"], [python]), name, "value"
+        return ([f"call {name} = child(n: {value}){IF_RIVAL}"], [python + IF_RIVAL]), name, "value"
 
     # -------------------------------------------------------------- ways
     def if_(self, a: Around) -> tuple[Code, str, str]:
@@ -545,6 +549,12 @@ class Pair:
         self.functions += [f"def {function}(v):", "  yield from ()", *indented(body_py)]
         return body, [function]
 
+    def as_rival(self, body: list[str], first: int) -> list[str]:
+        """Let a branch lose a race. Its Python code is in `functions` from the line ``first`` on."""
+        lines = self.functions[first:]
+        self.functions[first:] = [line.replace(IF_RIVAL, ".best_effort()") for line in lines]
+        return [line.replace(IF_RIVAL, " best_effort") for line in body]
+
     def parallel(self, a: Around) -> tuple[Code, str, str]:
         self.effects += 1
         if a.ending == "final":
@@ -578,6 +588,7 @@ class Pair:
             return self.log(a)
         item, out, total = self.name("x"), self.name("o"), self.name("l")
         count, count_py = self.expr(a)
+        first = len(self.functions)
         body, (function,) = self.branch(a, (item,), races=False, named=True)
         bound, bound_py, least = self.one(
             [
@@ -591,6 +602,8 @@ class Pair:
                 (" tolerate 0 outcomes", ".tolerate(failures=0)", -1),
             ]
         )
+        if "min" in bound:
+            body = self.as_rival(body, first)
         text = [
             f"for {item} in range({count} % 3 + 1) by {item} + 5 parallel{bound} collect {out} {{",
             *indented(body), "}", f"let {total} = sum(",
@@ -643,8 +656,9 @@ class Pair:
                 *indented(on_py),
             ]
         if self.choose(2):
+            first = len(self.functions)
             body, (function,) = self.branch(a, (), races=True, named=True)
-            arms += ["branch work {", *indented(body), "}"]
+            arms += ["branch work {", *indented(self.as_rival(body, first)), "}"]
             ways.append(f"work={function}(dict(v))")
         text = [f"race as {name} {{", *indented(arms), "}"]
         python = [

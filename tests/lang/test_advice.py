@@ -115,7 +115,9 @@ def test_the_advice_for_a_race_names_its_cost(declared, advice):
 
 def test_a_bad_key_is_named():
     """The stored message stays as it is, since code can read it."""
-    program = compiled('for v in ["2026/v1.mp4"] by v { sleep 1s }')
+    text = PROGRAM.replace("= {}) {", "= {}) raises BadKey {")
+    loop = 'for v in ["2026/v1.mp4"] by v { sleep 1s }'
+    program = compile_source(Source("w.rwf", text % ("", loop)))
     verdict = run_trial(program.tests[0], program)
     assert all(part in verdict.wrong[0][1] for part in ("2026/v1.mp4", "by hash("))
     assert verdict.events[-1].value[1].endswith("no `/` and no `]`")

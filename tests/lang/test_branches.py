@@ -253,7 +253,7 @@ def test_bounds_say_how_many_must_succeed_and_may_fail(
     text = f"""
     workflow w version 1 (bad: list<int>) -> list<int?> {{
       for x in range(3) parallel {bounds} collect out {{
-        compute y = a.b(x)
+        compute y = a.b(x) {"best_effort" * ("min" in bounds)}
         require y not in bad else Bad(x: y)
         give y
       }}
@@ -287,6 +287,8 @@ def test_outcomes_tell_how_each_branch_ended(
 ) -> None:
     """Completed with a value, failed with a name and a message, or unfinished; the group never fails."""
     body = 'compute y = a.b({}) require y not in bad else Bad(x: y, message: "bad {{y}}") give y'
+    if "min" in bounds:
+        body = body.replace("require", "best_effort require")
     each = [f"branch b{n} {{ {body.format(n)} }}" for n in range(3)]
     group = {
         "for": f"for x in range(3) parallel {bounds} collect all {{ {body.format('x')} }}",
@@ -342,7 +344,7 @@ def test_outcomes_are_values() -> None:
     ("program", "name"),
     [
         ('parallel limit n { branch a { log "a" } }', "OutOfRange"),
-        ("for x in [1] parallel min n { compute a.b(x) }", "OutOfRange"),
+        ("for x in [1] parallel min n { log x }", "OutOfRange"),
         ("for x in [1, 1] by x parallel { compute a.b(x) }", "BadKey"),
         ('for x in ["a/b"] by x { log x }', "BadKey"),
         ("for x in range(5_000) parallel { compute a.b(x) }", "TooLarge"),
@@ -352,7 +354,7 @@ def test_outcomes_are_values() -> None:
 )
 def test_a_bound_that_makes_no_sense_is_a_failure_with_a_name(program: str, name: str) -> None:
     """It can be caught, like any other failure of the run."""
-    text = f"workflow w version 1 (n: int = 0) {{ {program} log text(n) }}"
+    text = f"workflow w version 1 (n: int = 0) raises {name} {{ {program} log text(n) }}"
     made = world(text)
     told(made)
     with pytest.raises(WorkflowFailed) as caught:
@@ -390,7 +392,7 @@ def test_a_race_gives_what_its_winner_gives() -> None:
       signal s(x: int)
       race as r {
         on s as v { give "signal {v.x}" }
-        branch b { compute y = a.b(3) give "branch {y}" }
+        branch b { compute y = a.b(3) compensate a.undo(y) give "branch {y}" }
         after 1h { give "time" }
       }
       return r

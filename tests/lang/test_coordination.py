@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import ReceiveSignal, Registry, Update, durable
+from raftoral import ReceiveSignal, Registry, Update, UsageError, WorkflowFailed, durable
 from raftoral.errors import CorruptionError, Unanswered
 from raftoral.lang import verify
 from raftoral.lang.compile import Source, compile_source
@@ -19,9 +19,9 @@ from raftoral.lang.graph.flow import Step, flow_of
 from raftoral.lang.lexer import pieces
 from raftoral.machines import commands
 from raftoral.registry.definition import rwf_definition
-from raftoral.testing import InTurn, World, crash_trial, run_trial
+from raftoral.testing import World, crash_trial, run_trial
 from tests.lang.corpus import formatted
-from tests.lang.worlds import world
+from tests.lang.worlds import needed_forms, world
 
 TEXT = Path(__file__).with_name("coordination.rwf").read_text()
 DESK = "workflow desk version 1 (size: int) -> int takes { update book(who: string) -> int }\n"
@@ -76,11 +76,11 @@ def test_a_block_fails_on_another_response_or_a_missing_mock(expected, report):
 
 
 def test_the_new_words_and_errors_are_still_names():
-    """Release 0.5.0 compiles this text to the same hash."""
+    """They are no new forms, and the hash is that of release 1.2.0."""
     text = Path(__file__).with_name("coordination_names.rwf").read_text()
     (unit,) = program(text).units
-    assert unit.meaning_hash[:16] == "6b68ca8cf6fc8087"
-    assert verify.new_forms(unit.ir, 4) == []
+    assert unit.meaning_hash[:16] == "aa6e40997f3c55d7"
+    assert needed_forms(unit.ir, 4) == []
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_the_new_words_and_errors_are_still_names():
 def test_each_form_needs_a_finished_upgrade(body, form):
     """A deploy refuses what `new_forms` lists."""
     ir = program(around(body)).units[0].ir
-    assert (verify.new_forms(ir, 4), verify.new_forms(ir, 5)) == ([form], [])
+    assert (needed_forms(ir, 4), needed_forms(ir, 5)) == ([form], [])
 
 
 @pytest.mark.parametrize("position", range(7))
@@ -108,18 +108,18 @@ def test_a_damaged_request_is_refused(position, damage):
         verify.decode(unit.encode())
 
 
-def test_a_retry_answers_the_update_that_its_failure_left_open():
-    """The sender asks again with the same id."""
-    text = """workflow w version 1 () { update u(n: int) -> int
-      try { await u as x  compute y = a.b(x.n)  answer x with y } catch as e { fail e } }"""
-    made = world(text, mocks={"a.b": InTurn(OSError(), 8)})
+def test_a_failure_leaves_its_update_unanswered():
+    """The run has received it, so a retry is refused."""
+    text = """activity a.c(x: int) -> int raises Bad timeout 1m
+    workflow w version 1 () { update u(n: int) -> int
+      try { await u as x  compute y = a.c(x.n)  answer x with y } catch as e { fail e } }"""
+    made = world(text, mocks={"a.c": WorkflowFailed("Bad", details={"x": 1})})
     sent = made.update("run", "u", {"n": 1})
     made.run()
     with pytest.raises(Unanswered):
         made.answer("run", sent)
-    made.propose(commands.RetryRun("run", 0, thorough=True))
-    made.run()
-    assert made.answer("run", sent) == 8
+    with pytest.raises(UsageError, match="step `u#0` may have had an effect"):
+        made.propose(commands.RetryRun("run", 0, thorough=True))
 
 
 @dataclass(frozen=True)
@@ -143,11 +143,11 @@ def desk(size: int):
     [
         ("string -> Seat", '"ann"', ["ann", "4"]),
         ("int -> Seat", "1", ["InvalidInput"]),
-        ("string -> Other", '"ann"', ["BadResult"]),
+        ("string -> Other", '"ann"', ["CompensationFailed"]),
     ],
 )
 def test_a_contract_describes_a_python_workflow(declared, argument, result):
-    """One that is wrong fails the step, whether in the message or in the response."""
+    """One that is wrong fails the step, whether in the message or in the response that a compensation needs."""
     text = f"""record Seat {{ number: int }}  record Other {{ number: int  row: int }}
     workflow desk version 1 (size: int) -> list<string> takes {{
       update book: {declared}  signal leave: Seat  signal close() }}

@@ -2,9 +2,10 @@
 
 import pytest
 
-from raftoral.lang.compile import Source, compile_source, new_forms
+from raftoral.lang.compile import Source, compile_source
 from raftoral.testing import run_trial
 from tests.lang import documents
+from tests.lang.worlds import needed_forms
 
 
 def compiled(body, before=""):
@@ -34,7 +35,7 @@ def test_parse_json_differs_from_python_only_by_its_limits():
 def test_a_new_form_needs_format_6(before, value):
     """A node of the release before could not load it."""
     (unit,) = compiled(f"log {value}", before).units
-    assert (len(new_forms(unit.ir, 5)), new_forms(unit.ir, 6)) == (1, [])
+    assert (len(needed_forms(unit.ir, 5)), needed_forms(unit.ir, 6)) == (1, [])
 
 
 @pytest.mark.parametrize("name", ["parse_json", "format_json", "url_encode", "real"])

@@ -10,8 +10,8 @@ from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.format import format_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
-from raftoral.lang.verify import new_forms
 from raftoral.testing import run_trial
+from tests.lang.worlds import needed_forms
 
 HEAD = """enum Size { Small Medium Large }
 enum Load { Boxes(n: int) Loose }
@@ -22,7 +22,7 @@ workflow trip version 1 (hours: int) -> int {
   sleep 1h * hours
   return hours
 }
-workflow w version 1 (xs: list<int> = [1, 2, 3], maybe: int? = 4) -> json {
+workflow w version 1 (xs: list<int> = [1, 2, 3], maybe: int? = 4) -> json raises OutOfRange {
 """
 FULL = "mock van.load fails Full(room: 2, fee: 3EUR)"
 ENDS = "for x in xs parallel outcomes collect ends { compute n = van.load(x)  give n }"
@@ -61,9 +61,9 @@ def passes(program):
         ("return Size.Small < Size.Large and Size.Large > Size.Medium", "expect result == true", False),
         ("compute van.load(1) retry 5 never Full  return 0", f"{FULL}  expect failure Full  expect calls(van.load) == 1", True),
         ("compute van.load(1) retry 3 never Timeout  return 0", f"{FULL}  expect failure Full  expect calls(van.load) == 3", True),
-        ("call n = trip(1) timeout 2h  return n", "expect result == 1  expect elapsed == 1h", True),
-        ("call n = trip(3) timeout 2h  return n", "expect failure Timeout  expect elapsed == 2h", True),
-        ("call n = trip(3) timeout 2h  return n", f"{FULL.replace('van.load', 'trip')}  expect failure Full", True),
+        ("call n = trip(1) timeout 2h best_effort  return n", "expect result == 1  expect elapsed == 1h", True),
+        ("call n = trip(3) timeout 2h best_effort  return n", "expect failure Timeout  expect elapsed == 2h", True),
+        ("call n = trip(3) timeout 2h best_effort  return n", f"{FULL.replace('van.load', 'trip')}  expect failure Full", True),
         ("sleep 2h  compute t = now()  return t - self.started", "expect result == 2h", True),
         ("query size -> int = len(xs)  return 0", "expect size == 3", True),
         (f"{GO}  await go as v where v.n > 1  return v.n", f"{SENT}  expect result == 5", True),
@@ -85,8 +85,8 @@ def test_it_works_as_written(body, test, is_new):
     """A form that nodes of format 2 cannot read is known as such; the layout changes no meaning."""
     program = compiled(body, test)
     passes(program)
-    assert bool(new_forms(program.units[1].ir, 2)) == is_new
-    assert not new_forms(program.units[1].ir, 3)
+    assert bool(needed_forms(program.units[1].ir, 2)) == is_new
+    assert not needed_forms(program.units[1].ir, 3)
     laid = compile_source(Source("w.rwf", format_source(program.source, Diagnostics())))
     assert laid.units[1].meaning_hash == program.units[1].meaning_hash
 

@@ -17,7 +17,7 @@ HEAD = """
 record Decision { by: string  ok: bool = true }
 error Lost { code: int  why: string }
 error Late { code: int  why: int }
-activity a.b() -> int timeout 1s idempotent
+activity a.b() -> int raises Lost, Late timeout 1s idempotent
 workflow w version 1 (maybe: int? = 4) -> json {
 """
 

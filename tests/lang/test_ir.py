@@ -17,6 +17,7 @@ from raftoral.lang import verify
 from raftoral.lang.compile import compile_source, decode_input, interface, start
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
+from raftoral.system.assets import asset
 from raftoral.testing.blocks import _TrialRunner
 from raftoral.testing.world import BUG_NOTE
 from tests.examples import FIXED_EXAMPLES
@@ -174,7 +175,7 @@ def run_instead(name: str, data: bytes, chance: Random) -> None:
 @cache
 def sample(name: str) -> Compiled:
     """Return a compiled sample program."""
-    path = FIXED_EXAMPLES / name
+    path = asset("workflows") / name
     return compile_source(Source(path.name, path.read_text()), import_loader(path))
 
 

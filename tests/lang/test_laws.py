@@ -14,11 +14,11 @@ from raftoral import Registry
 from raftoral.lang.compile import Compiled, Source, compile_source
 from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Workflow
-from raftoral.replay.history import RunEnded, RunStarted
+from raftoral.replay.history import RunEnded
+from raftoral.system.assets import asset
 from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
 from raftoral.values.tagged import flatten
-from tests.examples import FIXED_EXAMPLES
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -27,13 +27,15 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 TWINS = Path(__file__).parent / "twins"
+OF_THE_CODE = ("meaning_hash", "undo", "undo_code", "attempted", "fields", "limit")
+"""The hash of a definition, and what only Python records in order to check its edits."""
 SAMPLES = ["shop_v1", "shop_v2", "trip", "approval", "album", "batch", "subscription"]
 
 
 @cache
 def compiled(name: str) -> Compiled:
     """Return a compiled sample."""
-    path = FIXED_EXAMPLES / f"{name}.rwf"
+    path = asset("workflows") / f"{name}.rwf"
     return compile_source(Source(path.name, path.read_text()), import_loader(path))
 
 
@@ -74,11 +76,11 @@ class Python(_TrialRunner):
 
 
 def told(events: tuple[Event, ...]) -> list[object]:
-    """Return a history without what differs: the hash of the definition, and the frames of Python's `raise`."""
+    """Return a history without what identifies its code, and without the frames of Python's `raise`."""
     *before, last = events
     if isinstance(last, RunEnded) and isinstance(last.value, list) and last.status == "failed":
         events = (*before, last._replace(value=last.value[:3]))
-    return [e._replace(meaning_hash="") if isinstance(e, RunStarted) else e for e in events]
+    return [e._replace(**{k: None for k in OF_THE_CODE if k in e._fields}) for e in events]
 
 
 CASES = [(name, trial) for name in SAMPLES for trial in compiled(name).tests]

@@ -10,6 +10,7 @@ from raftoral.lang.editor.semantic_tokens import classify_tokens
 from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.testing.world import World
+from tests.lang.worlds import needed_forms
 
 CHECK = "compute long = history_is_long()"
 
@@ -79,8 +80,8 @@ def test_it_needs_format_4_and_yields_to_an_activity_of_that_name():
     body = f"{CHECK}\nreturn if long then 1 else 0"
     (builtin,) = compiled(body).units
     (own,) = compiled(body, "activity history_is_long() -> bool timeout 1s idempotent").units
-    assert verify.new_forms(builtin.ir, 3) == ["history_is_long()"]
-    assert verify.new_forms(builtin.ir, 4) == verify.new_forms(own.ir) == []
+    assert needed_forms(builtin.ir, 3) == ["history_is_long()"]
+    assert needed_forms(builtin.ir, 4) == needed_forms(own.ir) == []
 
 
 def test_an_editor_offers_and_highlights_it():

@@ -15,7 +15,6 @@ from raftoral.cli.deploy.plan import VERSION_DIFFERS
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.differences import unrefused_breaks
 from raftoral.lang.format import format_source
-from raftoral.lang.missing_edition import missing_editions
 from raftoral.lang.pages import Example, pages
 from raftoral.lang.read import read
 from raftoral.lang.render import render_all
@@ -52,8 +51,6 @@ def codes(example: Example, folder: Path) -> list[str]:
         reported += [one.code for one in breach_diagnostics(found, source, registry)]
         reported += [one.code for one in undeclared_queues(found.units, registry.queues)]
         reported += [one.code for one in call_diagnostics(found, lambda _: [], registry)]
-        if any(each.edition > 1 for each in registry.workflows.values()):
-            reported += [one.code for one in missing_editions(found.file)]
     return reported
 
 
@@ -65,7 +62,6 @@ def test_the_wrong_example_gets_the_code_and_the_right_one_nothing(
     wrong, right = pages()[code].examples
     assert code in codes(wrong, tmp_path)
     assert codes(right, tmp_path) == []
-    assert "edition 2" in right.text or "workflow " not in right.text
 
 
 @pytest.mark.sampled

@@ -97,7 +97,7 @@ def test_a_run_that_does_everything_writes_what_was_said() -> None:
     workflow w version 1 () {{
       for x in range(3) {{
         race {{
-          branch a {{ call c = child(n: x) log text(c) }}
+          branch a {{ call c = child(n: x) best_effort log text(c) }}
           after 1s {{ }}
         }}
       }}
@@ -120,8 +120,9 @@ def test_what_clauses_add_is_counted(clauses: str) -> None:
     def fail(x: int) -> int:
         raise WorkflowFailed("Bad", details={"x": x})
 
-    text = f"workflow w version 1 () {{ compute a.b(1) {clauses} }}"
-    made = world(text, mocks={"a.b": fail})
+    text = f"""activity a.c(x: int) raises Bad timeout 1m
+    workflow w version 1 () {{ compute a.c(1) {clauses} }}"""
+    made = world(text, mocks={"a.c": fail})
     made.run()
     assert f"{len(made.events())} events" == largest(text)
 

@@ -468,8 +468,7 @@ class Maker:
     def workflow(self) -> ast.WorkflowDef:
         return ast.WorkflowDef(
             HERE, self.dotted(), self.maybe(lambda: 2), self.some(self.param), self.maybe(self.type),
-            self.some(self.tname), self.some(self.name), self.maybe(self.block), edition=(edition := self.one([1, 2])),
-            names_edition=edition == 2,
+            self.some(self.tname), self.some(self.name), self.maybe(self.block), edition=self.one([None, 2]),
         )  # fmt: skip
 
     def test(self) -> ast.TestDef:

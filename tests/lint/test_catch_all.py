@@ -25,5 +25,5 @@ STEP = 'yield from Compute("alert", "alert")'
 )  # fmt: skip
 def test_a_handler_for_every_exception_that_takes_steps_and_re_raises(handler, warns, tmp_path):
     """Log lines are not compared, so they leave the run repairable."""
-    body = f'try:\n    yield from Compute("work", "work")\n{handler}'
+    body = f'try:\n    yield from Compute("work", "work").raises("No")\n{handler}'
     assert codes(tmp_path, body) == ["RPY36"] * warns

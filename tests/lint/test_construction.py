@@ -44,10 +44,9 @@ RIGHT = "Child(id=x) Fixed() Tags() Plain(x) Outer(inner={'id':x}) Base.model_va
 
 
 @pytest.mark.parametrize("call", f"{CERTAIN} {POSSIBLE} {RIGHT}".split())
-def test_only_edition_2_refuses_and_only_what_is_certain(tmp_path, call):
+def test_only_what_is_certain_is_refused(tmp_path, call):
     """All other such code gets a warning."""
-    for edition in (1, 2):
-        (file := tmp_path / f"app{edition}.py").write_text(CODE.format(edition, call))
-        found = [one.severity for each in check_paths([file]).reports for one in each.diagnostics]
-        severity = "error" if edition == 2 and call in CERTAIN.split() else "warning"
-        assert found == ([] if call in RIGHT.split() else [severity])
+    (file := tmp_path / "app.py").write_text(CODE.format(call))
+    found = [one.severity for each in check_paths([file]).reports for one in each.diagnostics]
+    severity = "error" if call in CERTAIN.split() else "warning"
+    assert found == ([] if call in RIGHT.split() else [severity])

@@ -28,7 +28,7 @@ def child():
     yield from Checkpoint("status", "")
     return (yield from ContinueAsNew())
 
-@durable(version=1{}, since=1{})
+@durable(version=1{})
 def w(other):
 {}
 """

@@ -34,13 +34,13 @@ def m(keys: list[str]):
 
 
 def test_hidden_names_are_accepted_and_keep_their_hash(tmp_path):
-    """The hash is the one that releases 0.3 and 0.4 compute for this file."""
+    """The hash is the one that release 1.2.0 computes for this file."""
     path = tmp_path / "app.py"
     path.write_text(SOURCE)
     assert not check_paths([path]).reports
     workflow = runpy.run_path(str(path))["m"]
     Registry(workflows=[workflow])
-    expected = "0bf622c9d7b6031b7be4cc40e1b10978ba3493e91e710ab8fe76968c04a07bdc"
+    expected = "eb0f15f0e7bc9ddb0c7cd40939afa1b6a200d9a3c7699022edc6524a9232a64c"
     assert python_definition(workflow).meaning_hash == expected
 
 

@@ -58,13 +58,12 @@ RIGHT = """
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("use", f"{CERTAIN} {POSSIBLE} {RIGHT}".split())
-def test_only_edition_2_refuses_and_only_what_is_certain(tmp_path, use):
+def test_only_what_is_certain_is_refused(tmp_path, use):
     """All other such code gets a warning."""
-    for edition in (1, 2):
-        (file := tmp_path / f"app{edition}.py").write_text(CODE.format(edition, *use.split(".")))
-        found = [one.severity for each in check_paths([file]).reports for one in each.diagnostics]
-        severity = "error" if edition == 2 and use in CERTAIN.split() else "warning"
-        assert found == ([] if use in RIGHT.split() else [severity])
+    (file := tmp_path / "app.py").write_text(CODE.format(*use.split(".")))
+    found = [one.severity for each in check_paths([file]).reports for one in each.diagnostics]
+    severity = "error" if use in CERTAIN.split() else "warning"
+    assert found == ([] if use in RIGHT.split() else [severity])
 
 
 @pytest.mark.parametrize("use", ["x.model_dump()", "M0()"])

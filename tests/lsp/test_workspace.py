@@ -14,7 +14,7 @@ error Denied { why: string }
 const LIMIT = 3
 policy gentle = 3 backoff 1s
 ## Sends one mail.
-activity mail.post(to: string) timeout 5s idempotent
+activity mail.post(to: string) raises Denied timeout 5s idempotent
 fn twice(amount: int) -> int { return 2 * amount }
 workflow gate version 1 (width: int) { signal go(speed: int) callback done: int await go await done }
 """,

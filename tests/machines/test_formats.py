@@ -51,6 +51,7 @@ def test_every_feature_that_the_source_asks_for_is_in_a_table() -> None:
     """A misspelt name would otherwise raise only during an upgrade, and an unused one would rot."""
     source = "\n".join(path.read_text() for path in Path(raftoral.__file__).parent.rglob("*.py"))
     asked = {*re.findall(r'\bsupports\(\s*(?:[^"\n]+, )?"([^"]+)"\s*\)', source)}
+    asked |= {*re.findall(r'\breleases\.require\("([^"]+)"', source)}
     asked |= {f"rwf:{form}" for form in re.findall(r'new_forms\.add\("([^"]+)"', source)}
     asked |= {
         f"rwf:{form}" for form in (*verify._NEW_STATEMENTS.values(), *verify._REQUESTS.values())

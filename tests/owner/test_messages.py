@@ -7,6 +7,7 @@ from collections import OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import PurePosixPath
+from typing import Any
 
 import pytest
 
@@ -34,7 +35,7 @@ from tests.runtime import executors
 R = RunId("r")
 
 
-@durable
+@durable(signals={"a": int | str, "b": Any, "open": Any})
 def ordered():
     """Take four messages in races, once opened."""
     yield from ReceiveSignal("open")

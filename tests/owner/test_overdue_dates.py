@@ -38,8 +38,6 @@ def desk(shape: str, served: int = 0, closes: datetime | None = None):
             yield from ContinueAsNew(shape, served, closes)
 
 
-plain_desk = durable("plain_desk")(desk.function)
-
 DESK = """
 workflow counter version 1 (shape: string) -> int {
   signal ticket()
@@ -72,25 +70,19 @@ def test_a_date_yields_to_one_backlog(shape):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("name", "shape", "served"),
-    [
-        ("desk", "signal", 8),
-        ("desk", "generations", 8),
-        ("plain_desk", "signal", 14),
-        pytest.param("counter", "", 14, marks=pytest.mark.long),
-    ],
+    ("name", "shape"), [("desk", "signal"), ("desk", "generations"), ("counter", "")]
 )
 @executors.run
-async def test_a_date_yields_to_one_backlog_on_a_node(name, shape, served):
-    """Without `since`, the loop empties its mailbox, as on 0.5.0."""
-    async with virtual_node(Registry(workflows=[desk, plain_desk])) as node:
+async def test_a_date_yields_to_one_backlog_on_a_node(name, shape):
+    """In Python and in `.rwf`."""
+    async with virtual_node(Registry(workflows=[desk])) as node:
         if name == "counter":
             await node.deploy(DESK)
         await node.start(name, shape, id="r")
         for _ in range(14):
             await node.signal("r", "ticket", {})
             await asyncio.sleep(0.4)
-        assert (await node.reaches("r", "completed")).result == served
+        assert (await node.reaches("r", "completed")).result == 8
 
 
 @pytest.mark.sampled

@@ -50,7 +50,7 @@ def collect(bids):
         bids.append((yield from Update("bid", int, positive)))
 
 
-@durable
+@durable(signals={"bid": int | str})
 def lot(shape: str):
     """Return the bids that are accepted within a second."""
     bids = []

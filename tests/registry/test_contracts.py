@@ -80,9 +80,9 @@ def declared(kind: str, function: Any, form="converted") -> tuple[Unit, Registry
     return unit, Registry(activities=[activity("fraud.score")(function)], arguments=form)
 
 
-@pytest.mark.parametrize(("form", "codes"), [(None, ["RWF0507"]), ("plain", [])])
-def test_a_case_without_a_member_deploys_if_the_function_can_take_its_text(form, codes):
-    """Release 0.4 ran such a program."""
+@pytest.mark.parametrize(("form", "codes"), [(None, ["RWF0704"]), ("plain", [])])
+def test_a_case_without_a_member_deploys_only_for_plain_arguments(form, codes):
+    """Then the function gets its text."""
 
     def score(claim: Grade) -> int:
         return 1

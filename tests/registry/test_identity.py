@@ -34,7 +34,7 @@ def count(cells):
     return len(cells)
 
 
-@durable(queries={"count": count}, search=("status",))
+@durable("order", queries={"count": count}, search=("status",))
 def order(amounts: list[int]) -> Flow[str]:
     """Take an order."""
     status = yield from Checkpoint("status", "new")

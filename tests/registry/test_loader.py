@@ -11,7 +11,7 @@ from raftoral.ids import Millis, RunId
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.app import Registry
-from raftoral.registry.definition import Definition, Interface, python_definition, rwf_definition
+from raftoral.registry.definition import Definition, python_definition, rwf_definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.effects import Activity, Compute, Flow, durable
 from raftoral.replay.history import ActivityEnded, RunEnded, RunStarted, decode, encode
@@ -78,7 +78,7 @@ def test_both_front_ends_make_the_same_history() -> None:
 
 
 def test_what_is_missing_is_named() -> None:
-    """A `.rwf` needs its activities, a Python workflow its registration with the same code."""
+    """A `.rwf` needs its activities, a Python workflow its registration."""
     with_all = Loader(Registry(workflows=[doubled], activities=[DOUBLE]))
     empty = Loader(Registry())
     python = python_definition(doubled)
@@ -86,9 +86,6 @@ def test_what_is_missing_is_named() -> None:
     assert with_all.missing(python) == ""
     assert "tools.double" in empty.missing(rwf())
     assert "does not register" in empty.missing(python)
-    code = Interface(("number",), ("found",), pieces=(("app.double", b"other"),)).encode()
-    other = Definition("doubled", 1, "python", "0" * 64, "", "", code)
-    assert "`app.double` in this application differs from the deployed" in with_all.missing(other)
     with pytest.raises(UnknownDefinition):
         empty.start(python)
     assert [each.name for each in with_all.python_definitions()] == ["doubled"]

@@ -353,7 +353,7 @@ def test_the_errors_of_a_function_are_compared(tmp_path, target, declares, liste
 def test_a_child_in_rwf_is_compared(child, contract, text):
     """It may pass on the errors of its own children."""
     head = f"{TYPES}enum Short {{ Kept Lost }}\nworkflow other version 1 ()\nworkflow f version 1 "
-    units = parse_and_check(Source("", f"{head}edition 2 {child}\n"), None).units
+    units = parse_and_check(Source("", f"{head}{child}\n"), None).units
     argument = '"Good"' if "x:" in contract else ""
     read = parse_and_check(
         Source("", f"{head}{contract}\nworkflow w version 1 () {{ call f({argument}) }}\n"), None

@@ -19,7 +19,6 @@ from raftoral import (
     run_version,
     undo_now,
 )
-from raftoral.codec import unpack
 from raftoral.errors import UnknownDefinition
 from raftoral.ids import RunId
 from raftoral.registry.definition import python_definition
@@ -113,7 +112,7 @@ def test_misuse_is_refused(misuse, message):
 def test_a_registry_has_each_version_once():
     """A pinned copy stands for its function, and an older version may keep a function of its own."""
     registry = Registry(workflows=[ranged.at(2), ranged, Workflow("ranged", 1, _steps)])
-    registry.workflow("other", version=2, since=1)(_steps)
+    registry.add_workflow(durable("other", version=2)(_steps))
     assert [version for _, version in sorted(registry.workflows)] == [1, 2, 1, 2, 3]
     assert all(code.version == version for (_, version), code in registry.workflows.items())
 
@@ -137,7 +136,7 @@ def test_a_bare_activity_has_the_name_of_the_undecorated_function():
         yield from Checkpoint("a", echo(1))
 
     with pytest.raises(DefinitionRefused, match="is called directly"):
-        registry.workflow("direct", version=1)(direct)
+        registry.add_workflow(durable(direct))
 
 
 def test_a_marked_step_needs_a_name():
@@ -155,27 +154,14 @@ def _steps(value: int = 1):
     yield from Saga(Compute("retried", echo, 2).retry(2).compensate(echo, 3))
 
 
-def _history(since):
+def _history():
     mocks = {"echo": InTurn(1, WorkflowFailed("Busy"), 2)}
-    return run(Workflow("w", 1, _steps, since=since), mocks=mocks).history
-
-
-def test_only_since_or_a_mark_adds_fields_to_the_events_of_a_step():
-    """Without them, a claim, a failed attempt and a result have the fields of earlier releases."""
-    plain, recorded = ([*map(unpack, _history(since)[1:-1])] for since in (None, 1))
-    assert [(each[0], len(each)) for each in plain] == [
-        ("claim", 3),
-        ("done", 6),
-        ("retry", 5),
-        ("done", 6),
-    ]
-    assert [new[: len(old)] for old, new in zip(plain, recorded, strict=True)] == plain
-    assert [*map(len, recorded)] == [4, 6, 9, 11]
+    return run(Workflow("w", 1, _steps), mocks=mocks).history
 
 
 def test_a_claim_and_a_failure_outside_the_history_are_compared_too():
     """Each may be the only record of an attempt."""
-    started, claim, *_ = map(decode, _history(1))
+    started, claim, *_ = map(decode, _history())
     omitted = AttemptFailed(
         "claimed", 1, ["Busy", "", {}], 0, omitted=True, attempted=claim.attempted
     )

@@ -53,6 +53,7 @@ from raftoral.replay.history import (
     Event,
     Paused,
     Resumed,
+    StepResolved,
     encode,
 )
 from raftoral.replay.interpreter import Replay
@@ -115,10 +116,15 @@ def tolerant(n: int) -> Flow[list[Any]]:
 
     def one(item: int) -> Flow[int]:
         if item % 3 == 0:
-            yield from Compute("pay", decline, ITEM.price).retry(2)
+            yield from Compute("pay", decline, ITEM.price).raises("Declined").retry(2)
         return (yield from Compute("add", add, item, 1))
 
-    some = yield from ForEach("a", range(n + 4), one).enough(2)
+    def racing(item: int) -> Flow[int]:
+        if item % 3 == 0:
+            yield from Compute("pay", decline, ITEM.price).best_effort().retry(2)
+        return (yield from Compute("add", add, item, 1).best_effort())
+
+    some = yield from ForEach("a", range(n + 4), racing).enough(2)
     all_of = yield from ForEach("b", range(n + 4), one, limit=2).tolerate(failures=1)
     share = yield from ForEach("c", range(4), one).tolerate(percent=50)
     return [
@@ -141,7 +147,9 @@ def broken(n: int) -> Flow[str]:
         return "slept"
 
     try:
-        yield from Parallel("p", careful(), Compute("pay", decline, ITEM.price), leg("z", 3))
+        yield from Parallel(
+            "p", careful(), Compute("pay", decline, ITEM.price).raises("Declined"), leg("z", 3)
+        )
     except WorkflowFailed as error:
         yield from Log("caught")
         return error.name
@@ -157,9 +165,8 @@ def race(n: int) -> Flow[list[Any]]:
         yield from Sleep("1s")
         return booked
 
-    won = yield from Race(
-        "first", ReceiveSignal("go"), Sleep("1m"), work(), CallWorkflow("kid", "child", n)
-    )
+    kid = CallWorkflow("kid", "child", n).best_effort()
+    won = yield from Race("first", ReceiveSignal("go"), Sleep("1m"), work(), kid)
     return [won.index, won.name]
 
 
@@ -176,7 +183,7 @@ def trip(n: int) -> Flow[str]:
     def body() -> Flow[int]:
         yield from Compute("insure", add, 1, 1).compensate(add, 0, 0)
         yield from Parallel("legs", book(1), book(2))
-        yield from Compute("pay", decline, ITEM.price)
+        yield from Compute("pay", decline, ITEM.price).raises("Declined")
         return 1
 
     try:
@@ -213,7 +220,9 @@ def stubborn(n: int) -> Flow[list[Any]]:
         if what % 2:
             got = yield from step.compensate(balky, RESULT)
         else:
-            got = yield from step.undone_by(lambda made: Compute("back", balky, made).retry(5))
+            got = yield from step.undone_by(
+                lambda made: Compute("back", balky, made).raises("Refused").retry(5)
+            )
         yield from Sleep("1s")
         return got
 
@@ -226,7 +235,9 @@ def stubborn(n: int) -> Flow[list[Any]]:
 
     def body() -> Flow[None]:
         yield from Compute("insure", add, 1, n).compensate(balky, RESULT)
-        yield from Parallel("legs", careful(1), careful(2), Compute("pay", decline, ITEM.price))
+        yield from Parallel(
+            "legs", careful(1), careful(2), Compute("pay", decline, ITEM.price).raises("Declined")
+        )
 
     won = yield from Race("first", book(1), book(2), Sleep("1s"))
     told = [won.index]
@@ -279,6 +290,14 @@ def again(n: int) -> Flow[int]:
     return n
 
 
+def racing_leg(name: str) -> Flow[str]:
+    """Take a step whose work may stay if it loses a race."""
+    cell = yield from Checkpoint("state", "asked")
+    yield from Compute("book-0", add, 0, 1).best_effort()
+    yield from cell.set("booked 0")
+    return name
+
+
 @durable
 def deep(n: int) -> Flow[Any]:
     """Groups in groups in groups, some of them empty."""
@@ -290,7 +309,7 @@ def deep(n: int) -> Flow[Any]:
             assert none == []
             return none
         won = yield from Race("r", level(depth - 1), Sleep("1s"))
-        both = yield from Parallel("p", leg("a"), leg("b"))
+        both = yield from Parallel("p", racing_leg("a"), racing_leg("b"))
         return [won.index, both]
 
     return (yield from level(2))
@@ -380,6 +399,8 @@ class Gambler:
     def answer(self, wait: Wait) -> Event | None:
         """Return the next event that answers a wait, if anything is to be done for it now."""
         self.at += 10
+        if isinstance(wait, ComputeWait) and wait.is_held and not (wait.verdict or wait.cancelling):
+            return StepResolved(wait.path, "fail", None, self.now(), False, "operator", "")
         match decide(wait, self):
             case Settle(event):
                 if isinstance(event, AttemptClaimed):
@@ -403,13 +424,15 @@ class Gambler:
             return cancelled_event(wait, 0)
         call = wait.effect.call
         assert call.function is not None
-        if call.function is balky and self.chooser.random() < 0.7:
-            return attempt_event(wait, ConnectionError("refused"), self)
+        if call.function is balky and wait.attempt < 10 and self.chooser.random() < 0.7:
+            is_limited = wait.effect.options.policy.attempts == 5
+            error = WorkflowFailed("Refused") if is_limited else ConnectionRefusedError("refused")
+            return attempt_event(wait, error, self)
         try:
             result = call.function(*call.args, **dict(call.kwargs))
             return attempt_event(wait, pack_result(wait.effect, result), self)
-        except Exception as error:
-            return attempt_event(wait, error, self)
+        except Exception as raised:
+            return attempt_event(wait, raised, self)
 
     # -------------------------------------------------------------- what the owner sees
     def now(self) -> Millis:
@@ -449,6 +472,10 @@ class Gambler:
 
     def is_limited(self, _wait: ComputeWait) -> bool:
         """Tell that no step waits in a queue."""
+        return False
+
+    def is_transactional(self, _wait: ComputeWait) -> bool:
+        """Tell that no step has a database."""
         return False
 
     def is_permitted(self, _path: str) -> bool:

@@ -202,7 +202,7 @@ def saga(n: int) -> Flow[str]:
     """Catch a failure and undo."""
     yield from Compute("book", add, n, 1)
     try:
-        yield from Compute("pay", decline, ITEM.price).retry(3, first="1s")
+        yield from Compute("pay", decline, ITEM.price).raises("Declined").retry(3, first="1s")
     except WorkflowFailed as error:
         yield from Compute("unbook", add, n, -1)
         return f"{error.name} of {error.details['amount']!s} after {error.attempts}"
@@ -221,7 +221,7 @@ def fails(n: int) -> Flow[None]:
 @durable
 def uncaught(n: int) -> Flow[Money]:
     """Fail by an activity's failure."""
-    return (yield from Compute("pay", decline, Money(Decimal(n), "USD")))
+    return (yield from Compute("pay", decline, Money(Decimal(n), "USD")).raises("Declined"))
 
 
 @durable

@@ -15,10 +15,7 @@ from raftoral import (
     WorkflowFailed,
     durable,
 )
-from raftoral.replay.calls.packing import call_bytes
-from raftoral.replay.rules import CURRENT, RELEASE_0_5
 from raftoral.testing import Call, InTurn, MockRun, Takes, run
-from tests.replay.test_winners import play
 
 STORE = RunRef("store")
 
@@ -111,37 +108,3 @@ def twice():
 def test_each_wait_for_a_callback_gets_its_result():
     """The waits share no object."""
     assert run(twice, callbacks={"reply": {"items": [1]}}).result == {"items": [1]}
-
-
-@pytest.mark.parametrize("rules", [CURRENT, RELEASE_0_5])
-@pytest.mark.parametrize("is_closure", [False, True])
-def test_code_without_since_keeps_references(rules, is_closure):
-    """A program of release 0.5 may collect what one compensation releases."""
-
-    def body():
-        held, step = [], Compute("pack", "pack")
-        if is_closure:
-            yield from step.undone_by(lambda _: Compute(None, "unpack", held))
-        else:
-            yield from step.compensate("unpack", held)
-        held.append(1)
-        raise WorkflowFailed("Lost")
-
-    def saga():
-        yield from Saga(body())
-
-    events, _ = play(saga, "pack", "undo", rules=rules)
-    assert events[2].call == call_bytes(Compute(None, "unpack", [1]))
-
-
-@durable
-def parcel():
-    """Like `shipment`, without ``since``."""
-    yield from Saga(_ship("result", is_ask=False))
-
-
-@pytest.mark.warns("was never yielded")
-def test_the_result_is_copied_without_since():
-    """`RESULT` has always stood for what the step returned."""
-    tested = run(parcel, mocks={"pack": {"items": ["tea"]}, "unpack": None})
-    assert tested.activities[-1] == Call("unpack", {"items": ["tea"]})

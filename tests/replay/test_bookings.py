@@ -12,6 +12,7 @@ import pytest
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.ids import RunId
 from raftoral.machines import commands
+from raftoral.machines.records import runs
 from raftoral.registry.app import Registry
 from raftoral.replay.activity.context import current
 from raftoral.replay.effects import (
@@ -29,7 +30,7 @@ from raftoral.testing import Takes, World
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-REFUSED = ConnectionError("refused")
+REFUSED = ConnectionRefusedError("refused")
 SOLD_OUT = WorkflowFailed("SoldOut", "nothing is left")
 
 
@@ -118,9 +119,11 @@ def one_step(step: list[Any]) -> Flow[list[str]]:
         case ["limited", name, inner, limit]:
             return list((yield from Race(name, carried_out(inner), Sleep(limit))).value or [])
         case ["book", name, tries, back]:
-            booking = Compute(name, "book", name).timeout("1m").retry(tries)
+            booking = Compute(name, "book", name).raises("SoldOut").timeout("1m").retry(tries)
             if back:
-                booking = booking.undone_by(lambda key: Compute("b", "cancel", key).retry(back))
+                booking = booking.undone_by(
+                    lambda key: Compute("b", "cancel", key).raises(ConnectionError).retry(back)
+                )
             else:
                 booking = booking.compensate("cancel", RESULT)
             yield from booking
@@ -134,22 +137,28 @@ def one_step(step: list[Any]) -> Flow[list[str]]:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_whatever_fails_nothing_is_left_booked(seed: int) -> None:
-    """Each booking belongs to the result of the run or was cancelled, and each retry goes on from there."""
+    """Each booking belongs to the result of the run or was cancelled, whatever an operator has to repeat."""
     chance = Random(seed)
     ledger = Ledger(chance)
     world = World(Registry(workflows=[trip]), mocks={"book": ledger.book, "cancel": ledger.cancel})
-    world.start("trip", [plan(chance, count())])
+    steps, run = [plan(chance, count())], "run"
+    world.start("trip", steps)
     if chance.random() < 0.3:
         world.at(f"{chance.randrange(1, 400)}s", lambda: cancel(world))
-    for turn in range(20):
-        ledger.calm = turn > 9
+    for turn in range(40):
+        ledger.calm = turn > 19
         world.run()
-        if world.status("run") == "completed":
+        if world.status(run) == "completed":
             break
-        if how_it_ended(world) != "CompensationFailed":
+        if holds := world.holds(run):
+            world.resolve(run, chance.choice(holds).path, "again")
+        elif how_it_ended(world, run) == "CompensationFailed":
+            generation = runs.find(world.reader, run).generation
+            world.propose(commands.RetryRun(RunId(run), generation, thorough=True))
+        else:
             assert not ledger.open()
-        world.propose(commands.RetryRun(RunId("run"), turn))
-    assert Counter(world.result()) == ledger.open()  # type: ignore[arg-type]
+            run = world.start("trip", steps, run_id=f"run-{turn}")
+    assert Counter(world.result(run)) == ledger.open()  # type: ignore[arg-type]
     world.close()
 
 
@@ -159,8 +168,8 @@ def cancel(world: World) -> None:
         world.cancel("run")
 
 
-def how_it_ended(world: World) -> str:
+def how_it_ended(world: World, run: str) -> str:
     """Return the name of the failure of a run that has ended."""
     with pytest.raises((WorkflowFailed, Cancelled)) as caught:
-        world.result()
+        world.result(run)
     return getattr(caught.value, "name", "Cancelled")

@@ -35,7 +35,12 @@ MOCKS = {
 
 def step(name):
     """Return a call of the activity with this name."""
-    return Compute(name, f"vm.{name}")
+    return Compute(name, f"vm.{name}").raises("Broke")
+
+
+def rival(name):
+    """Return a step whose work may stay if it loses a race."""
+    return step(name).best_effort()
 
 
 def clean():
@@ -45,27 +50,27 @@ def clean():
     yield from step("delete")
 
 
-def with_finally():
+def with_finally(work=step):
     """Clean up in a `finally`."""
     try:
-        yield from step("use")
+        yield from work("use")
     finally:
         yield from clean()
 
 
-def with_except():
+def with_except(work=step):
     """Clean up in a handler that re-raises."""
     try:
-        yield from step("fail")
+        yield from work("fail")
     except (WorkflowFailed, Cancelled):
         yield from clean()
         raise
 
 
-def with_group():
+def with_group(work=step):
     """Clean up in a group that has a time limit of its own."""
     try:
-        yield from step("use")
+        yield from work("use")
     finally:
         yield from Parallel("both", clean(), Race("limit", ReceiveSignal("never"), Sleep("3s")))
 
@@ -78,7 +83,7 @@ def compensated():
         yield from clean()
 
 
-def with_saga():
+def with_saga(_work=step):
     """End a saga with its clean-up."""
     yield from Saga(compensated())
 
@@ -91,9 +96,16 @@ def failing_after(span):
 
 def played(body, *, cancel=(), crash=None, world_class=World):
     """Run a body or a definition; ``cancel`` and ``crash`` are times. The workflow `child` runs `with_finally`."""
-    flows = [durable("child")(with_finally)]
-    if callable(body):
-        flows.append(durable("w")(body))
+
+    @durable
+    def child():
+        yield from with_finally()
+
+    @durable
+    def w():
+        yield from body()
+
+    flows = [child, w] if callable(body) else [child]
     world = world_class(
         Registry(workflows=flows), definitions=[] if callable(body) else [body], mocks=MOCKS
     )
@@ -124,8 +136,9 @@ def test_cleanup_finishes_and_nothing_else_starts(source, body, at):
     """The cancellation arrives before the clean-up or in each of its steps; a crash forces a replay."""
 
     def branch():
-        yield from body()
-        yield from step("other")
+        work = rival if source == "race" else step
+        yield from body(work)
+        yield from work("other")
 
     def flow():
         if source == "caller":
@@ -239,7 +252,8 @@ CLEAN = "compute vm.stop()\n sleep 2s\n compute vm.delete()\n"
 def written(tmp_path, body):
     """Compile a `.rwf` workflow with this body."""
     names = ("use", "free", "stop", "delete", "other", "fail")
-    head = "".join(f"activity vm.{name}() timeout 1m idempotent\n" for name in names)
+    activities = (f"activity vm.{name}() raises Broke timeout 1m idempotent\n" for name in names)
+    head = "error Broke\n" + "".join(activities)
     (tmp_path / "w.rwf").write_text(f"{head}workflow w version 1 () {{\n{body}\n}}\n")
     return rwf(tmp_path / "w.rwf")
 

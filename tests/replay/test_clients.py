@@ -1,4 +1,4 @@
-"""The table of clients, against the real libraries: the kind that each fault on the wire gets in edition 2.
+"""The table of clients, against the real libraries: the kind that each fault on the wire gets.
 
 Each library is imported by its test, since some take seconds to load. All servers are on loopback.
 """

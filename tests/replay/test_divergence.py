@@ -288,7 +288,7 @@ def test_events_in_the_wrong_place_are_refused() -> None:
         [encode(CellSet("total", 1))],
         [*HISTORY[:2], done],
         [*HISTORY[:2], encode(TimerFired("first"))],
-        [*HISTORY[:2], encode(TimerStarted("first", Millis(1)))],
+        [*HISTORY[:2], encode(TimerStarted("nobody", Millis(1)))],
         [*HISTORY, HISTORY[-1]],
         [*HISTORY[:-1], encode(RunEnded("completed", 8))],
     ):

@@ -205,7 +205,7 @@ def test_a_workflows_own_error_keeps_the_activitys_as_its_cause() -> None:
     @durable
     def job():
         try:
-            yield from Compute("call", call).retry(2)
+            yield from Compute("call", call).raises(type(shared)).retry(2)
         except WorkflowFailed as failure:
             raise WorkflowFailed("GaveUp", "", failure.details) from failure
 

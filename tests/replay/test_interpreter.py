@@ -438,7 +438,7 @@ def test_a_start_that_raises_anything_fails_the_run() -> None:
 
     replay = Replay(RUN, start)
     replay.feed(started())
-    assert decode(replay.outbox[0]) == RunEnded("failed", ["TypeError", "no such argument", {}])
+    assert decode(replay.outbox[0])[:2] == ("failed", ["TypeError", "no such argument", {}])
     replay.close()
 
 

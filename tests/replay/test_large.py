@@ -16,13 +16,12 @@ from raftoral import (
     Registry,
     Saga,
     Sleep,
+    Workflow,
     WorkflowFailed,
     activity,
     durable,
 )
 from raftoral.errors import UsageError
-from raftoral.ids import RunId
-from raftoral.machines.commands import RetryRun
 from raftoral.replay.effects.compute import needs_result
 from raftoral.replay.history import HISTORY_EVENTS_MAX
 from raftoral.replay.rules import EARLIER
@@ -65,39 +64,44 @@ def trip(how: str) -> Flow[None]:
     yield from Saga(booking(how))
 
 
-def ended(tested) -> tuple[str, list[str]]:
-    assert tested.status == "failed"
-    return tested.events[-1].value[0], [name for name, _ in tested.calls]
+def given_up(flow, *arguments, mocks) -> tuple[str, list[str]]:
+    """Cancel a run whose step is held for its result. Return the name of its error, and its calls."""
+    is_python = isinstance(flow, Workflow)
+    registry, definitions = (Registry.of(flow), []) if is_python else (Registry(), [flow])
+    world = World(registry, definitions=definitions, mocks=mocks)
+    world.start(flow.name, arguments)
+    world.run()
+    assert ["BadResult" in each.error for each in world.holds()] == [True]
+    world.cancel("run")
+    world.run()
+    return world.events()[-1].value[0], [name for name, _ in world.attempts_made]
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("how", "result", "error", "calls"),
     [
-        ("plain", LARGE, "BadResult", "book cancel"),
-        ("plain", object(), "BadResult", "book cancel"),
-        ("once", LARGE, "BadResult", "book cancel"),
-        ("function", LARGE, "BadResult", "book cancel"),
-        ("only", LARGE, "BadResult", "book book book cancel"),
-        ("late", InTurn(Takes("1m"), LARGE), "Timeout", "book book cancel"),
-        ("result", LARGE, "CompensationFailed", "book"),
+        ("plain", LARGE, "Cancelled", "book book cancel"),
+        ("plain", object(), "Cancelled", "book book cancel"),
+        ("once", LARGE, "CompensationFailed", "book"),
+        ("function", LARGE, "Cancelled", "book book cancel"),
+        ("only", LARGE, "Cancelled", "book book book book cancel"),
+        ("late", InTurn(Takes("1m"), LARGE), "Cancelled", "book book book cancel"),
+        ("result", LARGE, "CompensationFailed", "book book"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_a_saga_compensates_a_step_whose_result_cannot_be_stored(how, result, error, calls):
-    tested = run(trip, how, mocks={book: result, cancel: b""})
-    assert ended(tested) == (error, calls.split())
+    assert given_up(trip, how, mocks={book: result, cancel: b""}) == (error, calls.split())
 
 
-def test_the_result_of_a_compensation_may_be_unstorable_and_a_retry_repeats_the_step():
+def test_the_result_of_a_compensation_may_be_unstorable():
     world = World(Registry(workflows=[trip]), mocks={"book": b"", "cancel": LARGE})
     world.start(trip, "plain")
     world.run()
     with pytest.raises(WorkflowFailed, match="Later"):
         world.result()
-    world.propose(RetryRun(RunId("run"), 0))
-    world.run()
-    assert [name for name, _ in world.attempts_made] == ["book", "cancel"] * 2
+    assert [name for name, _ in world.attempts_made] == ["book", "cancel"]
 
 
 def test_a_function_needs_the_result_wherever_it_mentions_it():
@@ -146,8 +150,11 @@ def file(tmp_path):
 
 def test_the_language_knows_whether_a_compensation_reads_the_result(file):
     mocks = {"seats.book": "x" * LARGE_BYTES_MAX, "seats.free": None}
-    assert ended(run(rwf(file, "by_name"), mocks=mocks)) == ("BadResult", [*mocks])
-    assert ended(run(rwf(file, "by_result"), mocks=mocks)) == ("CompensationFailed", ["seats.book"])
+    assert given_up(rwf(file, "by_name"), mocks=mocks) == ("Cancelled", ["seats.book", *mocks])
+    assert given_up(rwf(file, "by_result"), mocks=mocks) == (
+        "CompensationFailed",
+        ["seats.book"] * 2,
+    )
 
 
 def item(number: int) -> Flow[int]:
@@ -174,10 +181,9 @@ def test_a_limit_bounds_the_branches_at_once_and_not_the_items(file):
 
 
 @pytest.mark.long
-def test_a_run_with_the_earlier_rules_records_what_the_release_before_can_replay(monkeypatch, file):
+def test_a_run_with_the_earlier_rules_keeps_its_limit_of_items(monkeypatch, file):
     monkeypatch.setattr(worlds, "CURRENT", EARLIER)
-    tested = run(trip, "plain", mocks={book: LARGE, cancel: b""})
-    assert ended(tested) == ("CompensationFailed", ["book"] * 3)
-    assert ended(run(rwf(file, "many"), [0] * 1001)) == ("TooLarge", [])
+    with pytest.raises(WorkflowFailed, match="TooLarge"):
+        run(rwf(file, "many"), [0] * 1001)
     with pytest.raises(UsageError, match="before the upgrade"):
         run(newsletter, 1001, 50)

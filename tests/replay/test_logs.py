@@ -50,18 +50,28 @@ def tree(rng, depth=0):
     return rng.choice(GROUPS), name, [tree(rng, depth + 1) for _ in range(rng.randint(2, 3))]
 
 
+def in_races(node, is_racing=False):
+    """Yield the names of the nodes that can lose a race."""
+    kind, name, parts = node
+    if is_racing:
+        yield name
+    for part in parts:
+        yield from in_races(part, is_racing or kind == "race")
+
+
 def echo(value):
     """Return the argument."""
     return value
 
 
-def program(root, edition):
-    """Return the workflow of a tree. Each ``edition`` has other log lines, and None has none."""
+def program(root, variant):
+    """Return the workflow of a tree. Each ``variant`` has other log lines, and None has none."""
+    rivals = {*in_races(root)}
 
     @cache
     def logs_at(place):
-        rng = Random(f"{edition} {place}")
-        numbers = range(0 if edition is None else rng.choice((0, 0, 1, 2)))
+        rng = Random(f"{variant} {place}")
+        numbers = range(0 if variant is None else rng.choice((0, 0, 1, 2)))
         return [Log(rng.choice("ab"), rng.choice((None, f"{place}-{each}"))) for each in numbers]
 
     def sequence(parts, order):
@@ -78,7 +88,8 @@ def program(root, edition):
         branches = [follow(part, order) for part in parts]
         match kind:
             case "step":
-                yield from Compute(name, echo, len(order))
+                step = Compute(name, echo, len(order))
+                yield from step.best_effort() if name in rivals else step
             case "cell":
                 yield from Checkpoint(name, len(order))
             case "sleep":
@@ -86,7 +97,8 @@ def program(root, edition):
             case "signal":
                 yield from ReceiveSignal("go").timeout("1s")
             case "child":
-                yield from CallWorkflow(name, "other")
+                child = CallWorkflow(name, "other")
+                yield from child.best_effort() if name in rivals else child
             case "callback":
                 yield from (yield from Callback(name, int)).wait()
             case "fail":
@@ -153,9 +165,9 @@ def test_a_divergence_names_the_step_and_not_a_log_line_before_it():
     """Even if that line has changed too."""
     first = h.encode(h.RunStarted("random", 1, "m", {}, 1_000, "", 0, CURRENT.number))
     history = Gambler(program(("cell", "old", []), 0), Random(0), cancel=0).run(first)
-    for edition in range(8):
+    for variant in range(8):
         with pytest.raises(NonDeterminismError, match=r"has CellSet old.* yields CellSet new"):
-            advance(RUN, start_of(program(("cell", "new", []), edition)), history)
+            advance(RUN, start_of(program(("cell", "new", []), variant)), history)
 
 
 # ------------------------------------------------------------------ logging

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from raftoral import Compute, Flow, Registry, UsageError, WorkflowFailed, activity, durable
+from raftoral import Compute, Flow, Registry, UsageError, activity, durable
 from raftoral.registry.definition import describe_changes, python_definition
 from raftoral.testing import run
 from raftoral.testing.world import World
@@ -96,8 +96,10 @@ def test_a_method_is_bound_by_the_call_or_by_the_registry():
 
 def test_a_method_without_an_object_is_no_activity():
     """Registering it through its class does not help."""
-    with pytest.raises(WorkflowFailed, match="UnknownActivity"):
-        quoted(Shop.price)
+    world = World(Registry(workflows=[quote], activities=[Shop.price]))
+    world.start("quote")
+    world.run()
+    assert ["UnknownActivity" in each.error for each in world.holds()] == [True]
 
 
 def test_an_object_replaces_the_unbound_method_once():

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import socket
 import struct
 import sys
@@ -25,7 +26,6 @@ from raftoral.replay.errors.outcomes import (
     UNREACHED,
     outcome_of,
 )
-from raftoral.replay.rules import RELEASE_0_5
 from raftoral.testing.world import World
 
 PATIENT, IMPATIENT = 30, 0.2
@@ -238,29 +238,33 @@ def test_bases_causes_and_members(error, outcome):
     ],
 )
 def test_a_saga_refunds_a_charge_whose_response_was_lost(attempts, responses, refunds):
-    """It asks again until the provider says which it was."""
+    """When its held run is cancelled, it asks again until the provider says which it was."""
     left, refunded = [*responses], []
 
     @activity("charge")
     def charge() -> None:
-        if (how := left.pop(0)) != "ok":
+        if (how := left.pop(0)) == "402":
+            raise WorkflowFailed("Declined")
+        if how != "ok":
             raise _http_error(_by_httpx, how)
 
     @activity("refund")
     def refund() -> None:
         refunded.append(1)
 
+    charging = Compute("charge", charge).raises("Declined").retry(attempts)
+
     @durable
     def pay():
-        yield from Saga(Compute("charge", charge).retry(attempts).compensate(refund))
+        yield from Saga(charging.compensate(refund))
 
     world = World(Registry(workflows=[pay], activities=[charge, refund]))
     world.start("pay")
     world.run()
-    with pytest.raises(WorkflowFailed) as failed:
-        world.result()
-    assert (left, len(refunded)) == ([], refunds)
-    assert failed.value.details == ({"outcome": "unknown"} if len(responses) > 1 else {})
+    assert [each.in_doubt for each in world.holds()] == [len(responses) > 1]
+    world.cancel("run")
+    world.run()
+    assert (world.status("run"), left, len(refunded)) == ("cancelled", [], refunds)
 
 
 @pytest.mark.parametrize(
@@ -285,45 +289,26 @@ def test_the_status_of_an_sdk_error_counts(file, attributes, outcome, monkeypatc
     assert outcome_of(_chain(ValueError(), kind(), "cause")) == outcome
 
 
-def test_a_run_of_0_5_takes_a_conflict_for_a_refusal(monkeypatch):
-    """Its saga stops asking at the first 409 after a lost response."""
-    monkeypatch.setattr("raftoral.testing.world.CURRENT", RELEASE_0_5)
-    left = [504, 409, 402]
+@pytest.mark.long
+@pytest.mark.parametrize("statuses", [[500], [503, 409]])
+def test_a_saga_stops_asking_a_service_that_never_tells(statuses):
+    """After a day, its question is held."""
+    responses = itertools.chain([504], itertools.cycle(statuses))
 
     @activity("charge")
     def charge() -> None:
-        with urllib.error.HTTPError("/charges", left.pop(0), "", None, None) as error:
+        with urllib.error.HTTPError("/charges", next(responses), "", None, None) as error:
             raise error
 
     @durable
     def pay():
-        yield from Saga(Compute("charge", charge).compensate("refund"))
+        yield from Saga(Compute("charge", charge).retry(1).compensate("refund"))
 
     world = World(Registry(workflows=[pay], activities=[charge]))
     world.start("pay")
     world.run()
-    assert left == [402]
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(("since", "error"), [(1, "CompensationFailed"), (None, "HTTPError")])
-@pytest.mark.parametrize("cycle", [[500], [503, 409]])
-def test_a_saga_stops_asking_a_service_that_never_tells(since, error, cycle):
-    """An outage in between neither counts nor restarts the count."""
-    left = [504, *11 * cycle, 402]
-
-    @activity("charge")
-    def charge() -> None:
-        with urllib.error.HTTPError("/charges", left.pop(0), "", None, None) as error:
-            raise error
-
-    @durable(since=since)
-    def pay():
-        yield from Saga(Compute("charge", charge).compensate("refund"))
-
-    world = World(Registry(workflows=[pay], activities=[charge]))
-    world.start("pay")
+    world.cancel("run")
+    cancelled_at = world.clock
     world.run()
-    with pytest.raises(WorkflowFailed) as failed:
-        world.result()
-    assert (left, failed.value.name) == ([402], error)
+    assert [each.path for each in world.holds()] == ["undo/charge#outcome"]
+    assert (world.clock - cancelled_at) // 3_600_000 == 24

@@ -10,7 +10,7 @@ import pytest
 from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, current_attempt, durable
 from raftoral.replay.errors.outcomes import outcome_of
 from raftoral.replay.history import ActivityEnded, AttemptFailed
-from raftoral.testing import InTurn, run
+from raftoral.testing import InTurn
 from raftoral.testing.world import World
 
 
@@ -26,7 +26,7 @@ def play(delay, step, failures=1):
     """Return the world after a step that fails at first, and the second at which each attempt started."""
     starts = []
 
-    @activity("work")
+    @activity("work", raises=BusyError)
     def work() -> str:
         starts.append(world.clock)
         if current_attempt().attempt <= failures:
@@ -91,14 +91,21 @@ def test_a_delay_beyond_the_deadline_fails_the_step_at_once():
 
 @pytest.mark.parametrize(("delay", "last"), [(9, "free"), (0, "free"), (None, "hold")])
 def test_a_request_to_wait_keeps_the_doubt_about_an_earlier_attempt(delay, last):
-    """The saga asks until the service responds, and then compensates."""
+    """So the step is held. Once cancelled, the saga asks until the service responds, and then compensates."""
 
     @durable
     def w():
-        yield from Saga(twice(Compute("seat", "hold")).compensate("free"))
+        yield from Saga(twice(Compute("seat", "hold")).raises(BusyError).compensate("free"))
 
     hold = InTurn(TimeoutError(), BusyError(delay), BusyError(delay), "12A")
-    assert run(w, mocks={"hold": hold, "free": None}).calls[-1][0] == last
+    world = World(Registry.of(w), mocks={"hold": hold, "free": None})
+    world.start(w)
+    world.run()
+    assert bool(world.holds()) == (last == "free")
+    if world.holds():
+        world.cancel("run")
+        world.run()
+    assert world.attempts_made[-1][0] == last
 
 
 def test_a_request_to_wait_yields_to_a_lost_response_and_to_a_declared_outcome():

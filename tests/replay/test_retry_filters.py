@@ -3,11 +3,12 @@
 import httpx
 import pytest
 
-from raftoral import Compute, Saga, UsageError, WorkflowFailed, activity, durable
+from raftoral import Compute, Registry, Saga, UsageError, WorkflowFailed, activity, durable
+from raftoral.errors import RunHeld
 from raftoral.replay.effects import RetryPolicy
 from raftoral.replay.errors.failures import as_error, attempt_failure
 from raftoral.replay.rules import RELEASE_0_4
-from raftoral.testing import InTurn, run
+from raftoral.testing import InTurn, World, run
 
 
 class Declined(Exception):
@@ -51,7 +52,7 @@ class Card:
 
 
 def attempts(error, **options):
-    """Return how often a step is attempted that always raises ``error``."""
+    """Return how often a step that always raises ``error`` is attempted before it is held."""
     made = []
 
     @activity("charge")
@@ -65,7 +66,8 @@ def attempts(error, **options):
     def pay():
         yield from step
 
-    run(pay, real=True)
+    with pytest.raises(RunHeld):
+        run(pay, real=True)
     return len(made)
 
 
@@ -143,11 +145,18 @@ def test_a_saga_repeats_a_step_that_runs_at_most_once_only_for_its_class(only, i
 
     def pay():
         step = Compute("charge", "charge").at_most_once().retry(2, only=("Interrupted", only))
-        yield from step.deadline("1ms").compensate("refund")
+        yield from step.compensate("refund")
 
     @durable("pay")
     def order():
         yield from Saga(pay())
 
-    tested = run(order, mocks={"charge": InTurn(Bank.Lost(), "paid"), "refund": None})
-    assert [name for name, _ in tested.calls] == ["charge", *["charge", "refund"] * is_repeated]
+    mocks = {"charge": InTurn(Bank.Lost(), "paid"), "refund": None}
+    world = World(Registry.of(order), mocks=mocks)
+    world.start(order)
+    world.run()
+    assert [each.path for each in world.holds()] == ([] if is_repeated else ["charge"])
+    assert [name for name, _ in world.attempts_made] == [
+        "charge",
+        *["charge"] * is_repeated,
+    ]

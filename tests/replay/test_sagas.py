@@ -20,7 +20,6 @@ from raftoral.replay.effects import (
     Race,
     Saga,
     Sleep,
-    Uuid,
     activity,
     durable,
     scope,
@@ -67,7 +66,7 @@ class Gateway:
         return sum(self.charged.values()) - sum(self.refunded.values())
 
 
-@activity("charge")
+@activity("charge", raises="Declined")
 def charge(amount: int) -> str:
     """Take money."""
     raise NotImplementedError
@@ -79,7 +78,7 @@ def refund(payment: str) -> None:
     raise NotImplementedError
 
 
-@activity("work")
+@activity("work", raises="OutOfStock")
 def work(what: str) -> str:
     """Do something else."""
     return what
@@ -101,7 +100,14 @@ def failure(one: World, run_id: str = "run") -> WorkflowFailed:
 def retry(one: World, run_id: str = "run", **options: Any) -> None:
     """Retry a failed run, and run the world."""
     run = one._run(run_id)
-    one.propose(commands.RetryRun(RunId(run_id), run.generation, **options))
+    one.propose(commands.RetryRun(RunId(run_id), run.generation, thorough=True, **options))
+    one.run()
+
+
+def give_up(one: World, step: str = "payment") -> None:
+    """Cancel a run whose step is held in doubt, and run the world."""
+    assert [(each.path, each.in_doubt) for each in one.holds()] == [(step, True)]
+    one.cancel("run")
     one.run()
 
 
@@ -122,7 +128,7 @@ def sending() -> Flow[str]:
     return (yield from Compute("parcel", work, "sent"))
 
 
-LOST = ConnectionError("connection refused")
+REFUSED = ConnectionRefusedError("connection refused")
 NO_STOCK = WorkflowFailed("OutOfStock", "no shoes")
 
 
@@ -131,7 +137,7 @@ NO_STOCK = WorkflowFailed("OutOfStock", "no shoes")
 def test_a_compensation_is_tried_until_it_succeeds() -> None:
     """A refund that fails seven times succeeds at the eighth attempt; the delay grows to a minute."""
     gateway = Gateway()
-    gateway.trouble = ["0s", *[LOST] * 15]
+    gateway.trouble = ["0s", *[REFUSED] * 15]
     one = world(gateway, order, work=NO_STOCK)
     one.start("order")
     begun = one.clock
@@ -149,14 +155,14 @@ def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
     @durable("given-up")
     def given_up() -> Flow[Any]:
         def body() -> Flow[Any]:
-            back = Compute("back", refund, "x").retry(2)
+            back = Compute("back", refund, "x").raises(ConnectionError).retry(2)
             yield from Compute("payment", charge, 30).undone_by(lambda _payment: back)
             yield from Compute("parcel", work, "sent")
 
         return (yield from Saga(body()))
 
     gateway = Gateway()
-    gateway.trouble = ["0s", LOST, LOST]
+    gateway.trouble = ["0s", REFUSED, REFUSED]
     one = world(gateway, given_up, work=NO_STOCK)
     one.start("given-up")
     one.run()
@@ -164,7 +170,7 @@ def test_its_own_policy_decides_how_often_a_compensation_is_tried() -> None:
     assert failed.name == "CompensationFailed"
     assert "OutOfStock: no shoes" in failed.message
     assert "payment" in failed.message
-    assert "ConnectionError: connection refused" in failed.message
+    assert "ConnectionRefusedError: connection refused" in failed.message
     assert failed.details["cause"] == ["OutOfStock", "no shoes", {}]
     one.close()
 
@@ -178,7 +184,7 @@ def test_after_three_failures_older_compensations_go_on() -> None:
         def body() -> Flow[Any]:
             yield from Compute("payment", charge, 30).compensate(refund, RESULT)
             yield from Compute("room", work, "room").compensate("cancel", RESULT)
-            yield from Compute("flight", "fly")
+            yield from Compute("flight", "fly").raises("OutOfStock")
 
         return (yield from Saga(body()))
 
@@ -187,7 +193,7 @@ def test_after_three_failures_older_compensations_go_on() -> None:
     def cancel(_room: str) -> None:
         told.append((one.clock - begun, gateway.kept))
         if one.clock - begun < 3_600_000:
-            raise LOST
+            raise REFUSED
 
     one = world(gateway, trip, cancel=cancel, fly=NO_STOCK)
     begun = one.clock
@@ -208,7 +214,7 @@ def test_after_three_failures_the_winner_of_a_race_goes_on() -> None:
         return (yield from Compute("next", work, str(won.name)))
 
     gateway = Gateway()
-    gateway.trouble = ["0s", *[LOST] * 9]
+    gateway.trouble = ["0s", *[REFUSED] * 9]
     one = world(gateway, first, work=lambda name: f"{name}, and {gateway.kept} kept")
     one.start("first")
     one.run()
@@ -225,7 +231,7 @@ def skip(one: World, step: str, request: str = "") -> None:
 def test_a_compensation_that_never_succeeds_can_be_skipped() -> None:
     """The run continues as if the compensation had succeeded; a late result is ignored."""
     gateway = Gateway()
-    gateway.trouble = ["0s", *[LOST] * 5, "1h"]
+    gateway.trouble = ["0s", *[REFUSED] * 5, "1h"]
     one = world(gateway, order, work=NO_STOCK)
     one.start("order")
     with pytest.raises(UsageError, match="has no finished step `payment`"):
@@ -259,12 +265,12 @@ def test_only_a_compensation_that_is_due_can_be_skipped() -> None:
 
 
 @pytest.mark.release
-def test_a_test_whose_compensation_never_succeeds_says_so() -> None:
-    """A world gives up with advice instead of running forever."""
-    one = world(Gateway(), order, work=NO_STOCK, refund=LOST)
+def test_a_compensation_that_never_succeeds_is_held() -> None:
+    """That happens after a day, so a world does not run forever."""
+    one = world(Gateway(), order, work=NO_STOCK, refund=REFUSED)
     one.start("order")
-    with pytest.raises(UsageError, match=r"`undo/payment` of run run failed 1,000 times.*its mock"):
-        one.run()
+    one.run()
+    assert [each.path for each in one.holds()] == ["undo/payment"]
     one.close()
 
 
@@ -291,10 +297,10 @@ def test_a_step_that_timed_out_is_found_out_and_taken_back() -> None:
     """The card was charged, but the response came too late. The step is repeated with its key, then refunded."""
     gateway = Gateway()
     gateway.trouble = ["2m", "2m"]
-    one = world(gateway, order)
+    one = world(gateway, order, work=NO_STOCK)
     one.start("order")
     one.run()
-    assert failure(one).name == "Timeout"
+    assert failure(one).name == "OutOfStock"
     assert gateway.charged == {"run/0/payment": 30}
     assert gateway.kept == 0
     assert gateway.keys == ["run/0/payment"] * 3 + ["run/0/undo/payment"]
@@ -307,23 +313,21 @@ def test_a_step_that_turns_out_not_to_have_worked_is_not_taken_back() -> None:
     one = world(Gateway(), order, charge=answers)
     one.start("order")
     one.run()
-    assert failure(one).name == "Timeout"
+    assert failure(one).name == "Declined"
     assert [name for name, _ in one.attempts_made] == ["charge", "charge"]
     one.close()
 
 
 @pytest.mark.parametrize(
-    ("limited", "cancel_after", "ended"),
+    ("limited", "cancel_after"),
     [
-        (lambda step: step.deadline("1m"), None, "DeadlineExceeded"),
-        (lambda step: step.timeout("1m").retry(3, first="1h", longest="1h"), "10m", "Cancelled"),
+        (lambda step: step.deadline("1m"), None),
+        (lambda step: step.timeout("1m").retry(3, first="1h", longest="1h"), "10m"),
     ],
     ids=["deadline", "cancelled before the next attempt"],
 )
-def test_an_attempt_that_was_cut_off_is_found_out(
-    limited: Any, cancel_after: str | None, ended: str
-) -> None:
-    """Whatever ends a step whose last attempt has an unknown outcome, the card is not left charged."""
+def test_an_attempt_that_was_cut_off_is_found_out(limited: Any, cancel_after: str | None) -> None:
+    """A step with an unknown outcome is repeated with its key, even past its deadline. A cancelled run refunds it."""
 
     @durable("limited")
     def order() -> Flow[Any]:
@@ -337,9 +341,9 @@ def test_an_attempt_that_was_cut_off_is_found_out(
     if cancel_after is not None:
         one.at(cancel_after, lambda: one.cancel("run"))
     one.run()
-    assert failure(one).name == ended
+    assert one.status("run") == ("cancelled" if cancel_after else "completed")
     assert gateway.charged == {"run/0/payment": 30}
-    assert gateway.kept == 0
+    assert gateway.kept == (0 if cancel_after else 30)
     one.close()
 
 
@@ -347,6 +351,8 @@ def test_a_result_that_cannot_be_used_is_no_sign_that_nothing_was_done() -> None
     """The card was charged although the result is no payment, so an operator must check it."""
     one = world(Gateway(), order, charge=lambda _amount: object())
     one.start("order")
+    one.run()
+    one.cancel("run")
     one.run()
     failed = failure(one)
     assert failed.name == "CompensationFailed"
@@ -414,6 +420,7 @@ def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
     one = world(gateway, once)
     one.start("once")
     one.run()
+    give_up(one)
     failed = failure(one)
     assert failed.name == "CompensationFailed"
     assert "`payment`" in failed.message
@@ -424,7 +431,7 @@ def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
 
 # ------------------------------------------------------------------ retry
 def test_a_step_keeps_its_idempotency_key_over_a_retry() -> None:
-    """The gateway charged and its response was lost; the operator's retry does not charge again."""
+    """The gateway charged and its response was lost; the operator's wrong verdict and retry do not charge again."""
 
     @durable
     def plain() -> Flow[str]:
@@ -435,7 +442,8 @@ def test_a_step_keeps_its_idempotency_key_over_a_retry() -> None:
     one = world(gateway, plain)
     one.start("plain")
     one.run()
-    assert failure(one).name == "Timeout"
+    give_up(one)
+    one.resolve("run", "payment", "fail")
     retry(one)
     assert one.result() == "run/0/payment"
     assert gateway.charged == {"run/0/payment": 30}
@@ -452,57 +460,17 @@ def test_a_retry_resumes_a_failed_child() -> None:
     @durable
     def buy() -> Flow[str]:
         yield from Compute("payment", charge, 30)
-        return str((yield from Compute("parcel", "send")))
+        return str((yield from Compute("parcel", "send").raises("OutOfStock")))
 
     gateway = Gateway()
-    one = world(gateway, shop, buy, send=iterating(LOST, "sent"))
+    one = world(gateway, shop, buy, send=iterating(NO_STOCK, "sent"))
     one.start("shop")
     one.run()
-    assert failure(one).name == "ConnectionError"
+    assert failure(one).name == "OutOfStock"
     retry(one)
     assert one.result() == "sent"
     assert gateway.charged == {"run/0/order/0/payment": 30}
     assert [name for name, _ in one.attempts_made] == ["charge", "send", "send"]
-    one.close()
-
-
-def test_a_retry_does_again_what_was_taken_back() -> None:
-    """The payment was refunded, so it is made again with a new key, and so is its refund."""
-    gateway = Gateway()
-    one = world(gateway, order, work=iterating(NO_STOCK, NO_STOCK, "sent"))
-    one.start("order")
-    one.run()
-    assert (failure(one).name, gateway.kept) == ("OutOfStock", 0)
-    retry(one)
-    assert (failure(one).name, gateway.kept) == ("OutOfStock", 0)
-    retry(one)
-    assert (one.result(), gateway.kept) == ("sent", 30)
-    assert gateway.keys == [
-        "run/0/payment", "run/0/undo/payment", "run/1/payment", "run/1/undo/payment", "run/2/payment",
-    ]  # fmt: skip
-    one.close()
-
-
-def test_a_retry_does_again_what_the_code_itself_made_be_taken_back() -> None:
-    """The code raised inside the saga, so no step failed; a compensated step still does not count as done."""
-
-    @durable
-    def decides() -> Flow[str]:
-        def body() -> Flow[str]:
-            payment = yield from Compute("payment", charge, 30).compensate(refund, RESULT)
-            if payment == "run/0/payment":
-                raise NO_STOCK
-            return str(payment)
-
-        return (yield from Saga(body()))
-
-    gateway = Gateway()
-    one = world(gateway, decides)
-    one.start("decides")
-    one.run()
-    assert (failure(one).name, gateway.kept) == ("OutOfStock", 0)
-    retry(one)
-    assert (one.result(), gateway.kept) == ("run/1/payment", 30)
     one.close()
 
 
@@ -514,13 +482,15 @@ def test_a_retry_resumes_the_compensations_that_failed() -> None:
         def body() -> Flow[Any]:
             yield from Compute("room", work, "room").compensate("cancel", RESULT)
             payment = Compute("payment", charge, 30)
-            yield from payment.undone_by(lambda made: Compute("back", refund, made).retry(1))
-            yield from Compute("parcel", "send")
+            yield from payment.undone_by(
+                lambda made: Compute("back", refund, made).raises(ConnectionError).retry(1)
+            )
+            yield from Compute("parcel", "send").raises("OutOfStock")
 
         return (yield from Saga(body()))
 
     gateway = Gateway()
-    gateway.trouble = ["0s", LOST]
+    gateway.trouble = ["0s", REFUSED]
     one = world(gateway, two, send=NO_STOCK, cancel=None)
     one.start("two")
     one.run()
@@ -540,14 +510,14 @@ def test_a_run_whose_compensation_failed_late_gets_its_result_when_that_is_made_
     @durable
     def first() -> Flow[str]:
         def back(made: str) -> Compute[None]:
-            return Compute("back", refund, made).retry(4)
+            return Compute("back", refund, made).raises(ConnectionError).retry(4)
 
         step = Compute("payment", charge, 30).undone_by(back)
         won = yield from Race("first", paid=step, late=Sleep("1s"))
         return str(won.name)
 
     gateway = Gateway()
-    gateway.trouble = ["2s", *[LOST] * 9]
+    gateway.trouble = ["2s", *[REFUSED] * 9]
     one = world(gateway, first)
     one.start("first")
     for _ in range(2):
@@ -556,40 +526,6 @@ def test_a_run_whose_compensation_failed_late_gets_its_result_when_that_is_made_
         retry(one)
     assert (one.result(), gateway.kept) == ("late", 0)
     assert gateway.keys == ["run/0/first/paid/payment", *["run/0/undo/first/paid/payment"] * 10]
-    one.close()
-
-
-def test_a_retry_does_not_do_again_what_is_done() -> None:
-    """After a compensated step, work that still holds is not repeated, and random values are kept."""
-
-    @durable
-    def mixed() -> Flow[Any]:
-        def body() -> Flow[Any]:
-            payment = yield from Compute("payment", charge, 30).compensate(refund, RESULT)
-            number = yield from Uuid("number")
-            yield from Compute("mail", "send", str(number)).at_most_once()
-            yield from Compute("invoice", "print", payment)
-            yield from Compute("parcel", work, "shoes")
-            return payment
-
-        return (yield from Saga(body()))
-
-    gateway, printed = Gateway(), []
-
-    def note(payment: str) -> None:
-        printed.append((payment, current().idempotency_key))
-
-    one = world(gateway, mixed, work=iterating(NO_STOCK, "sent"), send=None, print=note)
-    one.start("mixed")
-    one.run()
-    assert (failure(one).name, gateway.kept) == ("OutOfStock", 0)
-    retry(one)
-    assert one.result() == "run/1/payment"
-    assert [name for name, _ in one.attempts_made].count("send") == 1
-    assert printed == [  # Another payment is other work, so it has another key.
-        ("run/0/payment", "run/0/invoice"),
-        ("run/1/payment", "run/1/invoice"),
-    ]
     one.close()
 
 
@@ -603,10 +539,10 @@ def test_new_keys_are_for_what_is_attempted_again() -> None:
     @durable
     def buy() -> Flow[str]:
         yield from Compute("payment", charge, 30)
-        return str((yield from Compute("parcel", "send")))
+        return str((yield from Compute("parcel", "send").raises("OutOfStock")))
 
     keys = []
-    answers = iterating(LOST, LOST, "sent")
+    answers = iterating(NO_STOCK, NO_STOCK, "sent")
 
     def send() -> Any:
         keys.append(current().idempotency_key)

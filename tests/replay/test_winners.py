@@ -23,7 +23,9 @@ CANCEL = h.CancelRequested("")
 
 def bid():
     """Race a signal against an activity."""
-    return (yield from Race(None, ReceiveSignal("bid"), Compute("slow", "slow"))).value
+    return (
+        yield from Race(None, ReceiveSignal("bid"), Compute("slow", "slow").best_effort())
+    ).value
 
 
 def play(body, *script, rules=CURRENT):
@@ -63,7 +65,7 @@ def in_two_groups():
 
 def enough():
     """Let the signal be the one success that a group needs."""
-    group = Parallel(None, ReceiveSignal("bid"), Compute("slow", "slow")).enough(1)
+    group = Parallel(None, ReceiveSignal("bid"), Compute("slow", "slow").best_effort()).enough(1)
     return (yield from group).values()[0]
 
 
@@ -79,7 +81,7 @@ def as_an_error():
         raise WorkflowFailed("Low", details={"bid": (yield from ReceiveSignal("bid"))})
 
     try:
-        yield from Race(None, refuse(), Compute("slow", "slow"))
+        yield from Race(None, refuse(), Compute("slow", "slow").best_effort())
     except WorkflowFailed as failure:
         return failure.details["bid"]
 

@@ -7,7 +7,6 @@ import pytest
 from raftoral import BlockingNode, Checkpoint, Compute, Registry, WorkflowFailed, activity, durable
 from raftoral.advice import slips
 from raftoral.registry.app import unchecked
-from raftoral.registry.deprecated import add_advice
 from raftoral.replay.effects.wrapped import wrapped_in
 from raftoral.replay.errors.failures import attempt_failure
 from raftoral.replay.slips.reporting import definition_of
@@ -69,23 +68,9 @@ def test_an_odd_exception_does_not_hide_the_advice_on_its_cause():
 
 @dataclass
 class Box:
-    """An argument that is converted."""
+    """A class to look for."""
 
     size: int
-
-
-def test_a_frozen_exception_keeps_its_message():
-    """It refuses the remedy for a converted argument."""
-
-    def pack(box: Box):
-        calls.append(box)
-
-    text = "'Box' object is not subscriptable"
-    plain, frozen = TypeError(text), type("Frozen", (TypeError,), {"__setattr__": refuse})(text)
-    add_advice(plain, pack)
-    add_advice(frozen, pack)
-    assert "annotate" in str(plain)
-    assert str(frozen) == text
 
 
 def test_an_odd_callable_has_no_location_and_wraps_nothing():

@@ -63,9 +63,9 @@ def test_strict_commands_fail_on_warnings(command, write):
 
 
 def test_strict_check_fails_on_a_warning_in_rwf(tmp_path):
-    """One workflow lacks an edition."""
-    path = tmp_path / "mixed.rwf"
-    path.write_text("workflow a version 1 () { sleep 1s }\nworkflow b version 1 () { sleep 1s }\n")
+    """An activity has no timeout."""
+    path = tmp_path / "slow.rwf"
+    path.write_text("activity a() idempotent\nworkflow w version 1 () { compute a() }\n")
     assert python(path, "raftoral", "check").returncode == 0
     assert python(path, "raftoral", "check", "--strict").returncode == 1
 

@@ -40,7 +40,7 @@ class Receipt:
     amount: Money
 
 
-@activity("shop.charge")
+@activity("shop.charge", raises=("Busy", "Broke"))
 def charge(order: str, amount: Decimal) -> str:
     """Charge a card; no test may do it."""
     raise AssertionError("a test has charged a card")

@@ -1,4 +1,4 @@
-"""In edition 2, what a saga or a branch does with the error of an expression."""
+"""What a saga or a branch does with the error of an expression."""
 
 import asyncio
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftoral import Callback, Compute, Update, WorkflowFailed, durable
-from raftoral.errors import UpdateRefused
+from raftoral.errors import RunHeld, UpdateRefused
 from raftoral.registry.app import Registry
 from raftoral.testing import Takes, World, run
 
@@ -37,17 +37,15 @@ def test_the_error_of_a_callback_keeps_its_name_and_fields(error):
 
 
 @pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError()])
-def test_an_activity_that_exits_fails_its_step(error):
+def test_an_activity_that_exits_fails_its_attempt(error):
     """The exception does not end the test."""
 
     @durable
     def w():
-        try:
-            yield from Compute("step", "tool.run")
-        except WorkflowFailed as failure:
-            return failure.name
+        yield from Compute("step", "tool.run")
 
-    assert run(w, mocks={"tool.run": error}).result == type(error).__name__
+    with pytest.raises(RunHeld, match=f"held after 1 attempt: {type(error).__name__}"):
+        _ = run(w, mocks={"tool.run": error}).result
 
 
 def test_a_rejected_update_raises_update_refused():

@@ -39,9 +39,8 @@ def test_a_crash_beside_what_may_be_attempted_once_is_no_difference() -> None:
 
     @durable
     def once() -> Flow[int]:
-        won = yield from Race(
-            "r", Compute("a", flows.plain, "x").at_most_once(), Sleep("10m"), Sleep("20m")
-        )
+        step = Compute("a", flows.plain, "x").at_most_once().best_effort()
+        won = yield from Race("r", step, Sleep("10m"), Sleep("20m"))
         return won.index
 
     assert crash_at_every_event(once, mocks={flows.plain: Takes("1h", "X")}).result == 1
@@ -54,7 +53,7 @@ def test_branches_keep_their_order_after_a_crash() -> None:
     @durable
     def racing() -> Flow[str]:
         def slow(name: str) -> Flow[str]:
-            yield from Compute("work", flows.plain, name)
+            yield from Compute("work", flows.plain, name).best_effort()
             yield from Sleep("20m")
             return name
 
@@ -76,13 +75,14 @@ def test_a_failing_run_fails_in_the_same_way_after_any_crash() -> None:
 @pytest.mark.long
 def test_a_lost_attempt_before_a_failure_is_no_difference():
     """Not in the failures of step, child and run, and not in a saga."""
+    seat = Compute("seat", flows.plain, "seat").raises("Unavailable")
 
     def booking():
-        yield from Compute("seat", flows.plain, "seat").compensate(flows.plain, "release")
+        yield from seat.compensate(flows.plain, "release")
 
     @durable
     def plain_kid():
-        yield from Compute("seat", flows.plain, "seat").retry(2)
+        yield from seat.retry(2)
 
     @durable
     def saga_kid():
@@ -102,10 +102,11 @@ def test_a_lost_attempt_before_a_failure_is_no_difference():
 @pytest.mark.long
 def test_a_saga_that_checks_a_lost_and_cancelled_attempt_is_no_difference():
     """The step may have worked, so it is attempted again and compensated; the run ends the same."""
+    seat = Compute("seat", flows.plain, "seat").raises("Unavailable")
 
     def booking():
         yield from Sleep("10m")
-        yield from Compute("seat", flows.plain, "seat").compensate(flows.plain, "release")
+        yield from seat.compensate(flows.plain, "release")
 
     @durable
     def impatient():

@@ -16,7 +16,7 @@ from raftoral import (
 from raftoral.testing import run
 
 
-@activity("ship")
+@activity("ship", raises=ConnectionRefusedError)
 def ship() -> None:
     """Fail in the same way each time."""
     raise ConnectionRefusedError("the carrier is down")

@@ -29,7 +29,7 @@ def test_each_retry_doubles_a_full_history(monkeypatch, items, retries):
 
     @durable
     def load() -> Flow[int]:
-        return len((yield from ForEach("rows", range(items), both, limit=3).tolerate()).values())
+        return len((yield from ForEach("rows", range(items), both, limit=3)))
 
     world = World(Registry(workflows=[load], activities=[work]))
     world.start("load")
@@ -39,6 +39,8 @@ def test_each_retry_doubles_a_full_history(monkeypatch, items, retries):
             world.result()
         assert "StopIteration" not in failed.value.traceback
         assert "During handling" not in failed.value.traceback
+        for interrupted in world.holds():
+            world.resolve("run", interrupted.path, "fail")
         world.propose(commands.RetryRun(RunId("run"), generation, thorough=True))
         world.crash()
     world.run()

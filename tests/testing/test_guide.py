@@ -26,7 +26,7 @@ pytestmark = pytest.mark.long
 
 PAGES = (
     "python", "errors", "messages", "parallel", "sagas", "children", "long-running",
-    "other-runs", "workflow-decorator",
+    "other-runs",
 )  # fmt: skip
 STARTED_S = 5.0
 
@@ -36,9 +36,7 @@ def guides(tmp_path_factory: pytest.TempPathFactory) -> dict[str, ModuleType]:
     """The program of each page, after it has run: each block holds what it says."""
     folder, programs = tmp_path_factory.mktemp("guides"), {}
     for page in PAGES:
-        blocks = blocks_of(
-            ROOT / "docs" / ("legacy" if page == "workflow-decorator" else "write") / f"{page}.md"
-        )
+        blocks = blocks_of(ROOT / "docs" / "write" / f"{page}.md")
         texts = [each.text for each in blocks if each.language == "python" and not each.title]
         file = folder / f"guide_{page.replace('-', '_')}.py"
         file.write_text("\n\n".join(texts), encoding="utf-8")
@@ -74,7 +72,6 @@ class Simulated(StackCluster):
     [
         ("python", "greet"),
         ("messages", "approve"),
-        ("workflow-decorator", "both"),
     ],
 )
 def test_what_a_guide_asks_of_a_node_holds(

@@ -20,6 +20,7 @@ from raftoral import (
     current_attempt,
     durable,
 )
+from raftoral.errors import RunHeld
 from raftoral.testing import Takes, run
 
 
@@ -76,14 +77,16 @@ def outcome(step):
     [("timeout", "Timeout"), ("heartbeat", "HeartbeatTimeout"), ("deadline", "DeadlineExceeded")],
 )
 def test_a_real_activity_is_cancelled_at_its_limit(function, limit, failure):
-    """It fails as on a node."""
-    assert outcome(getattr(Compute("step", function), limit)("30ms"))[0] == failure
+    """Its work may be done, so it is held as on a node."""
+    with pytest.raises(RunHeld, match=f"held after 1 attempt: {failure}:"):
+        outcome(getattr(Compute("step", function), limit)("30ms"))
 
 
 @pytest.mark.long
 def test_heartbeats_keep_a_real_activity_alive():
     """Then its timeout is what ends it."""
-    assert outcome(Compute("step", beat).heartbeat("1s").timeout("1200ms")) == ("Timeout", 1.2)
+    with pytest.raises(RunHeld, match="1 attempt: Timeout: no result within 1s200ms"):
+        outcome(Compute("step", beat).heartbeat("1s").timeout("1200ms"))
 
 
 def test_a_real_activity_within_its_limits_takes_no_time():
@@ -123,7 +126,7 @@ def test_calls_wait_in_their_queue(queue, seconds):
 
 def test_a_call_that_waits_can_be_cancelled():
     """It is never attempted."""
-    step = Compute("send", quick).queue(Queue("closed", concurrency=0))
+    step = Compute("send", quick).queue(Queue("closed", concurrency=0)).compensate(quick)
 
     def racing():
         return (yield from Race("race", step=step, timer=Sleep("1m"))).name

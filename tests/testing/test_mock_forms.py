@@ -31,7 +31,7 @@ def send(to: str) -> str:
 @durable
 def notify(to: str = "ann") -> Flow[str]:
     """Call the activity, with two attempts."""
-    return (yield from Compute("send", send, to).retry(2))
+    return (yield from Compute("send", send, to).raises(ConnectionError).retry(2))
 
 
 @durable
@@ -44,7 +44,7 @@ def campaign() -> Flow[str]:
 def careless() -> Flow[str]:
     """Leave out the activity's argument, and catch every failure."""
     try:
-        return (yield from Compute("send", "mail.send"))
+        return (yield from Compute("send", "mail.send").best_effort())
     except WorkflowFailed:
         return "caught"
 

@@ -32,15 +32,15 @@ FOLDER = asset("workflows") / "patterns"
 
 
 @cache
-def compiled(name: str, folder=FOLDER) -> Compiled:
+def compiled(name: str) -> Compiled:
     """Return a pattern in `.rwf`."""
-    return compile_source(Source(f"{name}.rwf", (folder / f"{name}.rwf").read_text()))
+    return compile_source(Source(f"{name}.rwf", (FOLDER / f"{name}.rwf").read_text()))
 
 
 @cache
-def in_python(name: str, folder=FOLDER) -> Registry:
+def in_python(name: str) -> Registry:
     """Return the same pattern in Python."""
-    found = vars(load_file(folder / f"{name}.py")).values()
+    found = vars(load_file(FOLDER / f"{name}.py")).values()
     return Registry(workflows=[one for one in found if isinstance(one, Workflow)])
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.errors import DefinitionRefused, UsageError, WorkflowFailed
+from raftoral.errors import DefinitionRefused, RunHeld, UsageError, WorkflowFailed
 from raftoral.replay.display.describe import describe
 from raftoral.replay.effects import CallWorkflow, Flow, Log, ReceiveSignal, Sleep, durable
 from raftoral.testing import InTurn, Request, Signal, Takes, run, rwf
@@ -53,9 +53,8 @@ def test_a_mock_is_a_value_an_error_a_function_or_takes_time() -> None:
     assert [name for name, _ in tested.calls] == ["shop.charge"] * 3 + ["shop.ship"]
     named = run(flows.order, "o", mocks={flows.charge: "{}-{}".format, flows.ship: "t"})
     assert "-> 'o-5'" in describe(named.events[2])
-    slow = run(flows.order, "o", mocks={**MOCKS, flows.ship: Takes("6s", "t")})
-    with pytest.raises(WorkflowFailed, match="Timeout"):
-        slow.result  # noqa: B018 - looking raises
+    with pytest.raises(RunHeld, match="Timeout"):
+        run(flows.order, "o", mocks={**MOCKS, flows.ship: Takes("6s", "t")})
 
 
 def test_what_comes_too_late_is_named() -> None:

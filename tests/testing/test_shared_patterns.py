@@ -10,13 +10,11 @@ import pytest
 
 from raftoral import current_attempt
 from raftoral.machines import commands
-from raftoral.machines.records import runs
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import ActivityEnded, CellSet, UpdateAnswered
 from raftoral.testing import Takes, World
 from raftoral.values.tagged import flatten
-from tests.examples import FIXED_EXAMPLES
-from tests.testing.test_patterns import FOLDER, compiled, in_python
+from tests.testing.test_patterns import compiled, in_python
 
 pytestmark = [
     pytest.mark.parametrize("language", ["python", "rwf"]),
@@ -30,22 +28,21 @@ def short_histories(monkeypatch):
     monkeypatch.setattr("raftoral.owner.capacity.is_long", lambda length, *_: length > 40)
 
 
-def world_of(name, language, mocks, edition=2):
+def world_of(name, language, mocks):
     """Return a world with a pattern in one language."""
-    folder = FOLDER if edition == 2 else FIXED_EXAMPLES / "patterns"
     if language == "python":
-        return World(in_python(name, folder), mocks=mocks)
-    return World(definitions=[*map(rwf_definition, compiled(name, folder).units)], mocks=mocks)
+        return World(in_python(name), mocks=mocks)
+    return World(definitions=[*map(rwf_definition, compiled(name).units)], mocks=mocks)
 
 
 class Lab:
     """A pool whose activity checks that its job holds its seat, from the start of an attempt to its end."""
 
-    def __init__(self, language, edition, fails=lambda: False):
-        self.world = world_of("27_pool", language, {"lab.measure": self.measure}, edition)
-        self.edition, self.repeated_as = edition, {}
+    def __init__(self, language):
+        self.world = world_of("27_pool", language, {"lab.measure": self.measure})
+        self.repeated_as = {}
         self.world.settled = self.on_settled
-        self.fails, self.held, self.working, self.most = fails, {}, {}, 0
+        self.held, self.working, self.most = {}, {}, 0
         self.violations, self.keys = [], set()
 
     def measure(self, sample, seat):
@@ -53,7 +50,7 @@ class Lab:
         self.working[current_attempt().run_id] = seat
         self.keys.add(current_attempt().idempotency_key)
         self.check()
-        return Takes("1m", ValueError() if self.fails() else sample)
+        return Takes("1m", sample)
 
     def on_settled(self, run, event):
         """Track the grants and the work."""
@@ -86,21 +83,16 @@ class Lab:
             self.world.propose(commands.Terminate(self.run_of(job), ""))
 
     def retry(self, job):
-        """Retry a job if it has ended without a result. In edition 2, that takes a new run."""
+        """Repeat a job in a new run if it has ended without a result."""
         if self.world.status(self.run_of(job)) not in ("failed", "cancelled", "terminated"):
             return
-        if self.edition == 2:
-            self.repeated_as[job] = f"{self.run_of(job)}-again"
-            self.world.start("patterns.pool_job", [job], run_id=self.run_of(job))
-        else:
-            generation = runs.find(self.world.reader, job).generation
-            self.world.propose(commands.RetryRun(job, generation, thorough=True))
+        self.repeated_as[job] = f"{self.run_of(job)}-again"
+        self.world.start("patterns.pool_job", [job], run_id=self.run_of(job))
 
     def finish(self, jobs):
         """Retry all jobs, and check that they complete and leave every seat free."""
         self.world.run()
         assert self.held == {}
-        self.fails = lambda: False
         for job in jobs:
             self.retry(job)
         self.world.run()
@@ -109,14 +101,13 @@ class Lab:
         assert self.keys == {f"measure-{job}" for job in jobs}
 
 
-@pytest.mark.in_ci("2-cancel-python", "2-terminate-rwf")
+@pytest.mark.in_ci("cancel-python", "terminate-rwf")
 @pytest.mark.long
 @pytest.mark.parametrize("stop", [Lab.cancel, Lab.terminate])
-@pytest.mark.parametrize("edition", [1, 2])
-def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop, edition):
+def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop):
     """Another job takes that seat before the retry."""
     for moment in count():
-        lab, steps = Lab(language, edition), count()
+        lab, steps = Lab(language), count()
         lab.world.start("patterns.pool_job", ["a"], run_id="a")
         lab.world.run(until=lambda: next(steps) >= moment)  # noqa: B023
         if lab.world.status("a") == "completed":
@@ -132,11 +123,10 @@ def test_a_job_that_is_stopped_at_any_moment_loses_no_seat(language, stop, editi
 
 @pytest.mark.long
 @pytest.mark.usefixtures("short_histories")
-@pytest.mark.parametrize("edition", [1, 2])
-def test_a_pool_never_has_too_many_holders(language, edition):
-    """Its jobs are cancelled, terminated and retried, and in edition 1 also fail, while it continues as new."""
+def test_a_pool_never_has_too_many_holders(language):
+    """Its jobs are cancelled, terminated and retried while it continues as new."""
     random, jobs = Random(1), [f"job-{n}" for n in range(30)]
-    lab = Lab(language, edition, fails=lambda: edition == 1 and random.random() < 0.2)
+    lab = Lab(language)
     for job in jobs:
         lab.world.start("patterns.pool_job", [job], run_id=job)
         for act in (lab.cancel, lab.retry) * 2 + (lab.terminate, lab.retry):

@@ -77,8 +77,7 @@ def test_a_crash_behind_asked_interrupts_what_may_be_attempted_once() -> None:
     )
     assert whole.result() == [3, 4]
     assert not one.attempts_made
-    with pytest.raises(WorkflowFailed, match="Interrupted"):
-        one.result()
+    assert ["Interrupted" in each.error for each in one.holds()] == [True]
     assert cut[:2] == told[:2]
 
 
@@ -121,7 +120,7 @@ def test_a_late_attempt_fails_in_the_words_of_a_node() -> None:
             ("silent", Compute("silent", forest.add, 1, 1).heartbeat("1m30s")),
         ):
             try:
-                yield from step
+                yield from step.best_effort()
             except WorkflowFailed as failure:
                 told.append(f"{key} {failure}")
         return told
@@ -150,7 +149,7 @@ def test_older_compensations_wait_for_three_failures_also_if_an_attempt_is_lost(
         yield from Saga(body())
 
     one = World(Registry(workflows=[trip]))
-    refused = Takes("1s", WorkflowFailed("Busy"))
+    refused = Takes("1s", ConnectionRefusedError())
     tries = iter([refused] * 5)
     one.mocks = {"undo.old": None, "undo.new": lambda: next(tries, None)}
     one.start("trip")

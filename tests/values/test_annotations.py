@@ -52,7 +52,7 @@ def forward(invoice: Invoice) -> Flow[Invoice]:
 
 @durable
 def declined() -> Flow[None]:
-    yield from Compute("decline", decline)
+    yield from Compute("decline", decline).raises(Declined)
 
 @dataclass
 class Order:

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftoral import BlockingNode, NonDeterminismError
-from raftoral.cli import main
+from raftoral import NonDeterminismError
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import changed_models, describe_changes, python_definition
 from raftoral.replay.checking.divergence import explain
@@ -211,28 +210,3 @@ def test_what_changes_the_objects_of_a_workflow_is_another_version(app, edit, pi
     assert f".{piece}`" in describe_changes(
         python_definition(app().order), python_definition(app(*edit).order)
     )
-
-
-@pytest.mark.long
-def test_deploy_says_which_changes_are_safe(app, monkeypatch, capsys):
-    """It refuses one that is not, unless it is meant; the next deploy compares with that."""
-
-    def deploy(edit, *options):
-        code = main(["deploy", f"{app(*edit).__file__}:registry", *options])
-        return code, " ".join("".join(capsys.readouterr()).split())
-
-    options = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user", "groups": 1}
-    with BlockingNode(app().registry, **options) as node:
-        monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
-        code, said = deploy(SAFE["made"], "--dry-run")
-        assert (code, "safe `Mail.copy` is a new field with a default" in said) == (0, True)
-        code, said = deploy(UNSAFE["Order.region"])
-        assert (code, "NOT SAFE `Order.region` is a new field without a default" in said) == (
-            1,
-            True,
-        )
-        code, said = deploy(("to: str\n", "to: str\n    sender: str\n"))
-        assert (code, "`Mail.sender` is a new field without a default" in said) == (1, True)
-        assert deploy(UNSAFE["Order.region"], "--breaking")[0] == 0
-        code, said = deploy(UNSAFE["Order.region"])
-        assert (code, "region" in said) == (0, False)

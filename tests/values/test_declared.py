@@ -30,6 +30,7 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.convert import EXACT_VALUES, fast, result_as
+from raftoral.errors import RunHeld
 from raftoral.registry.definition import python_definition
 from raftoral.registry.python import PythonBody, python_arguments, python_input
 from raftoral.registry.schemas import schemas_of
@@ -289,11 +290,11 @@ workflow booking version 1 (count: int) -> bool {
 
 
 def test_an_activity_of_a_rwf_workflow_gets_its_declared_types(tmp_path):
-    """Data that breaks a limit fails the step."""
+    """Data that breaks a limit holds the step."""
     (tmp_path / "b.rwf").write_text(BOOKING)
     options = {"real": True, "registry": Registry(activities=[book])}
     assert run(rwf(tmp_path / "b.rwf"), 1, **options).result is True
-    with pytest.raises(WorkflowFailed, match=r"seats\.a\[0\]\.count: .* greater than 0"):
+    with pytest.raises(RunHeld, match=r"seats\.a\[0\]\.count: .* greater than 0"):
         _ = run(rwf(tmp_path / "b.rwf"), 0, **options).result
 
 

@@ -12,7 +12,6 @@ import pytest
 
 from raftoral import Client, InvalidInput, Node, Run, WorkflowFailed, codec
 from raftoral.cli import main
-from raftoral.formats import NEWEST
 from raftoral.machines import commands
 from raftoral.replay import history
 from raftoral.runtime.history.rhx import write_rhx
@@ -20,7 +19,7 @@ from raftoral.security.keys import create_ring
 from raftoral.testing.histories import replay
 from tests.harness.bench.processes import Cluster, free_port
 from tests.machines.group import Group
-from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with, run_upgrade
+from tests.runtime.cluster.releases import LAST, release_environment, restart_with
 from tests.values import large_app
 from tests.values.large_app import SHIPMENT, Shipment, ship
 from tests.waiting import until
@@ -121,8 +120,8 @@ def test_large_values_survive_retry_fork_export_and_restore(tmp_path, encrypted)
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_large_values_continue_through_a_rolling_upgrade(tmp_path):
-    """A run starts and one ends at each stage. Then the client and the debugger of release 0.5 read them."""
-    old, app = release_environment(EARLIER[4], tmp_path / "release"), Path(large_app.__file__)
+    """A run starts and one ends at each stage. Then the client and the debugger of the last release read them."""
+    old, app = release_environment(LAST, tmp_path / "release"), Path(large_app.__file__)
     with (
         Cluster(tmp_path, app=app, environment=old) as cluster,
         Client(cluster.members[0].url, timeout=60) as client,
@@ -144,8 +143,6 @@ def test_large_values_continue_through_a_rolling_upgrade(tmp_path):
             start(f"run-{number + 1}")
             finish(f"run-{number}")
         cluster.wait_full()
-        assert run_upgrade(member, "--finish").returncode == 0
-        until(lambda: cluster.get(cluster.members[0], "/v1/status")["format"] == NEWEST, 60)
         start("run-4")
         finish("run-3")
         finish("run-4")

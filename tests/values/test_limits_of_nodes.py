@@ -1,4 +1,4 @@
-"""The limits of a value on real nodes: far beyond them, and across the upgrade that raises them."""
+"""Values far beyond their limits, on real nodes."""
 
 import json
 import threading
@@ -8,12 +8,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from raftoral import Client, LimitExceeded
+from raftoral import Client
 from tests.harness.bench.processes import Cluster
-from tests.harness.bench.worker_processes import Fleet
-from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with
 from tests.values import limits_app
-from tests.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
@@ -52,41 +49,3 @@ def test_huge_values_are_refused_under_a_cap_on_memory(tmp_path):
         assert client.run("length", LARGE) == len(LARGE)
 
 
-def test_nothing_large_reaches_a_node_or_a_worker_of_0_7(tmp_path):
-    """A run of 0.7 that has caught each limit replays alike."""
-    old = release_environment(EARLIER[6], tmp_path / "release")
-    cluster = Cluster(tmp_path, app=APP, environment=old, arguments=("--groups", "2"))
-    urls = [each.url for each in cluster.members]
-    with (
-        cluster,
-        Client(urls[:1], timeout=60) as client,
-        Fleet(tmp_path, f"{APP}:activities", urls, **old) as old_fleet,
-    ):
-        old_fleet.wait_for(old_worker := old_fleet.start())
-        careful = client.start("careful")
-        until(lambda: "signal go" in client.show(careful.id).waiting_for, 60)
-
-        for member in cluster.members:
-            restart_with(cluster, member, {}, "--groups", "2")
-            with pytest.raises(LimitExceeded, match="upgrade --finish"):
-                client.start("length", LARGE)
-            assert "may take 262,144" in client.run("result", "text", len(LARGE))
-        cluster.wait_full()
-        client.finish_upgrade()
-        client.signal(careful.id, "go", "now")
-        checkpoint, argument, history = careful.result(60)
-        assert "may take 266,240" in checkpoint
-        assert "may take 262,144" in argument
-        assert "8,388,608 bytes" in history
-        assert client.run("result", "text", len(LARGE)) == len(LARGE)
-
-        assert client.run("away", 10, timeout=60) == 20
-        assert client.run("away", 200_000, timeout=60) == "BadResult"
-        waiting = client.start("away", len(LARGE))
-        until(lambda: "0.8 or later" in client.show(waiting.id).reason, 60)
-        assert old_worker.poll() is None
-        (folder := tmp_path / "new").mkdir()
-        with Fleet(folder, f"{APP}:activities", urls) as fleet:
-            fleet.start()
-            until(lambda: client.show(waiting.id).ended, 60)
-            assert waiting.result() == 2 * len(LARGE)

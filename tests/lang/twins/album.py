@@ -30,45 +30,36 @@ class Album:
     size: int
 
 
-@activity("docs.pages")
+@activity("docs.pages", idempotent=True)
 def list_pages(document: str) -> list[Page]:
     raise NotImplementedError
 
 
-@activity("images.shrink")
+@activity("images.shrink", idempotent=True)
 def shrink(url: str, width: int, height: int) -> Picture:
     raise NotImplementedError
 
 
-@activity("images.publish")
+@activity("images.publish", idempotent=True)
 def publish(document: str, pictures: list[Picture]) -> str:
     raise NotImplementedError
 
 
-@durable("media.album")
+@durable("media.album", version=2)
 def album(document: str, width: int = 240) -> Flow[Album]:
-    pages = yield from (
-        Compute("pages", list_pages, document).retry(5, first="1s", longest="1m").timeout("1m")
-    )
+    pages = yield from (Compute("pages", list_pages, document).timeout("1m"))
     failed = yield from Checkpoint("failed", 0)
 
     def small(page: Page) -> Flow[Picture | None]:
         try:
             return (
                 yield from Compute("picture", shrink, page.url, width, width * 3 // 4)
-                .retry(
-                    3,
-                    first="2s",
-                    longest="1m",
-                    jitter_percent=25,
-                    only=("Timeout", "Unavailable"),
-                )
+                .best_effort()
+                .retry(3, first="2s", longest="1m", jitter_percent=25)
                 .timeout("2m")
                 .heartbeat("20s")
             )
         except WorkflowFailed as failure:
-            if failure.name not in ("Timeout", "Unavailable"):
-                raise
             yield from Log(f"page {page.number} is left out: {failure.name}")
             return None
 

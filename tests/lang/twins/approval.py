@@ -29,25 +29,25 @@ class Reject:
     why: str
 
 
-@activity("chat.ask")
+@activity("chat.ask", idempotent=True)
 def ask(who: str, text: str) -> None:
     raise NotImplementedError
 
 
-@activity("ledger.post")
+@activity("ledger.post", idempotent=True)
 def post(expense: Expense, by: str) -> str:
     raise NotImplementedError
 
 
 def posting(expense: Expense, by: str) -> Compute[str]:
-    return Compute(None, post, expense, by).retry(8, first="1s", longest="10m").timeout("30s")
+    return Compute(None, post, expense, by).timeout("30s")
 
 
 def asking(who: str, text: str) -> Compute[None]:
-    return Compute(None, ask, who, text).retry(5, first="1s", longest="1m").timeout("10s")
+    return Compute(None, ask, who, text).timeout("10s")
 
 
-@durable("expenses.approve")
+@durable("expenses.approve", version=2)
 def approve(expense: Expense) -> Flow[Any]:
     if expense.amount.amount < 25:
         yield from posting(expense, "policy")

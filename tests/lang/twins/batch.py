@@ -18,22 +18,22 @@ class Job:
     state: Any
 
 
-@activity("batch.submit")
+@activity("batch.submit", idempotent=True)
 def submit(image: str, args: list[str]) -> Job:
     raise NotImplementedError
 
 
-@activity("batch.look")
+@activity("batch.look", idempotent=True)
 def look(id: str) -> Job:
     raise NotImplementedError
 
 
-@activity("batch.kill")
+@activity("batch.kill", idempotent=True)
 def kill(id: str) -> None:
     raise NotImplementedError
 
 
-@durable("batch.run")
+@durable("batch.run", version=2)
 def run(image: str, args: list[str], patience: timedelta = timedelta(hours=6)) -> Flow[str]:
     run_id = current_scopes.get().run_id
     job = yield from (
@@ -55,9 +55,7 @@ def run(image: str, args: list[str], patience: timedelta = timedelta(hours=6)) -
                 if waited > patience:
                     why = f"no end after {format_span(waited)}"
                     raise WorkflowFailed("JobFailed", details={"id": job.id, "why": why})
-                seen = yield from (
-                    Compute("seen", look, job.id).retry(10, first="1s", longest="1m").timeout("10s")
-                )
+                seen = yield from (Compute("seen", look, job.id).timeout("10s"))
                 yield from latest.set(seen.state)
                 pause = min(pause * 2, timedelta(minutes=5))
         match latest.value:
@@ -70,7 +68,7 @@ def run(image: str, args: list[str], patience: timedelta = timedelta(hours=6)) -
     except (WorkflowFailed, Cancelled) as end:
         if isinstance(end, WorkflowFailed) and end.name != "JobFailed":
             raise
-        yield from (Compute(None, kill, job.id).retry(20, first="1s", longest="10m").timeout("30s"))
+        yield from (Compute(None, kill, job.id).timeout("30s"))
         raise
     finally:
         yield from Log(f"job {job.id} was looked after for {format_span(waited)}")

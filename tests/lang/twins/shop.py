@@ -52,38 +52,34 @@ class Status(Enum):
     SHIPPED = "Shipped"
 
 
-@activity("stock.reserve")
+@activity("stock.reserve", raises="OutOfStock", idempotent=True)
 def reserve(order: str, items: list[Item]) -> str:
     raise NotImplementedError
 
 
-@activity("stock.release")
+@activity("stock.release", idempotent=True)
 def release(reservation: str) -> None:
     raise NotImplementedError
 
 
-@activity("payments.charge")
+@activity("payments.charge", raises="CardDeclined", idempotent=True)
 def charge(order: str, amount: Money, card: str) -> Payment:
     raise NotImplementedError
 
 
-@activity("payments.refund")
+@activity("payments.refund", idempotent=True)
 def refund(payment: str) -> None:
     raise NotImplementedError
 
 
-@activity("shipping.dispatch")
+@activity("shipping.dispatch", raises="NoCarrier", idempotent=True)
 def dispatch(order: str) -> str:
     raise NotImplementedError
 
 
-@activity("fraud.score")
+@activity("fraud.score", idempotent=True)
 def fraud_score(order: str, customer: str, amount: Money) -> Decimal:
     raise NotImplementedError
-
-
-GENTLE = {"first": "200ms", "longest": "10s", "jitter_percent": 20}
-PASSING = ("Timeout", "Unavailable")
 
 
 def total(order: Order) -> Money:
@@ -94,35 +90,25 @@ def total(order: Order) -> Money:
 def reserving(order: Order) -> Compute[str]:
     return (
         Compute("reservation", reserve, order.id, order.items)
-        .retry(5, only=PASSING, **GENTLE)
         .timeout("5s")
-        .undone_by(
-            lambda done: (
-                Compute(None, release, done).retry(20, first="1s", longest="10m").timeout("5s")
-            )
-        )
+        .undone_by(lambda done: Compute(None, release, done).timeout("5s"))
     )
 
 
 def charging(order: Order, amount: Money) -> Compute[Payment]:
     return (
         Compute("payment", charge, order.id, amount, order.card)
-        .retry(3, first="1s", longest="30s", only=("Timeout",))
         .timeout("10s")
         .idempotency_key(f"charge-{order.id}")
-        .undone_by(
-            lambda paid: (
-                Compute(None, refund, paid.id).retry(20, first="1s", longest="10m").timeout("10s")
-            )
-        )
+        .undone_by(lambda paid: Compute(None, refund, paid.id).timeout("10s"))
     )
 
 
 def shipping(order: Order) -> Compute[str]:
-    return Compute("tracking", dispatch, order.id).retry(5, only=PASSING, **GENTLE).timeout("1m")
+    return Compute("tracking", dispatch, order.id).timeout("1m")
 
 
-@durable("shop.process")
+@durable("shop.process", version=3)
 def first(order: Order) -> Flow[Receipt]:
     status = yield from Checkpoint("status", Status.RECEIVED)
     amount = total(order)
@@ -141,7 +127,7 @@ def first(order: Order) -> Flow[Receipt]:
     return (yield from Saga(selling()))
 
 
-@durable("shop.process", version=2, since=2)
+@durable("shop.process", version=4, since=4)
 def second(order: Order) -> Flow[Receipt]:
     status = yield from Checkpoint("status", Status.RECEIVED)
     amount = total(order)
@@ -152,9 +138,7 @@ def second(order: Order) -> Flow[Receipt]:
         yield from reserving(order)
         yield from status.set(Status.RESERVED)
         score = yield from (
-            Compute("score", fraud_score, order.id, order.customer, amount)
-            .retry(5, only=PASSING, **GENTLE)
-            .timeout("5s")
+            Compute("score", fraud_score, order.id, order.customer, amount).timeout("5s")
         )
         yield from weighed(order, amount, score)
         payment = yield from charging(order, amount)

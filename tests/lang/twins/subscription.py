@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta  # noqa: TC003 - read at run time
 from decimal import Decimal
 from typing import Any
 
@@ -14,6 +14,7 @@ from raftoral import (
     ContinueAsNew,
     Flow,
     Money,
+    Now,
     Race,
     ReceiveSignal,
     Sleep,
@@ -50,41 +51,57 @@ class Leave:
     by: str
 
 
-@activity("billing.charge")
+@activity("billing.charge", raises="CardDeclined", idempotent=True)
 def charge(customer: str, amount: Money, period: int) -> str:
     raise NotImplementedError
 
 
-@activity("calendar.add_months")
+@activity("calendar.add_months", idempotent=True)
 def add_months(moment: datetime, months: int, zone: str) -> datetime:
     raise NotImplementedError
 
 
-@activity("mail.template")
+@activity("mail.template", idempotent=True)
 def template(customer: str, name: str, values: dict[str, str]) -> None:
     raise NotImplementedError
 
 
 NOTHING = Money(Decimal("0.00"), "EUR")
-STARTED = datetime(2026, 1, 1, tzinfo=UTC)
-"""What the program asks of `self.started`: when the clock of a world begins."""
 
 
 def plus(a: Money, b: Money) -> Money:
     return Money(a.amount + b.amount, a.currency)
 
 
-@durable("billing.subscription")
+@durable("billing.subscription", version=4)
 def subscription(customer: str, plan: Plan, carried: Carried | None = None) -> Flow[Any]:
-    if carried is None:
-        yield from Sleep(plan.trial)
+    started = yield from Now("started")
     current = yield from Checkpoint("current", carried.plan if carried else plan)
     periods = yield from Checkpoint("periods", carried.periods if carried else 0)
     arrears = yield from Checkpoint("arrears", carried.arrears if carried else NOTHING)
-    due = yield from Checkpoint("due", carried.due if carried else STARTED)
+    due = yield from Checkpoint("due", carried.due if carried else started + plan.trial)
 
     for month in range(12):
         with scope(f"_month[{month}]"):
+            turn, open_ = 0, True
+            while open_:
+                with scope(f"while#0[{turn}]"):
+                    turn += 1
+                    over = yield from Race(
+                        "over",
+                        change_plan=ReceiveSignal("change_plan", Change),
+                        leave=ReceiveSignal("leave", Leave),
+                        period=until(due.value),
+                    )
+                    if isinstance(over.value, Leave):
+                        return ["Left", {"by": over.value.by}]
+                    if isinstance(over.value, Change):
+                        yield from current.set(over.value.plan)
+                        values = {"plan": over.value.plan.name}
+                        yield from (
+                            Compute(None, template, customer, "plan-changed", values).timeout("10s")
+                        )
+                    open_ = over.name != "period"
             try:
                 invoice = yield from (
                     Compute(
@@ -94,9 +111,8 @@ def subscription(customer: str, plan: Plan, carried: Carried | None = None) -> F
                         plus(current.value.price, arrears.value),
                         periods.value,
                     )
-                    .retry(6, first="1h", longest="24h", only=("Timeout", "Unavailable"))
                     .timeout("30s")
-                    .idempotency_key(f"{customer}-{periods.value}")
+                    .idempotency_key(f"{customer}-{due.value:%Y-%m-%dT%H:%M:%S.000Z}")
                 )
                 yield from arrears.set(NOTHING)
                 given = {"customer": customer, "invoice": invoice}
@@ -122,25 +138,6 @@ def subscription(customer: str, plan: Plan, carried: Carried | None = None) -> F
             yield from due.set(following)
             yield from periods.set(periods.value + 1)
 
-            turn, open_ = 0, True
-            while open_:
-                with scope(f"while#0[{turn}]"):
-                    turn += 1
-                    over = yield from Race(
-                        "over",
-                        change_plan=ReceiveSignal("change_plan", Change),
-                        leave=ReceiveSignal("leave", Leave),
-                        period=until(due.value),
-                    )
-                    if isinstance(over.value, Leave):
-                        return ["Left", {"by": over.value.by}]
-                    if isinstance(over.value, Change):
-                        yield from current.set(over.value.plan)
-                        values = {"plan": over.value.plan.name}
-                        yield from (
-                            Compute(None, template, customer, "plan-changed", values).timeout("10s")
-                        )
-                    open_ = over.name != "period"
     yield from ContinueAsNew(
         customer=customer,
         plan=current.value,

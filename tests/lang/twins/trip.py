@@ -32,67 +32,57 @@ class Itinerary:
     car: Booking | None
 
 
-@activity("air.book")
+@activity("air.book", raises="NoSeats", idempotent=True)
 def book_flight(origin: str, goal: str) -> Booking:
     raise NotImplementedError
 
 
-@activity("air.cancel")
+@activity("air.cancel", idempotent=True)
 def cancel_flight(id: str) -> None:
     raise NotImplementedError
 
 
-@activity("hotel.book")
+@activity("hotel.book", idempotent=True)
 def book_room(city: str, nights: int) -> Booking:
     raise NotImplementedError
 
 
-@activity("hotel.cancel")
+@activity("hotel.cancel", idempotent=True)
 def cancel_room(id: str) -> None:
     raise NotImplementedError
 
 
-@activity("car.book")
+@activity("car.book", raises="NoCars", idempotent=True)
 def book_car(city: str, nights: int) -> Booking:
     raise NotImplementedError
 
 
-@activity("car.cancel")
+@activity("car.cancel", idempotent=True)
 def cancel_car(id: str) -> None:
     raise NotImplementedError
 
 
-@activity("mail.send")
+@activity("mail.send", idempotent=True)
 def send_mail(to: str, subject: str, body: str) -> None:
     raise NotImplementedError
 
 
-PATIENT = {"first": "1s", "longest": "5m"}
-
-
-@durable("travel.book")
+@durable("travel.book", version=2)
 def book(trip: Trip, want_car: bool = True) -> Flow[Itinerary]:
     stage = yield from Checkpoint("stage", "booking")
 
     def flight() -> Flow[Booking]:
         return (
             yield from Compute("seat", book_flight, trip.origin, trip.goal)
-            .retry(4, first="500ms", longest="20s", only=("Timeout", "Unavailable"))
             .timeout("30s")
-            .undone_by(
-                lambda seat: (
-                    Compute(None, cancel_flight, seat.id).retry(10, **PATIENT).timeout("30s")
-                )
-            )
+            .undone_by(lambda seat: Compute(None, cancel_flight, seat.id).timeout("30s"))
         )
 
     def room() -> Flow[Booking]:
         return (
             yield from Compute("room", book_room, trip.goal, trip.nights)
             .timeout("30s")
-            .undone_by(
-                lambda made: Compute(None, cancel_room, made.id).retry(10, **PATIENT).timeout("30s")
-            )
+            .undone_by(lambda made: Compute(None, cancel_room, made.id).timeout("30s"))
         )
 
     def car() -> Flow[Booking | None]:
@@ -102,14 +92,10 @@ def book(trip: Trip, want_car: bool = True) -> Flow[Itinerary]:
             return (
                 yield from Compute("wheels", book_car, trip.goal, trip.nights)
                 .timeout("30s")
-                .undone_by(
-                    lambda made: (
-                        Compute(None, cancel_car, made.id).retry(10, **PATIENT).timeout("30s")
-                    )
-                )
+                .undone_by(lambda made: Compute(None, cancel_car, made.id).timeout("30s"))
             )
         except WorkflowFailed as failure:
-            if failure.name != "Unavailable":
+            if failure.name != "NoCars":
                 raise
             yield from Log(f"no car: {failure.message}")
             return None
@@ -127,9 +113,9 @@ def book(trip: Trip, want_car: bool = True) -> Flow[Itinerary]:
             raise WorkflowFailed("OverBudget", details=details)
         yield from stage.set("confirmed")
         yield from (
-            Compute(None, send_mail, trip.traveller, "Your trip", f"It costs {spent}EUR.")
-            .retry(10, **PATIENT)
-            .timeout("10s")
+            Compute(None, send_mail, trip.traveller, "Your trip", f"It costs {spent}EUR.").timeout(
+                "10s"
+            )
         )
         return Itinerary(seat, made, wheels)
 

@@ -156,8 +156,8 @@ def clean(order: str, items: list[Item], when: datetime, id: str = "") -> Flow[d
     status = yield from Checkpoint("status", "new")
     number = yield from Compute("roll", roll, 6)
     lazy = yield from Compute("lazy", lambda: time.time())
-    yield from Compute("retried", read, order).retry(3, first="1s").timeout("5s").compensate(
-        roll, RESULT
+    yield from (
+        Compute("retried", read, order).retry(3, first="1s").timeout("5s").compensate(roll, RESULT)
     )
     yield from status.set("read")
     yield from status.update(lambda text: text.upper())
@@ -180,7 +180,7 @@ def clean(order: str, items: list[Item], when: datetime, id: str = "") -> Flow[d
     both = yield from Parallel("both", step("a"), step("b"))
     named = yield from Parallel("named", left=step("a"), right=Compute(None, read, "b"))
     each = yield from ForEach("each", NAMES, one, by=str, limit=2)
-    first = yield from Race("first", step("a"), Sleep("1m"))
+    first = yield from Race("first", Compute("read", read, "a").best_effort(), Sleep("1m"))
     made = build("made")
     yield from made
     answer = yield from ReceiveSignal("answer", Model).timeout("1h")
@@ -218,7 +218,7 @@ def clean(order: str, items: list[Item], when: datetime, id: str = "") -> Flow[d
     except (TimeoutError, sqlite3.Error, asyncio.TimeoutError):
         raise
     try:
-        yield from Compute("last", read, order)
+        yield from Compute("last", read, order).raises(FileNotFoundError)
     except WorkflowFailed as failure:
         yield from Log(failure.name)
     except BaseException:

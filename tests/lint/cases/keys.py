@@ -33,7 +33,7 @@ def twice(name: str, flag: bool) -> Flow[None]:
             yield from Compute("c", work, name)
     yield from Sleep("1s", key="c")  ### RPY03: the step `c` appears twice
     try:
-        yield from Compute("d", work, name)
+        yield from Compute("d", work, name).raises("Refused")
     except Exception:
         yield from Compute("d", work, name)  ### RPY03: the step `d` appears twice
     finally:
@@ -46,7 +46,9 @@ def twice(name: str, flag: bool) -> Flow[None]:
     made = Compute("e", work, name)
     yield from made
     yield from Compute("e", work, name)  ### RPY03: the step `e`
-    text = (yield from Compute("f", work, name)) + (yield from Compute("f", work, name))  ### RPY03: the step `f`
+    text = (yield from Compute("f", work, name)) + (
+        yield from Compute("f", work, name)
+    )  ### RPY03: the step `f`
     for n in range(2):
         with scope(f"turn-{n}"):
             yield from Compute("a", work, name)
@@ -67,7 +69,9 @@ def calls(name: str) -> Flow[None]:
 @durable
 def loops(names: list[str]) -> Flow[None]:
     for name in names:
-        yield from Compute("a", work, name)  ### RPY04: the step `a` has the same key in each iteration
+        yield from Compute(
+            "a", work, name
+        )  ### RPY04: the step `a` has the same key in each iteration
         yield from Compute(None, work, name)
         yield from Compute(f"a-{name}", work, name)
         yield from ForEach("all", names, helper)  ### RPY04: the step `all`
@@ -89,7 +93,9 @@ def loops(names: list[str]) -> Flow[None]:
 
 @durable
 def asks(names: list[str]) -> Flow[None]:
-    while not (yield from Compute("done", work, "x")):  ### RPY04: the step `done` has the same key in each iteration
+    while not (
+        yield from Compute("done", work, "x")
+    ):  ### RPY04: the step `done` has the same key in each iteration
         yield from Sleep("1s")
     while (yield from Compute("leaves", work, "x")):
         break

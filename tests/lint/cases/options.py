@@ -19,7 +19,7 @@ def accepted(customer: str):
     yield from Compute("a", "send").retry(4, only=httpx.HTTPStatusError)
     yield from Compute("b", "send").retry(settings.TRIES, never=(SMTPServerDisconnected, KeyError))
     yield from Compute("c", "send").with_policy(RetryPolicy(3, only=(httpx.ReadError,)))
-    yield from Compute("d", "send").queue(mails, key=customer).raises(httpx.ReadError)  ### RPY35: `.raises()`
+    yield from Compute("d", "send").queue(mails, key=customer).raises(httpx.ReadError)
     yield from Compute("e", "send").timeout(timedelta(seconds=settings.LIMITS.get("send")))
     step = Compute("f", "send")
     yield from step.heartbeat(PATIENCE).deadline(limits.SEND)
