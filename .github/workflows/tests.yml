@@ -20,6 +20,22 @@ jobs:
         timeout-minutes: 60
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
         run: make test-release
+  chaos:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v6
+      - run: mkdir "$RUNNER_TEMP/chaos" && TMPDIR="$RUNNER_TEMP/chaos" make chaos LAYER=workflows
+        timeout-minutes: 30
+      # A data folder may have a socket, which only tar can leave out.
+      - if: failure()
+        run: tar -czf chaos.tar.gz -C "$RUNNER_TEMP" chaos
+      - if: failure()
+        uses: actions/upload-artifact@v6
+        with:
+          name: chaos
+          path: chaos.tar.gz
   newest-python:
     runs-on: ubuntu-latest
     timeout-minutes: 20

@@ -1,16 +1,15 @@
 """`python -m tests.harness.chaos --minutes 5`: three processes, eight clients, a blow every two seconds.
 
 Prints what was measured and, last, whether everything that was acknowledged is there. Exits with 1
-if anything is not as promised. Leaves nothing running and nothing on the disk.
+if anything is not as promised. Leaves nothing running. A run that does not pass keeps the data folders
+and the logs of its nodes, and prints where they are.
 """
 
 from __future__ import annotations
 
 import argparse
-import shutil
 import signal
 import sys
-import tempfile
 import threading
 import time
 from functools import partial
@@ -22,6 +21,7 @@ from tests.harness.bench.processes import Cluster
 from tests.harness.chaos import coordination, mixed, workers
 from tests.harness.chaos.checks import Findings, verify
 from tests.harness.chaos.clients import Caller, Ids, asking, finish
+from tests.harness.chaos.folders import in_folder
 from tests.harness.chaos.netns import refusal
 from tests.harness.chaos.proxied import SCHEMES, ProxiedCluster
 from tests.harness.chaos.record import Record
@@ -48,7 +48,7 @@ def run(
     journal = folder / "journal"
     journal.touch()
     record, over = Record(), threading.Event()
-    ids = mixed.MixedIds(seed) if mix else Ids(seed)
+    ids = mixed.MixedIds(seed, journal) if mix else Ids(seed)
     environment = {"CHAOS_JOURNAL": str(journal), "RAFTORAL_LOG": "warning"}
     if layer == "large":
         environment["CHAOS_SIZE"] = "mixed"
@@ -81,6 +81,7 @@ def run(
         twice = sum("settled" in line for line in findings.wrong)
         same = "histories identical" if findings.holds and not found else "NOT AS PROMISED"
         print(f"{len(findings.lost)} lost, {twice} settled twice, {found} divergences, {same}")
+        print(f"verdicts: {dict(sorted(record.verdicts.items()))}")
         if found:
             findings.wrong.append(f"{found} divergences")
     return findings
@@ -134,7 +135,22 @@ def storm(seconds: float, seed: int, folder: Path, *, storage_only: bool = False
     return findings
 
 
-def main() -> int:
+def _check(chosen: argparse.Namespace, folder: Path) -> bool:
+    """Run the chosen layer, and return whether every promise holds."""
+    if chosen.layer in workers.LAYERS:
+        wrong = workers.LAYERS[chosen.layer](chosen.minutes * 60, chosen.seed, folder)
+        print("\n".join(f"FAILED: {each}" for each in wrong) or "every promise holds")
+        return not wrong
+    if chosen.layer == "coordination":
+        coordination.check(folder, chosen.size, chosen.seed)
+        return True
+    if chosen.scale:
+        return grow_and_shrink(chosen.seed, folder)
+    check = storm if chosen.netns else partial(run, layer=chosen.layer, peers=chosen.peers)
+    return check(chosen.minutes * 60, chosen.seed, folder, storage_only=chosen.storage_only).holds
+
+
+def main(arguments: list[str] | None = None) -> int:
     """Read the command line, run, clean up."""
     parser = argparse.ArgumentParser(prog="python -m tests.harness.chaos", description=__doc__)
     parser.add_argument("--minutes", type=float, default=5.0)
@@ -175,33 +191,17 @@ def main() -> int:
         action="store_true",
         help="consensus, workflows, --netns: two application nodes and a storage-only one",
     )
-    parser.add_argument("--keep", action="store_true", help="keep the folder of the cluster")
-    chosen = parser.parse_args()
+    parser.add_argument(
+        "--keep", action="store_true", help="keep the folder even if the run passes"
+    )
+    chosen = parser.parse_args(arguments)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if chosen.sweep:
         return 0 if sweep() else 1
     if chosen.netns and (why := refusal()) is not None:
         print(f"skipped: {why}")
         return 0
-    folder = Path(tempfile.mkdtemp(prefix="raftoral-chaos-"))
-    try:
-        if chosen.layer in workers.LAYERS:
-            wrong = workers.LAYERS[chosen.layer](chosen.minutes * 60, chosen.seed, folder)
-            print("\n".join(f"FAILED: {each}" for each in wrong) or "every promise holds")
-            return 1 if wrong else 0
-        if chosen.layer == "coordination":
-            coordination.check(folder, chosen.size, chosen.seed)
-            return 0
-        if chosen.scale:
-            return 0 if grow_and_shrink(chosen.seed, folder) else 1
-        check = storm if chosen.netns else partial(run, layer=chosen.layer, peers=chosen.peers)
-        findings = check(chosen.minutes * 60, chosen.seed, folder, storage_only=chosen.storage_only)
-        return 0 if findings.holds else 1
-    finally:
-        if chosen.keep:
-            print(f"the folder of the cluster is {folder}")
-        else:
-            shutil.rmtree(folder, ignore_errors=True)
+    return 0 if in_folder(partial(_check, chosen), keep=chosen.keep) else 1
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from urllib.parse import quote
 from raftoral.convert import to_json
 from raftoral.replay.history import ActivityEnded, RunEnded, RunStarted, decode
 from tests.harness.chaos.app import SIZES
+from tests.harness.chaos.clients import insist
 from tests.harness.chaos.record import parted, run_model
 from tests.harness.sim.linearizability import Verdict, check
 
@@ -100,7 +101,7 @@ def local_copy(cluster: Nodes, number: int, run_id: str) -> list[bytes] | None:
     until = time.monotonic() + SETTLED_SECONDS_MAX
     url = f"{cluster.members[number].url}/v1/runs/{quote(run_id, safe='')}/history?local=1"
     while time.monotonic() < until:
-        answer = cluster.client.get(url)
+        answer = insist(cluster.client, "GET", url)
         if answer.status_code == 200:
             events = [base64.b64decode(event["bytes"]) for event in answer.json()["events"]]
             assert hashlib.sha256(b"".join(events)).hexdigest() == answer.json()["sha256"]

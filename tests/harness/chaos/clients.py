@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 import httpx
 
-from tests.harness.chaos.record import ABSENT, ENDED
+from tests.harness.chaos.record import ABSENT, ENDED, LIVE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -206,23 +206,39 @@ def asking(callers: Sequence[Caller], over: threading.Event) -> Iterator[None]:
             raise caller.problem
 
 
+def insist(client: httpx.Client, method: str, url: str, **more: Any) -> httpx.Response:
+    """Repeat a request that is safe to repeat until the node is available. A busy machine causes elections."""
+    until = time.monotonic() + END_SECONDS_MAX
+    while True:
+        with suppress(httpx.TimeoutException):
+            if (response := client.request(method, url, **more)).status_code != 503:
+                return response
+        assert time.monotonic() < until, f"{url} stays unavailable"
+        time.sleep(0.02)
+
+
 def finish(url: str, ids: Ids, record: Record) -> list[str]:
+    """Like `end_runs`, with a client of its own."""
+    with httpx.Client(timeout=15, trust_env=False) as client:
+        return end_runs(client, url, ids, record)
+
+
+def end_runs(client: httpx.Client, url: str, ids: Ids, record: Record) -> list[str]:
     """Send every run the signals that it waits for; return the ids of all runs once ended."""
     runs = []
-    with httpx.Client(timeout=15, trust_env=False) as client:
-        for run_id, (name, _) in list(ids.inputs.items()):
-            view = client.get(f"{url}/v1/runs/{run_id}")
-            if view.status_code == 404 and run_id not in record.started:
-                continue
-            runs.append(run_id)
-            if name == "chaos.signals" and view.json().get("status") == "running":
-                for number in range(SIGNALS):
-                    body = {"payload": f"{run_id}:{number}", "id": f"go-{number}"}
-                    client.post(f"{url}/v1/runs/{run_id}/signals/go", json=body)
-        until = time.monotonic() + END_SECONDS_MAX
-        for run_id in runs:
-            while time.monotonic() < until:
-                view = client.get(f"{url}/v1/runs/{run_id}", params={"wait_ms": 2000})
-                if view.json().get("status") != "running":
-                    break
+    for run_id, (name, _) in list(ids.inputs.items()):
+        view = insist(client, "GET", f"{url}/v1/runs/{run_id}")
+        if view.status_code == 404 and run_id not in record.started:
+            continue
+        runs.append(run_id)
+        if name == "chaos.signals" and view.json().get("status") in LIVE:
+            for number in range(SIGNALS):
+                body = {"payload": f"{run_id}:{number}", "id": f"go-{number}"}
+                insist(client, "POST", f"{url}/v1/runs/{run_id}/signals/go", json=body)
+    until = time.monotonic() + END_SECONDS_MAX
+    for run_id in runs:
+        while time.monotonic() < until:
+            view = insist(client, "GET", f"{url}/v1/runs/{run_id}", params={"wait_ms": 2000})
+            if view.json().get("status") not in LIVE:
+                break
     return runs

@@ -1,4 +1,4 @@
-"""Upgrade three real nodes of release 0.5 under load, and grow them from 2 to 4 to 8 groups.
+"""Upgrade three real nodes of the last release under load, and grow them from 2 to 4 to 8 groups.
 
 A node is killed and restarted during each growth: first the leader of group 0, then a follower.
 """
@@ -10,14 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from threading import Event
 
 import httpx
 
 from raftoral import Client
 from tests.harness.bench.processes import Cluster
-from tests.runtime.cluster.releases import EARLIER, release_environment
+from tests.harness.chaos.folders import in_folder
+from tests.runtime.cluster.releases import LAST, release_environment
 
 APP = Path(__file__).with_name("growth_app.py")
 PATIENCE_S = 120.0
@@ -78,7 +78,7 @@ def drill(folder, new_ids):
     """Run the drill, then check the ledger and the spread of that many new ids."""
     ledger, over = folder / "ledger", Event()
     current = {"CHAOS_JOURNAL": str(ledger)}
-    earlier = current | release_environment(EARLIER[4], folder / "release")
+    earlier = current | release_environment(LAST, folder / "release")
     with (
         Cluster(folder, app=APP, arguments=("--groups", "2"), environment=earlier) as cluster,
         ExitStack() as stack,
@@ -126,5 +126,5 @@ if __name__ == "__main__":
     parser.add_argument(
         "--ids", type=int, default=1_000, help="how many new ids to start at the end"
     )
-    with TemporaryDirectory() as temporary:
-        drill(Path(temporary), parser.parse_args().ids)
+    ids = parser.parse_args().ids
+    in_folder(lambda folder: drill(folder, ids) is None)

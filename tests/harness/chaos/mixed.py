@@ -1,6 +1,6 @@
 """Chaos over workflows: sagas, fan-outs, timers, signals and children while nodes are killed.
 
-Callers start, signal, update, pause, cancel, look and read; a leader or an owner is killed every two
+Callers start, signal, update, pause, cancel, resolve, look and read; a leader or an owner is killed every two
 seconds. Afterwards every run must have ended, with one history on all nodes, each step settled once
 and attempted before, and everything that was acknowledged in it; and what each run was asked and
 answered must fit one order (`tests.harness.chaos.mixed_model`).
@@ -9,29 +9,34 @@ answered must fit one order (`tests.harness.chaos.mixed_model`).
 from __future__ import annotations
 
 import base64
+import re
 import threading
 import time
 from collections import Counter
+from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Any, cast
+from urllib.parse import quote
+
+import httpx
 
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptFailed,
     CancelRequested,
-    CellSet,
     ChildRequested,
     RunEnded,
     RunStarted,
     SignalReceived,
+    StepResolved,
     UpdateAnswered,
     decode,
 )
 from tests.harness.chaos.checks import Findings, judge, local_copy
-from tests.harness.chaos.clients import Caller, Ids
+from tests.harness.chaos.clients import Caller, Ids, insist
 from tests.harness.chaos.mixed_model import DONE, Seen, Standing, mixed_model, narrowed
-from tests.harness.chaos.record import ENDED
+from tests.harness.chaos.record import ENDED, LIVE
 from tests.harness.sim.stack.flows import FLOWS, SIGNALLED
 from tests.harness.sim.stack.promises import ONCE
 
@@ -39,8 +44,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
     from pathlib import Path
     from random import Random
-
-    import httpx
 
     from tests.harness.bench.processes import Cluster
     from tests.harness.chaos.record import Record
@@ -55,10 +58,11 @@ LAST = 1_000
 
 
 class MixedIds(Ids):
-    """Run ids over the whole mix, and those of ledgers."""
+    """Run ids over the whole mix, and those of ledgers. The ``journal`` shows what their steps have done."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, journal: Path) -> None:
         super().__init__(seed)
+        self.journal = journal
         self.ledgers: list[str] = []
 
     def new(self) -> str:
@@ -102,6 +106,8 @@ class MixedCaller(Caller):
             self.do_look(client, url, self._ids.some(self._random), self._random.choice((0, 300)))
         elif draw < 0.65:
             self.do_list(client, url)
+        elif draw < 0.68:
+            self.do_verdicts(client, url)
         else:
             self.one_of_ledger(client, url, self._ids.ledger(self._random))
 
@@ -156,6 +162,32 @@ class MixedCaller(Caller):
         mark = f"{what}-{number}"
         self._record.begin(self.number, run_id, what, mark)
         self._write(client, f"{url}/v1/runs/{run_id}/{what}", {"request": mark}, DONE)
+
+    def do_verdicts(self, client: httpx.Client, url: str) -> None:
+        """Resolve the held steps that a node lists. Another caller may be doing the same."""
+        with suppress(httpx.TransportError):
+            response = client.get(f"{url}/v1/runs", params={"where": "held == true"})
+            assert response.status_code in (200, 503), response.text
+            for view in response.json().get("runs", ()):
+                for hold in view["holds"]:
+                    if not hold["ended"]:
+                        self._resolve(client, url, view, hold)
+
+    def _resolve(
+        self, client: httpx.Client, url: str, view: dict[str, Any], hold: dict[str, Any]
+    ) -> None:
+        """Look an ``at_most_once`` step up in the journal, and attempt any other again."""
+        body = {"step": hold["path"], "verdict": "again", "held_since": hold["since"]}
+        if hold["at_most_once"]:
+            line = f"done {view['id']}/{view['generation']}/{hold['path']}\n"
+            is_done = line in self._ids.journal.read_text(encoding="utf-8")
+            result = self._ids.inputs[view["id"]][1]["n"]
+            body |= {"verdict": "done", "result": result} if is_done else {"verdict": "fail"}
+        response = client.post(f"{url}/v1/runs/{quote(view['id'], safe='')}/resolve", json=body)
+        if response.is_success:
+            self._record.verdicts[body["verdict"]] += 1
+        elif response.status_code != 503:
+            assert "has changed since you saw it" in response.text, response.text
 
     def _write(self, client: httpx.Client, path: str, body: dict[str, Any], told: Hashable) -> bool:
         """Ask for a change and note the answer: ``told``, or for an update the sum."""
@@ -226,43 +258,50 @@ def finish(cluster: Cluster, ids: MixedIds, record: Record) -> list[str]:
         while run_id not in record.started:
             assert time.monotonic() < until, f"{run_id} cannot be started"
             last.do_start(cluster.client, url, run_id)
-        last.do_change(cluster.client, url, run_id, "resume", LAST)
-        for number in range(TURNS):
-            last.do_signal(cluster.client, url, run_id, number)
-            last.do_update(cluster.client, url, run_id, number)
-    _wait_for_ends(cluster, url, last)
+    runs = _wait_for_ends(cluster, url, ids, last)
     for run_id in ids.ledgers:
         last.do_look(cluster.client, url, run_id, 0)
         last.do_query(cluster.client, url, run_id)
         last.do_history(cluster.client, url, run_id)
-    found: list[str] = []
-    page = cluster.client.get(f"{url}/v1/runs", params={"limit": 200}).json()
-    while True:
-        found += [run["id"] for run in page["runs"]]
-        if not page.get("after"):
-            return found
-        page = cluster.client.get(
-            f"{url}/v1/runs", params={"limit": 200, "after": page["after"]}
-        ).json()
+    return runs
 
 
-def _wait_for_ends(cluster: Cluster, url: str, last: MixedCaller) -> None:
-    until = time.monotonic() + END_SECONDS_MAX
-    for turn in count(LAST + 1):
-        live = [
-            run
-            for status in ("running", "parked", "paused")
-            for run in cluster.client.get(
-                f"{url}/v1/runs", params={"status": status, "limit": 200}
-            ).json()["runs"]
-        ]
-        if not live:
-            return
-        assert time.monotonic() < until, f"{len(live)} runs have not ended: {live[:3]}"
-        for run in live:
-            if run["status"] == "paused":  # by a pause that nobody was told of
-                last.do_change(cluster.client, url, run["id"], "resume", turn)
+def _listed(cluster: Cluster) -> dict[str, str]:
+    """Return the status of each run. A node's list may lag, so a run is live if any node says so."""
+    statuses: dict[str, str] = {}
+    for member in cluster.serving():
+        query = {"limit": 200}
+        while True:
+            page = insist(cluster.client, "GET", f"{member.url}/v1/runs", params=query).json()
+            for run in page["runs"]:
+                if statuses.get(run["id"]) not in LIVE:
+                    statuses[run["id"]] = run["status"]
+            if not page.get("after"):
+                break
+            query["after"] = page["after"]
+    return statuses
+
+
+def _wait_for_ends(cluster: Cluster, url: str, ids: MixedIds, last: MixedCaller) -> list[str]:
+    """Give the runs what they wait for until all have ended, and return their ids. Any request may fail."""
+    until, before = time.monotonic() + END_SECONDS_MAX, None
+    for turn in count(LAST):
+        statuses = _listed(cluster)
+        live = {run_id: status for run_id, status in statuses.items() if status in LIVE}
+        if not live and statuses == before:  # A child may start after its parent's end.
+            break
+        assert time.monotonic() < until, f"{len(live)} runs have not ended: {[*live.items()][:3]}"
+        before = statuses
+        last.do_verdicts(cluster.client, url)
+        for run_id in filter(live.__contains__, ids.ledgers):
+            if live[run_id] == "paused":
+                last.do_change(cluster.client, url, run_id, "resume", turn)
+                continue
+            for number in range(TURNS):
+                last.do_signal(cluster.client, url, run_id, number)
+                last.do_update(cluster.client, url, run_id, number)
         time.sleep(0.2)
+    return [*statuses]
 
 
 def verify(cluster: Cluster, record: Record, runs: list[str], journal: Path) -> Findings:
@@ -304,7 +343,7 @@ def _check(
             found.wrong.append(f"{run_id}/{path}: {kind} is settled {times} times")
     failures = [each for each in events if isinstance(each, AttemptFailed)]
     for path, times in Counter(each.path for each in failures if each.error[0] == "Busy").items():
-        if times > attempts[f"busy {run_id}/{first.generation}/{path}"]:
+        if times > attempts[f"Busy {run_id}/{first.generation}/{path}"]:
             found.wrong.append(f"{run_id}/{path} has more failures than its activity raised")
     for event in events:
         if isinstance(event, ActivityEnded):
@@ -318,27 +357,31 @@ def _check(
                 found.wrong.append(f"{key} is done and was never attempted")
         if isinstance(event, ChildRequested) and event.id not in known:
             found.wrong.append(f"{run_id} asked for {event.id}, which is not there")
-    if last.status == "failed" and not fails_during_cancellation(events):
+    _check_verdicts(run_id, events, attempts, found)
+    if last.status == "failed":
         found.wrong.append(f"{run_id} failed: {events}")
     if last.status == "cancelled" and not any(isinstance(each, CancelRequested) for each in events):
         found.wrong.append(f"{run_id} was cancelled and nobody had asked for it")
 
 
-def fails_during_cancellation(events: list[Any]) -> bool:
-    """Return whether a cancellation found the step ``flaky`` with an error that was not recorded yet.
-
-    No retry follows a cancellation, and edition 1 raises that error in the workflow. The step starts while the
-    checkpoint before it is in flight, so the cancellation can also precede that checkpoint in the history.
-    """
-    match [each for each in events if not isinstance(each, CellSet)][-3:]:
-        case [
-            CancelRequested(),
-            ActivityEnded(path="flaky", ok=False),
-            RunEnded(value=["Busy", *_]),
-        ]:
-            return True
-        case _:
-            return False
+def _check_verdicts(
+    run_id: str, events: list[Any], attempts: Counter[str], found: Findings
+) -> None:
+    """A verdict follows a hold, once. Without a verdict or a cancellation, no work that was done is denied."""
+    held, excused = set(), set()
+    for event in events:
+        match event:
+            case AttemptFailed(path) if event.held:
+                held.add(path)
+            case StepResolved(path):
+                if path not in held:
+                    found.wrong.append(f"{run_id}/{path} has a verdict without a hold")
+                held.discard(path)
+                excused.add(path)
+            case ActivityEnded(path, ok=False) if path not in excused:
+                is_cancelled = any(isinstance(each, CancelRequested) for each in events)
+                if attempts[f"done {run_id}/{events[0].generation}/{path}"] and not is_cancelled:
+                    found.wrong.append(f"{run_id}/{path} has failed, although it was done")
 
 
 def _check_signals(run_id: str, events: list[Any], record: Record, found: Findings) -> None:
@@ -349,7 +392,5 @@ def _check_signals(run_id: str, events: list[Any], record: Record, found: Findin
 
 def divergences(cluster: Cluster) -> int:
     """Return how often a node logged that a replay found another history than its own."""
-    return sum(
-        member.log.read_text(encoding="utf-8", errors="replace").count("history has")
-        for member in cluster.members
-    )
+    logs = (each.log.read_text(encoding="utf-8", errors="replace") for each in cluster.members)
+    return sum(len(re.findall("history has .*, the code yields", log)) for log in logs)

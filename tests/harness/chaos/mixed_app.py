@@ -44,11 +44,11 @@ def note(kind: str) -> None:
         os.close(file)
 
 
-def fail_at_random(probability: float) -> None:
-    """Raise ``Busy`` with this probability in a step's first attempts, and write that to the journal."""
+def fail_at_random(probability: float, error: Exception) -> None:
+    """Raise an error with this probability in a step's first attempts, and write that to the journal."""
     if current_attempt().attempt <= FAILURES_MAX and chance.random() < probability:
-        note("busy")
-        raise WorkflowFailed("Busy", "try again")
+        note(getattr(error, "name", type(error).__name__))
+        raise error
 
 
 async def work(value: int) -> int:
@@ -61,7 +61,7 @@ async def work(value: int) -> int:
 async def flaky(value: int) -> int:
     """Fail half of the time."""
     note("work")
-    fail_at_random(0.5)
+    fail_at_random(0.5, WorkflowFailed("Busy", "try again"))
     return value
 
 
@@ -74,7 +74,11 @@ async def refuse(value: int) -> int:
 async def fragile(value: int) -> int:
     """Be attempted once at most."""
     note("fragile")
+    fail_at_random(0.1, WorkflowFailed("Declined", f"not {value}"))
+    fail_at_random(0.15, TimeoutError("the request is lost"))
+    note("done")
     await asyncio.sleep(0.1 * chance.random())
+    fail_at_random(0.2, TimeoutError("the response is lost"))
     return value
 
 
@@ -82,13 +86,15 @@ async def book(value: int) -> str:
     """Book something."""
     note("work")
     await asyncio.sleep(0.1 * chance.random())
+    fail_at_random(0.1, TimeoutError("the response is lost"))
     return f"b-{value}"
 
 
 async def unbook(_booking: str) -> None:
     """Take a booking back, some time."""
     note("work")
-    fail_at_random(0.3)
+    fail_at_random(0.2, ConnectionRefusedError())
+    fail_at_random(0.1, ValueError("a bug holds the step"))
 
 
 async def fetch() -> int:

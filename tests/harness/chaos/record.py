@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any
 
 from raftoral.convert import to_json
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator
 
 ABSENT, RUNNING, ENDED = "absent", "running", "ended"
+LIVE = ("running", "paused", "parked")
 
 
 class Record:
@@ -32,6 +33,8 @@ class Record:
         self.results: dict[str, bytes] = {}
         """Ends that a client was shown, by run id."""
         self.contradictions: list[str] = []
+        self.verdicts: Counter[str] = Counter()
+        """How many verdicts of each kind were acknowledged."""
         self.writes: list[float] = []
         """When a start or a signal was acknowledged, on the monotonic clock."""
         self.calls = 0
@@ -65,9 +68,10 @@ class Record:
 
     def shown(self, view: dict[str, Any]) -> Hashable:
         """Return what a view says to the model; an end is remembered and compared."""
-        if view["status"] in ("running", "paused", "parked"):
+        if view["status"] in LIVE:
             return RUNNING
-        end = to_json([view["status"], view["result"], view["error"]])
+        error = view["error"] and view["error"] | {"attempts": 0}  # A list does not count them.
+        end = to_json([view["status"], view["result"], error])
         with self._lock:
             if self.results.setdefault(view["id"], end) != end:
                 self.contradictions.append(view["id"])

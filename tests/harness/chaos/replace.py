@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import base64
 import shutil
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -20,6 +19,7 @@ import httpx
 
 from raftoral import Client
 from tests.harness.bench.processes import Cluster
+from tests.harness.chaos.folders import in_folder
 from tests.runtime.cluster.releases import release_environment
 
 APP = Path(__file__).with_name("app.py")
@@ -108,5 +108,4 @@ if __name__ == "__main__":
     parser.add_argument("--megabytes", type=float, default=200, help="the data in live runs")
     parser.add_argument("--commit", help="the release of the nodes that are replaced")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as scratch:
-        replace_all(Path(scratch), options.megabytes, options.commit)
+    in_folder(lambda folder: replace_all(folder, options.megabytes, options.commit) is None)

@@ -8,10 +8,10 @@ tracer, and everything that was acknowledged must be there.
 from __future__ import annotations
 
 import shutil
-import tempfile
 import threading
 import time
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -20,6 +20,7 @@ import httpx
 from tests.harness.bench.processes import Member, free_port
 from tests.harness.chaos.checks import Findings, verify
 from tests.harness.chaos.clients import SIGNALS, Caller, Ids, finish
+from tests.harness.chaos.folders import in_folder
 from tests.harness.chaos.record import Record
 
 APP = Path(__file__).with_name("app.py")
@@ -49,6 +50,10 @@ class Alone:
         environment = {"CHAOS_JOURNAL": str(self.journal), "RAFTORAL_LOG": "warning"}
         self.node = Member(1, self.folder, peers, http, app=APP, environment=environment)
         self.members = [self.node]
+
+    def serving(self) -> list[Member]:
+        """Return the members that have the application."""
+        return self.members
 
     @property
     def is_dead(self) -> bool:
@@ -127,14 +132,18 @@ def sweep() -> bool:
     if tracer() is None:
         print("skipped: there is no strace on this machine")
         return True
-    kills, broken = 0, 0
+    kills, broken, came = 0, 0, False
+
+    def check(call: str, k: int, folder: Path) -> bool:
+        nonlocal came
+        came, findings = killed_at(call, k, folder)
+        for line in [*findings.lost, *findings.wrong]:
+            print(f"FAILED: kill at {call} {k}: {line}")
+        return findings.holds
+
     for call in CALLS:
         for k in count(1):
-            with tempfile.TemporaryDirectory(prefix="raftoral-sweep-") as folder:
-                came, findings = killed_at(call, k, Path(folder))
-            for line in [*findings.lost, *findings.wrong]:
-                print(f"FAILED: kill at {call} {k}: {line}")
-            broken += not findings.holds
+            broken += not in_folder(partial(check, call, k))
             if not came:
                 print(f"{call}: killed at each of {k - 1} calls", flush=True)
                 break

@@ -324,7 +324,8 @@ def test_a_short_chaos_keeps_every_promise(tmp_path: Path) -> None:
 
 def test_a_chaos_finishes_a_ledger_whose_start_had_no_response(tmp_path):
     """It exists, although the record has no acknowledgement."""
-    alone, ids = Alone(tmp_path), mixed.MixedIds(0)
+    alone = Alone(tmp_path)
+    ids = mixed.MixedIds(0, alone.journal)
     alone.node.app = APP.with_name("mixed_app.py")
     try:
         assert alone.start()

@@ -3,12 +3,12 @@
 import pytest
 
 from tests.harness.chaos.replace import replace_all
-from tests.runtime.cluster.releases import EARLIER
+from tests.runtime.cluster.releases import LAST
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 @pytest.mark.release
-def test_nodes_of_release_0_5_are_replaced_one_by_one_with_empty_disks(tmp_path):
-    """Readiness needs nothing new from them. No group loses its majority, and the ledger is exact."""
-    replace_all(tmp_path, 2, EARLIER[4])
+def test_nodes_of_the_last_release_are_replaced_one_by_one_with_empty_disks(tmp_path):
+    """No group loses its majority, and the ledger is exact."""
+    replace_all(tmp_path, 2, LAST)

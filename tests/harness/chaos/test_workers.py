@@ -1,8 +1,7 @@
-"""Real workers with real nodes: behind nginx, over TLS and through an upgrade; and the laws of their ledger."""
+"""Real workers with real nodes: behind nginx and over TLS; and the laws of their ledger."""
 
 import ssl
 from datetime import UTC, datetime
-from random import Random
 
 import httpx
 import pytest
@@ -12,8 +11,7 @@ from raftoral.security.certificates import create_authority, issue
 from tests.harness.bench.processes import Cluster, Member, free_port
 from tests.harness.bench.worker_processes import Fleet
 from tests.harness.chaos.proxied import NGINX, Nginx
-from tests.harness.chaos.workers import APP, PATIENCE_S, Entry, judge, load, read_ledger, violations
-from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with
+from tests.harness.chaos.workers import APP, PATIENCE_S, Entry, judge, read_ledger, violations
 from tests.waiting import until
 
 RESULT = {"first": "a", "second": "b", "once": "c"}
@@ -83,38 +81,3 @@ def test_a_worker_behind_nginx_keeps_its_steps_when_the_proxy_is_killed(tmp_path
                 assert judge(tmp_path, client, ids, may_repeat=False) == []
                 client.revoke_token(environment["RAFTORAL_TOKEN"])
                 assert worker.wait(PATIENCE_S) == 2, fleet.log(worker)
-
-
-@pytest.mark.release
-@pytest.mark.processes
-def test_a_worker_waits_through_a_rolling_upgrade_and_then_takes_the_steps(tmp_path):
-    """Until it is finished the nodes run them, in spite of ``remote=True``. No step is lost or repeated."""
-    journal = {"CHAOS_JOURNAL": str(tmp_path / "ledger")}
-    old = (
-        release_environment(EARLIER[4], tmp_path / "release")
-        | journal
-        | {"CHAOS_ON_NODES": "local"}
-    )
-    cluster = Cluster(tmp_path, app=APP, environment=old, arguments=("--groups", "2"))
-    urls = [each.url for each in cluster.members]
-    with (
-        cluster,
-        Client(urls, patience=PATIENCE_S) as client,
-        Fleet(tmp_path, f"{APP}:activities", urls, **journal) as fleet,
-    ):
-        worker = fleet.start()
-
-        def has_worked():
-            return any(each.pid == worker.pid for each in read_ledger(tmp_path))
-
-        with load(client, Random(1), 500) as ids:
-            fleet.wait_for(worker, "cannot use workers yet")
-            for member in cluster.members:
-                restart_with(cluster, member, journal | {"CHAOS_ON_NODES": "remote"})
-            cluster.wait_full()
-            client.run("fleet.order", 0, timeout=PATIENCE_S)
-            assert not has_worked()
-            client.finish_upgrade()
-            fleet.wait_for(worker)
-            until(has_worked)
-        assert judge(tmp_path, client, ids, may_repeat=False) == []

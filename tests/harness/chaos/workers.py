@@ -75,10 +75,21 @@ def violations(results, entries, *, may_repeat):
             yield f"{run}: a committed part had two results"
 
 
+def _resolve(folder, client):
+    """Give each held ``at_most_once`` step the result that the ledger has."""
+    for view in client.list(where="held == true"):
+        ends = [e for e in read_ledger(folder) if e[:3] == ("end", view.id, "once")]
+        for hold in (each for each in client.show(view.id).holds if each.at_most_once):
+            result = ends[0].token if ends else workers_app.INTERRUPTED
+            client.resolve(view.id, hold.path, "done", result=result, held_since=hold.since)
+
+
 def judge(folder, client, ids, *, may_repeat):
     """Wait for the runs, print what the ledger says, and return what is wrong."""
     deadline = time.monotonic() + PATIENCE_S
     while client.list("running", limit=1) and time.monotonic() < deadline:
+        if may_repeat:
+            _resolve(folder, client)
         time.sleep(0.5)
     views, entries = [client.show(each) for each in ids], read_ledger(folder)
     results = {each.id: each.result for each in views if each.status == "completed"}

@@ -16,7 +16,6 @@ from raftoral import (
     Parallel,
     Queue,
     Registry,
-    WorkflowFailed,
     activity,
     current_attempt,
     durable,
@@ -24,9 +23,8 @@ from raftoral import (
 )
 
 INTERRUPTED = "interrupted"
+"""The result that an operator gives a held step whose call has not ended."""
 QUEUE = Queue("fleet", concurrency=16)
-ON_NODES = os.environ.get("CHAOS_ON_NODES")
-"""``local`` or ``remote`` if the nodes have the activities too. Release 0.5 lacks the option ``remote``."""
 
 
 def _write(*fields):
@@ -48,7 +46,7 @@ async def _sleep(step: str, millis: int, after: str = "") -> str:
     return token
 
 
-@activity("fleet.task", **({"remote": True} if ON_NODES == "remote" else {}))
+@activity("fleet.task")
 async def task(step: str, millis: int) -> str:
     """Sleep on the worker's loop."""
     return await _sleep(step, millis)
@@ -78,16 +76,9 @@ def order(millis: int) -> Flow[dict[str, str]]:
         Compute("thread", "fleet.thread", "thread", millis),
         Compute("parts", "fleet.parts", millis),
     )
-    try:
-        once = yield from Compute("once", "fleet.task", "once", millis).at_most_once()
-    except WorkflowFailed as error:
-        if error.name != "Interrupted":
-            raise
-        once = INTERRUPTED
+    once = yield from Compute("once", "fleet.task", "once", millis).at_most_once()
     return {"task": in_task, "thread": in_thread, "first": first, "second": second, "once": once}
 
 
-registry = Registry(
-    workflows=[order], activities=[task, thread, parts] if ON_NODES else [], queues=[QUEUE]
-)
+registry = Registry(workflows=[order], queues=[QUEUE])
 activities = Registry(activities=[task, thread, parts])

@@ -58,10 +58,11 @@ def text_of(run: str) -> str:
 
 def result_of(run: str) -> str:
     """Return the right result of a run."""
-    return text_of(run)[::-1] + _digest(text_of(run))
+    return text_of(run)[::-1] + digest_of(text_of(run))
 
 
-def _digest(text: str) -> str:
+def digest_of(text: str) -> str:
+    """Return the result of a step."""
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
@@ -88,7 +89,7 @@ async def _work(text: str, seconds: float) -> str:
         end, hurry = time.monotonic() + seconds, _ledger().path.with_name("hurry")
         while (left := end - time.monotonic()) > 0 and not hurry.exists():
             await asyncio.sleep(min(left, 0.5))
-        return _digest(text)
+        return digest_of(text)
 
 
 @activity("drill.work")
@@ -108,7 +109,7 @@ def hold_gil(text: str, seconds: float) -> str:
     """One call into C that does not release the GIL, like a large `json.loads`."""
     with _recorded():
         ctypes.PyDLL(None).usleep(int(seconds * 1e6))
-        return _digest(text)
+        return digest_of(text)
 
 
 @durable("drill")

@@ -126,8 +126,8 @@ class Drill:
             self._nodes = new[:1]
         async with self._under_load(new):
             await self._join(new[1:])
-            settled = await self._settle()
-        await self._check_restored(settled)
+            await self._settle()
+        await self._check_restored()
         self._check_ledger()
         return self._verdict
 
@@ -233,11 +233,11 @@ class Drill:
             self._nodes += nodes
             await self._until_at_rest()
 
-    async def _settle(self) -> set[str]:
-        """Bring the runs of the backup to their end; return the payments that the ledger has settled.
+    async def _settle(self) -> None:
+        """Bring the runs of the backup to their end.
 
-        Their clients are gone, so the operator repeats signals and resumes. A payment that the restore has
-        parked or interrupted is made only if the ledger does not have it.
+        Their clients are gone, so the operator repeats signals and resumes. A payment that the restore has parked or
+        held is made only if the ledger does not have it. Otherwise a verdict gives it its result.
         """
         async with self._phase("settle the runs of the backup") as notes:
             operator, client, audit = self._operator, self._operator.client, self._ledger.read()
@@ -245,16 +245,12 @@ class Drill:
             if (status := (await operator.insist(client.show, HELD)).status) != "paused":
                 self._verdict.other.append(f"{HELD} is {status} after the restore")
             await self._nodes[0].call("wake", self._size.runs)
-            settled, parked = set(), set()
+            held, parked = set(), set()
             while live := [each for each in await self._live() if each.id in old]:
                 for view in live:
                     if view.blocked and kind_of(view.id) in ONCE:
-                        parked.add(view.id)
-                        if view.id in audit.done:
-                            settled.add(view.id)
-                            await operator.insist(client.terminate, view.id, request="paid")
-                        else:
-                            await operator.resume(view.id, "unpaid")
+                        (held if view.held else parked).add(view.id)
+                        await self._settle_payment(view, is_paid=view.id in audit.done)
                     elif view.blocked:
                         raise DrillFailed(f"{view.id} is parked after the restore: {view.reason}")
                     elif view.id in audit.held or view.id in (PAID, UNPAID):
@@ -263,15 +259,21 @@ class Drill:
                             if view.status == "paused":
                                 await operator.resume(view.id)
                 await asyncio.sleep(0.5)
-            for view in await self._list("failed"):
-                if view.id in old & audit.done and _is_interrupted(view):
-                    settled.add(view.id)
             if missed := {PAID, UNPAID} - parked:
                 self._verdict.other.append(f"the restore has not parked {sorted(missed)}")
             for run in parked:
                 self._parked.pop(run, None)
-            notes.append(f"{len(parked)} payments parked, {len(settled - parked)} interrupted")
-            return settled
+            notes.append(f"{len(parked)} payments parked, {len(held)} held")
+
+    async def _settle_payment(self, view: RunView, *, is_paid: bool) -> None:
+        insist, client = self._operator.insist, self._operator.client
+        if is_paid:
+            result = app.digest_of(app.text_of(view.id))
+            await insist(client.resolve, view.id, "step", "done", result=result, request="paid")
+        elif view.held:
+            await insist(client.resolve, view.id, "step", "again", request="unpaid again")
+        else:
+            await self._operator.resume(view.id, "unpaid")
 
     # -------------------------------------------------------------- checks
     async def _check_first(self) -> None:
@@ -280,10 +282,10 @@ class Drill:
         await self._check_results(self._ledger.read().acknowledged - {UNPAID})
         await self._check_doctor()
 
-    async def _check_restored(self, settled: set[str]) -> None:
+    async def _check_restored(self) -> None:
         async with self._phase("check every run"):
             audit = self._ledger.read()
-            await self._check_results((audit.backed_up | audit.since_restore) - settled)
+            await self._check_results(audit.backed_up | audit.since_restore)
             await self._check_doctor()
 
     async def _check_results(self, runs: Collection[str]) -> None:
@@ -398,4 +400,4 @@ class Drill:
 
 
 def _is_interrupted(view: RunView) -> bool:
-    return view.error is not None and view.error.name == "Interrupted"
+    return any(hold.error == "Interrupted" for hold in view.holds)
