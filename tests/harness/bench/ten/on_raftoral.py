@@ -6,8 +6,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable
-from inspect import signature
+from collections.abc import Awaitable
 from pathlib import Path
 
 import load
@@ -17,53 +16,43 @@ from shapes import Chat, Claim, Order
 from raftoral import Compute, Flow, Node, Registry, __version__, activity, durable
 
 
-def known_to(function: Callable[..., object], **options: object) -> dict[str, object]:
-    """Return those of the options that the installed release has."""
-    return {name: options[name] for name in signature(function).parameters if name in options}
-
-
-# As in the projects of `raftoral init`.
-WORKFLOW = known_to(workflow, since=1, edition=2)
-ACTIVITY = known_to(activity, idempotent=True)
-
-
-@activity("step", **ACTIVITY)
+@activity("step", idempotent=True)
 async def step(run: str, number: int, total: int) -> dict:
     """Return a small record."""
     return load.output(run, number, total)
 
 
-@activity("json_step", **ACTIVITY)
+@activity("json_step", idempotent=True)
 async def json_step(shape: str, number: int, last: dict | None) -> dict:
     """Pass on JSON."""
     return shapes.edit_json(last or shapes.JSON[shape], number)
 
 
-@activity("order_step", **ACTIVITY)
+@activity("order_step", idempotent=True)
 async def order_step(number: int, last: Order | None) -> Order:
     """Pass on the list as models."""
     return shapes.edit_model(last or shapes.ORDER, number)
 
 
-@activity("claim_step", **ACTIVITY)
+@activity("claim_step", idempotent=True)
 async def claim_step(number: int, last: Claim | None) -> Claim:
     """Pass on the wide object as models."""
     return shapes.edit_model(last or shapes.CLAIM, number)
 
 
-@activity("chat_step", **ACTIVITY)
+@activity("chat_step", idempotent=True)
 async def chat_step(number: int, last: Chat | None) -> Chat:
     """Pass on the chat as models."""
     return shapes.edit_model(last or shapes.CHAT, number)
 
 
-@activity("text_step", **ACTIVITY)
+@activity("text_step", idempotent=True)
 async def text_step(number: int, last: dict | None) -> dict:
     """Pass on the text."""
     return shapes.edit_text(last, number)
 
 
-@durable(**WORKFLOW)
+@durable
 def ten(run: str, steps: int) -> Flow[int]:
     """Run tiny steps one after the other."""
     last = {"total": 0}
@@ -72,7 +61,7 @@ def ten(run: str, steps: int) -> Flow[int]:
     return last["total"]
 
 
-@durable(**WORKFLOW)
+@durable
 def ten_json(shape: str, steps: int) -> Flow[int]:
     """Give each step the JSON that the previous one returned."""
     last = None
@@ -81,7 +70,7 @@ def ten_json(shape: str, steps: int) -> Flow[int]:
     return last["total"]
 
 
-@durable(**WORKFLOW)
+@durable
 def ten_models(shape: str, steps: int) -> Flow[int]:
     """Give each step the model that the previous one returned."""
     edit = {"list_model": order_step, "wide_model": claim_step, "chat_model": chat_step}[shape]
@@ -91,7 +80,7 @@ def ten_models(shape: str, steps: int) -> Flow[int]:
     return last.total
 
 
-@durable(**WORKFLOW)
+@durable
 def ten_texts(steps: int) -> Flow[int]:
     """Give each step the text that the previous one returned."""
     last = None
@@ -103,7 +92,7 @@ def ten_texts(steps: int) -> Flow[int]:
 registry = Registry(
     workflows=[ten, ten_json, ten_models, ten_texts],
     activities=[step, json_step, order_step, claim_step, chat_step, text_step],
-    **known_to(Registry, arguments="converted"),
+    arguments="converted",
 )
 
 

@@ -30,7 +30,7 @@ def failing(given: Any) -> Flow[Any]:
     """The step inside fails."""
 
     def body() -> Flow[Any]:
-        return (yield from Compute("step", "broken"))
+        return (yield from Compute("step", "broken").raises(RuntimeError))
 
     return (yield from context("child", body()))
 
@@ -51,7 +51,7 @@ def exhausted(given: Any) -> Flow[Any]:
     """The step inside fails after its retries."""
 
     def body() -> Flow[Any]:
-        return (yield from Compute("step", "broken").retry(2, first="1s"))
+        return (yield from Compute("step", "broken").raises(RuntimeError).retry(2, first="1s"))
 
     return (yield from context("child", body()))
 

@@ -115,7 +115,7 @@ def wait_for_callback(
             callback = callback.heartbeat(beat)
         pending = yield from callback
         policy = RetryPolicy(tries)
-        yield from Compute("submit", submit, pending.token).with_policy(policy)
+        yield from Compute("submit", submit, pending.token).raises(RuntimeError).with_policy(policy)
         return (yield from pending.wait())
 
     found = yield from Parallel(name, callback=body())
@@ -128,7 +128,7 @@ def wait_for_condition(
     """Check, with a pause between, until the state is as it has to be."""
     for turn in range(1_000):
         with scope(f"name[{name}]"), scope(f"while[{turn}]"):
-            state = yield from Compute("check", check, state)
+            state = yield from Compute("check", check, state).raises(RuntimeError)
             if done(state):
                 return state
             yield from Sleep(pause)

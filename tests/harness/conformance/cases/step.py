@@ -51,7 +51,7 @@ def retried(given: Any) -> Flow[str]:
 
 @requirement("1-13", flaky=fails(2, RuntimeError("not yet"), "done"))
 def six_attempts(given: Any) -> Flow[str]:
-    """The retries that they have by default, spelt out: here nothing is retried unasked.
+    """The retries that they have by default, spelt out.
 
     Their jitter goes from nothing to 5 s, ours from the pause to either side.
     """
@@ -67,14 +67,15 @@ def chosen_errors(given: Any) -> Flow[str]:
 
 @requirement("1-17", crash_in="crash", crash=lambda: lambda text: text)
 def at_most_once(given: str) -> Flow[str]:
-    """The process dies in the middle of the step."""
-    return (yield from Compute("at_most_once_flaky_step", "crash", given).at_most_once())
+    """The process dies in the middle of the step. They fail a step in doubt, as `best_effort` does."""
+    step: Any = Compute("at_most_once_flaky_step", "crash", given)
+    return (yield from step.at_most_once().best_effort())
 
 
 @requirement("1-19", broken=fails(9, RuntimeError("broken")))
 def no_retry(given: Any) -> Flow[str]:
     """A step that fails for good."""
-    return (yield from Compute("broken", "broken"))
+    return (yield from Compute("broken", "broken").raises(RuntimeError))
 
 
 @requirement(
@@ -83,6 +84,6 @@ def no_retry(given: Any) -> Flow[str]:
 def caught(given: Any) -> Flow[str]:
     """A failure that is caught."""
     try:
-        return (yield from Compute("broken", "broken"))
+        return (yield from Compute("broken", "broken").raises(RuntimeError))
     except WorkflowFailed:
         return (yield from Compute("fallback", "fallback"))
