@@ -17,7 +17,7 @@ from raftoral.machines.asks import asks
 from raftoral.machines.legacy import state
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
-from raftoral.machines.retry import effectless
+from raftoral.machines.retry import effectless, plans
 from raftoral.machines.runs import held_runs, mail, restored_runs
 from raftoral.owner import decisions, interruptions, obstacles, stalls
 from raftoral.registry import calls, loader
@@ -70,7 +70,10 @@ STORED = [
     (queued_runs.REASON, "it waits in queue "),
     (held_runs.TURN_REASON, "it waits for its turn after a hold"),
     (outbox.CLOSED, "its parent ended, or waits for it no longer"),
-    (effectless.REFUSAL, "in edition 2, a retry never goes back past work"),
+    (
+        plans.PAST_WORK_PREFIX + effectless.REFUSAL,
+        "in edition 2, a retry never goes back past work",
+    ),
     (stalls.REASON, "it has stalled: "),
     (stalls.SLOW_REASON, "a step computes for "),
     (stalls.CRASH_REASON, "its workflow code may be what ends the nodes' processes: "),
@@ -84,7 +87,6 @@ STORED = [
         "the run resumes when a worker or node starts whose activity takes this call",
     ),
     (loader.NOT_REGISTERED, "is a Python workflow that this application does not register"),
-    (loader.AWAITS_AMENDED_CODE, "was amended, and this process still has the old code"),
     (
         deduplication.reused_id_message("a"),
         "the request id a was already used for another operation or other arguments; use a new id for a new request",
