@@ -5,8 +5,9 @@ from __future__ import annotations
 import ast
 from typing import TYPE_CHECKING, Final
 
+from raftoral.lint.findings import Findings
 from raftoral.lint.kinds import Names, innermost_call
-from raftoral.lint.modules import Function, own_nodes
+from raftoral.lint.modules import Function, Project, own_nodes, per_project
 from raftoral.lint.names import Builtin, External
 from raftoral.lint.traps import TryBody
 from raftoral.lint.uses import role_decorator
@@ -14,13 +15,21 @@ from raftoral.lint.uses import role_decorator
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lint.uses import Visitor
 
 _NEVER_FAILING: Final = frozenset({"Checkpoint", "Log", "Now", "SetCell", "Sleep", "SleepUntil"})
 
 
-def check_failure_rules(names: Names, visitor: Visitor) -> None:
-    """Report steps that may lose a race, and handlers that no error reaches."""
+@per_project
+def findings(project: Project, function: Function) -> list[Diagnostic]:
+    """Return the diagnostics of steps that may lose a race, and of handlers that no error reaches."""
+    found = Findings(function)
+    _check(Names.of(project, function), found)
+    return found.diagnostics
+
+
+def _check(names: Names, visitor: Visitor) -> None:
     for node in own_nodes(names.function.node):
         if isinstance(node, ast.Try):
             for handler in node.handlers:
