@@ -22,5 +22,5 @@ Code yields *effects*, a history holds *events*, and a replay matches the two. A
 - `display/`, `waiting`: events, values and waits as text.
 - `bytecode/`: whether a suspended generator is cleaning up.
 - `keys`: the rules for the keys of steps.
-- `legacy`: the events of release 0.1.0.
+- `legacy`, `earlier_code`: the events of release 0.1.0; what workflow code did before release 2.0.
 """

@@ -1,7 +1,5 @@
 """Workflows for rules that random stories do not reach. `stories` stores this source with their histories."""
 
-import inspect
-
 from raftoral import (
     CallWorkflow,
     Compute,
@@ -9,10 +7,8 @@ from raftoral import (
     Saga,
     WorkflowFailed,
     activity,
-    workflow,
+    durable,
 )
-
-SINCE = {"since": 1} if "since" in inspect.signature(workflow).parameters else {}
 
 
 @activity("echo")
@@ -27,19 +23,19 @@ def _book_and_change():
     raise WorkflowFailed("Full")
 
 
-@workflow("changed_result", version=1)
+@durable
 def changed_result():
     """Change a result before its compensation gets it."""
     yield from Saga(_book_and_change())
 
 
-@workflow("limited", version=1, **SINCE)
+@durable
 def limited():
     """Limit a group in code that may be edited."""
     yield from ForEach("each", [1, 2, 3], lambda n: Compute("echo", echo, [n])).limit(2)
 
 
-@workflow("long_child_id", version=1)
+@durable
 def long_child_id(depth: int = 17):
     """Call descendants until their ids are too long."""
     if depth:

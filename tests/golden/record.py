@@ -11,10 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import raftoral
-from tests.golden import surface
-
-RHX = ("raftoral.runtime.history.rhx", "raftoral.runtime.services.rhx", "raftoral.runtime.rhx")
-"""Where the releases have `write_rhx`."""
+from raftoral.runtime.history.rhx import write_rhx
+from tests.golden import folders, surface
 
 
 def record(to: Path, scratch: Path) -> None:
@@ -29,7 +27,7 @@ def record(to: Path, scratch: Path) -> None:
         "metrics": metrics,
         "meanings": surface.meanings(Path("workflows")),
         "layouts": surface.layouts(),
-        "shown": _stored(to),
+        "shown": asyncio.run(folders.make(to, write_rhx)),
     }
     for name, content in described.items():
         (to / f"{name}.json").write_text(_lines(content) + "\n")
@@ -38,15 +36,6 @@ def record(to: Path, scratch: Path) -> None:
             archive.add(Path("workflows", name))
     if (proto := Path("docs/raftoral.proto")).exists():
         shutil.copy(proto, to)
-
-
-def _stored(to: Path):
-    if not hasattr(raftoral, "ReceiveSignal"):
-        raftoral.ReceiveSignal, raftoral.CallWorkflow = raftoral.Receive, raftoral.Call
-    from tests.golden import folders
-
-    write_rhx = next(filter(None, (surface.found(f"{module}:write_rhx") for module in RHX)))
-    return asyncio.run(folders.make(to, write_rhx))
 
 
 def _lines(content, depth=3):

@@ -126,8 +126,8 @@ def _file(
     mocks: dict[str, Any],
     plan: Callable[[World], None] = lambda _world: None,
 ) -> HistoryView:
-    """Return the history of a run of the example of that name, as release 0.7.0 had it."""
-    definition = rwf(FOLDER / "examples" / f"{name}.rwf")
+    """Return the history of a run of the example of that name."""
+    definition = rwf(FOLDER.parents[1] / "workflows" / f"{name}.rwf")
     return recorded(definition.name, given, definition=definition, mocks=mocks, plan=plan)
 
 

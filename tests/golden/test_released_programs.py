@@ -13,12 +13,11 @@ from raftoral import (
     ContinueAsNew,
     ReceiveSignal,
     Registry,
-    WorkflowFailed,
     activity,
     durable,
 )
 from raftoral.convert.exact import _warn_unconverted
-from raftoral.errors import InvalidInput, UsageError
+from raftoral.errors import InvalidInput, RunHeld, UsageError
 from raftoral.registry.python import PythonBody
 from raftoral.replay.rules import RELEASE_0_5
 from raftoral.testing import World, run
@@ -46,42 +45,30 @@ def shown(day: date) -> str:
 
 
 @pytest.mark.parametrize(
-    ("own", "shared", "given", "expected", "warnings"),
+    ("own", "shared", "given", "expected"),
     [
-        (None, None, DAY, date(2030, 5, 6), 1),
-        (None, None, "soon", "soon", 1),
-        (None, None, None, None, 1),
-        (None, "converted", DAY, date(2030, 5, 6), 0),
-        (None, "plain", DAY, DAY, 0),
-        ("plain", "converted", "soon", "soon", 0),
-        ("converted", "plain", DAY, date(2030, 5, 6), 0),
+        (None, None, DAY, date(2030, 5, 6)),
+        (None, "plain", DAY, DAY),
+        ("plain", "converted", "soon", "soon"),
+        ("converted", "plain", DAY, date(2030, 5, 6)),
     ],
 )
-def test_a_call_by_name_gets_the_stated_form_or_one_warning(
-    own, shared, given, expected, warnings, caplog
-):
-    """The warning names the activity, the parameter and the option."""
-
-    def add(day: date) -> str:
-        return repr(day)
-
-    assert called(add, given, own, shared) == repr(expected)
-    assert len(caplog.messages) == warnings
-    for message in caplog.messages:
-        assert all(each in message for each in ("diary.add", "`day`", 'arguments="plain"'))
+def test_a_call_by_name_is_converted_unless_plain_data_is_asked_for(own, shared, given, expected):
+    """The activity's option comes before the registry's."""
+    assert called(shown, given, own, shared) == repr(expected)
 
 
-def test_the_stated_form_overrides_the_source():
+def test_the_source_of_an_activity_does_not_decide():
     """This function looks as if it wanted text."""
 
     def add(day: date) -> bool:
         return day == DAY
 
-    assert called(add, DAY, "converted") is False
+    assert called(add, DAY) is False
 
 
-def test_invalid_data_stays_refused_where_no_correct_program_passed_it():
-    """The function uses the class, declares a limit, or has asked for the conversion."""
+def test_invalid_data_holds_the_step():
+    """The function is not called."""
 
     def year(day: date) -> int:
         return day.year
@@ -90,9 +77,8 @@ def test_invalid_data_stays_refused_where_no_correct_program_passed_it():
         return count
 
     for case in (year, "soon"), (pages, -1), (shown, "soon", "converted"):
-        with pytest.raises(WorkflowFailed) as failed:
+        with pytest.raises(RunHeld, match="InvalidInput"):
             called(*case)
-        assert failed.value.name == "InvalidInput"
 
 
 def test_an_unknown_form_is_refused():

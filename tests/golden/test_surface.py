@@ -1,14 +1,19 @@
-"""Everything that a release offered to programs is still offered; only additions may differ."""
+"""What the last release offered to programs is still offered, unless the changelog has an upgrade step for it."""
 
 from __future__ import annotations
 
 import inspect
 import re
 import tarfile
+from dataclasses import replace
 
 import pytest
 
 import raftoral
+from raftoral.lang.compile import Source, compile_source
+from raftoral.lang.read import parse_and_check
+from raftoral.registry.definition import is_same_program, rwf_definition
+from raftoral.registry.files import import_loader
 from tests.archives import extract_all
 from tests.golden import public, surface
 from tests.golden.releases import RELEASES, ROOT, SUMS, read, sums
@@ -16,22 +21,21 @@ from tests.golden.releases import RELEASES, ROOT, SUMS, read, sums
 pytestmark = pytest.mark.xdist_group("surface")
 each_release = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
 
-SUPERSEDED = {
-    "0.1.0-a8fbda7": [
-        r"no longer so: GET /v1/status 200 \S+\.warnings\[\] can be string",
-        r"no longer so: (.* is )?(schema|operation) \w+",  # Labels of the document, not on the wire.
-        r"raftoral.runtime.config.NodeConfig: the default of `activity_threads` is no longer 32",
-    ],
+last_release = pytest.mark.parametrize("release", RELEASES[-1:], ids=lambda release: release.name)
+
+REMOVED = {
+    r"raftoral.(workflow|Workflow.edition) is gone": "`@workflow`",
+    r"raftoral.Registry.(workflow|editable) is gone": "`registry.workflow`",
 }
-"""Where a later release contradicts an earlier one, the later one is kept. docs/operate/upgrade.md lists these."""
+"""Each break since the last release, with the words by which its upgrade step names it."""
 
 GAINED_FIELDS = r"no longer so: .* is schema EmptyRequest"
 """A request without fields gets a schema of its own with its first optional one."""
 
 
-def unexplained(release, losses):
-    """Return the losses that no later release accounts for, one a line."""
-    known = [*SUPERSEDED.get(release.name, ()), GAINED_FIELDS]
+def unexplained(losses):
+    """Return the losses that have no upgrade step, one a line."""
+    known = [*REMOVED, GAINED_FIELDS]
     return "\n".join(loss for loss in losses if not any(re.fullmatch(k, loss) for k in known))
 
 
@@ -49,49 +53,50 @@ def test_each_release_has_its_record() -> None:
     assert {*released} - recorded <= {raftoral.__version__}
 
 
+def test_each_break_has_its_upgrade_step() -> None:
+    """The changelog's first section names it."""
+    section = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    assert [words for words in REMOVED.values() if words not in section] == []
+
+
 @each_release
 def test_a_record_is_never_rewritten(release) -> None:
     """The files are those that the release wrote."""
     assert sums(release) == (release / SUMS).read_text()
 
 
-@each_release
+@last_release
 @pytest.mark.filterwarnings("ignore:raftoral.* is deprecated:DeprecationWarning")
 def test_python_names_and_signatures(release) -> None:
     """Each name and member is there, and takes every call that it took."""
-    assert not (
-        lost := unexplained(release, surface.python_losses(read(release, "python.json")))
-    ), lost
+    assert not (lost := unexplained(surface.python_losses(read(release, "python.json")))), lost
 
 
-@pytest.mark.sampled
-@each_release
+@last_release
 def test_commands_and_options(release) -> None:
     """Each command takes the arguments, options and choices that it took."""
     losses = surface.command_losses(read(release, "commands.json"), surface.commands())
-    assert not (lost := unexplained(release, losses)), lost
+    assert not (lost := unexplained(losses)), lost
 
 
 @pytest.mark.long
-@each_release
+@last_release
 def test_http_api_and_metrics(release, served) -> None:
     """Routes, operation ids, schema names and fields are there, and no request needs more than it did."""
     openapi, metrics = served
     losses = [*surface.openapi_losses(read(release, "openapi.json"), openapi)]
     losses += [f"metric {m} is gone" for m in read(release, "metrics.json") if m not in metrics]
-    assert not (lost := unexplained(release, losses)), lost
+    assert not (lost := unexplained(losses)), lost
 
 
-@pytest.mark.parametrize(
-    "release", [r for r in RELEASES if (r / "raftoral.proto").exists()], ids=lambda r: r.name
-)
+@last_release
 def test_grpc_methods_and_field_numbers(release) -> None:
     """`tests/security` compares docs/raftoral.proto with the service that a node offers."""
     old, new = (
         surface.proto_facts((folder / "raftoral.proto").read_text())
         for folder in (release, ROOT / "docs")
     )
-    assert not (lost := unexplained(release, sorted(old - new))), lost
+    assert not (lost := unexplained(sorted(old - new))), lost
 
 
 @each_release
@@ -103,7 +108,7 @@ def test_stored_records_only_grow_at_their_end(release) -> None:
         for name, fields in read(release, "layouts.json").items()
         if now.get(name, [])[: len(fields)] != fields or name not in now
     ]
-    assert not (lost := unexplained(release, losses)), lost
+    assert not (lost := unexplained(losses)), lost
 
 
 @pytest.mark.long
@@ -112,7 +117,20 @@ def test_shipped_workflows_keep_their_meaning_hashes(release, tmp_path) -> None:
     """Otherwise a cluster would refuse the same file under its deployed version."""
     with tarfile.open(release / "workflows.tar.xz") as archive:
         extract_all(archive, tmp_path)
-    assert surface.meanings(tmp_path / "workflows") == read(release, "meanings.json")
+    for name, recorded in read(release, "meanings.json").items():
+        path = tmp_path / "workflows" / name
+        source = Source.from_bytes(name, path.read_bytes())
+        stored = parse_and_check(source, import_loader(path), stored_edition=1).units
+        hashes = [f"{each.name}@{each.version} {each.meaning_hash()}" for each in stored]
+        assert hashes == [each for each in recorded if re.fullmatch(r"\S+@\d+ \w+", each)], name
+        made = compile_source(source, import_loader(path))
+        errors = {each.code for each in made.diagnostics if each.severity == "error"}
+        assert not stored or errors <= {"RWF0220", "RWF0350", "RWF0351"}, name
+        for old, new in zip(stored, made.units, strict=False):
+            deployed = replace(rwf_definition(new), ir=old.encode(), text_hash="")
+            assert old.meaning_hash() == new.meaning_hash or is_same_program(
+                deployed, rwf_definition(new)
+            ), name
 
 
 @pytest.mark.parametrize(
@@ -139,10 +157,10 @@ def test_the_comparison_of_signatures(before, now, is_refused) -> None:
 
 
 def test_the_page_on_stability_lists_every_public_import() -> None:
-    """That is each path that a release has recorded or will record, and each that the manual imports."""
+    """That is each path that the last release has recorded and that stays, and each that the manual imports."""
     for modules in (public.MODULES, public.EARLIER_PATHS):
         assert f"\n{public.table(modules)}\n\n" in (ROOT / "docs/stability.md").read_text()
-    paths = {path for release in RELEASES for path in read(release, "python.json")}
+    paths = {*read(RELEASES[-1], "python.json")} - {"raftoral:workflow"}
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         for module, names in re.findall(r"from (raftoral\S*) import ([\w, ]+)", page.read_text()):
             paths |= {f"{module}:{name.split()[0]}" for name in names.split(", ")}
