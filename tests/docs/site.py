@@ -35,7 +35,6 @@ UNSEARCHED = (
     "docs/reference/README.md",
     "grammar/codes/RWF*.md",
     "docs/design/*.md",
-    "docs/legacy/*.md",
     "docs/reference/upgrades.md",
     "docs/reference/releases.md",
     "docs/reference/deprecated.md",

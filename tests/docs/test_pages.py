@@ -111,7 +111,7 @@ def test_a_generated_page_is_up_to_date(page: str, rewrite: bool) -> None:
 @pytest.mark.long
 def test_the_most_used_names_have_an_example() -> None:
     """Usage is counted in the guides' blocks and in the patterns."""
-    guides = (page for page in PAGES if page.parent.name not in ("api", "legacy", "reference"))
+    guides = (page for page in PAGES if page.parent.name not in ("api", "reference"))
     texts = [
         block.text for page in guides for block in blocks_of(page) if block.language == "python"
     ]
@@ -121,7 +121,6 @@ def test_the_most_used_names_have_an_example() -> None:
     used = Counter(
         name for each in imports for name in re.findall(r"\w+", " ".join(each)) if name in examples
     )
-    del used["workflow"]  # It is the decorator of older programs.
     assert [name for name, _ in used.most_common(30) if "```python" not in examples[name]] == []
 
 

@@ -36,7 +36,7 @@ def pay_2():
 STEPS = {
     "call": lambda function: CallWorkflow("kid", function),
     "start": lambda function: StartWorkflow("kid", function),
-    "signal": lambda function: RunRef("other").signal("kid", "go", start=function),
+    "signal": lambda function: RunRef("other").signal("go", start=function),
 }
 
 
