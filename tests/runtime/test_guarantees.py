@@ -19,7 +19,7 @@ from raftoral import (
     durable,
 )
 from raftoral.ids import NodeId
-from raftoral.replay.history import RunEnded
+from raftoral.replay.history import AttemptFailed, RunEnded
 from raftoral.runtime.config import NodeConfig
 from tests import virtual
 from tests.harness.sim.stack.service import Service
@@ -72,11 +72,8 @@ def tidy():
 
 @durable
 def once(seconds: int):
-    """Return how a step of `Service` ended that may run only once."""
-    try:
-        yield from Compute("first", "take", seconds).at_most_once()
-    except WorkflowFailed as error:
-        return error.name
+    """Take a step of `Service` that may run only once."""
+    yield from Compute("first", "take", seconds).at_most_once()
     return "done"
 
 
@@ -293,8 +290,13 @@ def test_an_at_most_once_step_is_interrupted_only_after_the_grace(how, seconds, 
     else:
         grace = timedelta(seconds=8)
         nodes.ask(owner, lambda engine: engine.services.removal.request(owner, grace))
-    nodes.until(lambda: not nodes.find("r").live)
-    assert nodes.history("r")[-1] == RunEnded("completed", result)
+    nodes.until(lambda: isinstance(nodes.history("r")[-1], RunEnded | AttemptFailed))
+    nodes.events.run(nodes.events.now + 10)
+    last = nodes.history("r")[-1]
+    if result == "done":
+        assert last == RunEnded("completed", result)
+    else:
+        assert (last.held, last.error[0]) == ("take", result)
     assert [each.cancelled for each in nodes.attempts] == [result == "Interrupted"]
 
 
@@ -312,7 +314,7 @@ def test_one_failure_stops_two_nodes_but_not_three(size, status):
 
 
 def test_a_deadline_passes_while_the_run_is_paused():
-    """The step is in flight, so the pause does not hold it."""
+    """The step is in flight, so the pause does not stop its deadline, which leaves it in doubt."""
 
     async def story(node):
         run = await node.start(limited, id="r")
@@ -320,7 +322,9 @@ def test_a_deadline_passes_while_the_run_is_paused():
         await node.pause("r")
         await asyncio.sleep(15)
         view = await node.show("r")
-        assert view.status == "failed"
+        assert (view.status, view.holds[0].in_doubt) == ("paused", True)
+        await node.resolve("r", "s", "fail")
+        await node.resume("r")
         with pytest.raises(WorkflowFailed, match="DeadlineExceeded"):
             await run.result()
 

@@ -20,6 +20,8 @@ from raftoral import (
     Parallel,
     ReceiveSignal,
     Registry,
+    RunHeld,
+    RunParked,
     Update,
     WorkflowFailed,
     activity,
@@ -127,12 +129,9 @@ def careful(again: bool = False) -> Flow[list[str]]:
         yield from Checkpoint("text", TEXT)
     except LimitExceeded as error:
         seen.append(str(error))
-    try:
-        yield from Compute("make", make, len(TEXT))
-    except WorkflowFailed as error:
-        seen.append(error.name)
     if (yield from ReceiveSignal("go", str)) == "again":
         yield from ContinueAsNew(True)
+    yield from Compute("make", make, len(TEXT))
     return seen
 
 
@@ -188,7 +187,7 @@ async def test_rwf_passes_a_large_value_on_but_does_not_split_it():
             }"""
         )
         assert await node.run("w", TEXT, False) == TEXT
-        with pytest.raises(WorkflowFailed, match="TooLarge"):
+        with pytest.raises(RunParked, match="TooLarge"):
             await node.run("w", TEXT, True)
 
 
@@ -327,8 +326,11 @@ async def test_an_older_run_keeps_its_limits_until_it_continues_as_new(monkeypat
         with pytest.raises(LimitExceeded, match="until it continues as new"):
             await node.signal("old", "go", TEXT)
         await node.signal("old", "go", "end")
-        message, name = await old.result()
-        assert ("may take 266,240." in message, name) == (True, "BadResult")
+        with pytest.raises(RunHeld, match="BadResult"):
+            await old.result()
+        await old.resolve("make", "done", result="")
+        (message,) = await old.result()
+        assert "may take 266,240." in message
         await node.signal("renewed", "go", "again")
         await asyncio.sleep(1)
         await node.signal("renewed", "go", TEXT)

@@ -43,7 +43,7 @@ def open_vault():
     raise PermissionError(CAUSE)
 
 
-@activity("card.charge", process=True)
+@activity("card.charge", process=True, raises=Declined)
 def charge() -> str:
     """Fail in another process, because of something else."""
     try:

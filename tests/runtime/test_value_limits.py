@@ -17,6 +17,7 @@ from raftoral import (
     Node,
     ReceiveSignal,
     Registry,
+    RunHeld,
     WorkflowFailed,
     activity,
     current_attempt,
@@ -42,7 +43,7 @@ class Odd(Exception):
     field: Any
 
 
-@activity("deep")
+@activity("deep", raises=Odd)
 async def deep(how: str, depth: int) -> Any:
     if how == "part":
         await remember("part", nested, depth)
@@ -85,12 +86,19 @@ def test_each_way_in_is_stored_or_refused_and_a_client_reads_the_deepest(tmp_pat
         **{("failure", depth): "Odd" for depth in range(limit - 3, limit + 2)},
     }
 
+    async def end_of(client, how):
+        run = await client.start(load, *how)
+        try:
+            return await run.result(20)
+        except RunHeld:
+            return (await client.show(run.id)).attempts[0].error.partition(":")[0]
+
     async def main():
         async with (
             Node(REGISTRY, data=tmp_path, listen="127.0.0.1:0", groups=1) as node,
             AsyncClient(node.url) as client,
         ):
-            ends = await asyncio.gather(*(client.run(load, *how, timeout=20) for how in expected))
+            ends = await asyncio.gather(*(end_of(client, how) for how in expected))
             assert dict(zip(expected, ends, strict=True)) == expected
             run = await client.start(listen)
             with pytest.raises(InvalidInput, match=f"deeper than {limit} levels"):
@@ -118,12 +126,12 @@ def far() -> Flow[bytes]:
     return (yield from inside(80))
 
 
-def test_a_result_that_fits_only_without_its_path_fails_its_step():
+def test_a_result_that_fits_only_without_its_path_holds_its_step():
     world = World(Registry(workflows=[far], activities=[large]))
     world.start(far)
     world.run()
-    with pytest.raises(WorkflowFailed, match="BadResult"):
-        world.result()
+    last = world.events()[-1]
+    assert (last.held, last.error[0]) == ("large", "BadResult")
 
 
 @pytest.mark.parametrize("where", [(Loader, "checked_result"), (Attempts, "start")])

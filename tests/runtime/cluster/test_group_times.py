@@ -61,7 +61,7 @@ def waits(kind: str) -> Flow[int]:
         elif kind == "signal":
             yield from ReceiveSignal("never").timeout("30s")
         elif kind == "deadline":
-            yield from Compute("slow", slow, 1_000).deadline("30s")
+            yield from Compute("slow", slow, 1_000).deadline("30s").best_effort()
         elif kind == "once":
             yield from Compute("slow", slow, 30).at_most_once()
         elif kind == "retry":
@@ -73,9 +73,8 @@ def waits(kind: str) -> Flow[int]:
             yield from (yield from Callback("reply").timeout("30s")).wait()
         elif kind == "beat":
             yield from (yield from Callback("reply").heartbeat("30s")).wait()
-    except WorkflowFailed as failure:
-        if failure.name == "Interrupted":
-            raise
+    except WorkflowFailed:
+        pass
     return millis_since_epoch((yield from Now()))
 
 

@@ -8,7 +8,7 @@ from contextvars import Context
 
 import pytest
 
-from raftoral import BlockingNode, Compute, Flow, Node, Registry, activity, durable
+from raftoral import BlockingNode, Compute, Flow, Node, Registry, RunHeld, activity, durable
 from raftoral.owner.decisions import OWNERS_MAX
 from raftoral.replay.activity.context import attempt_context
 from raftoral.runtime.cluster.loop_exit import crash_of_loop
@@ -117,6 +117,7 @@ def test_a_step_that_ends_the_loop_of_each_owner_parks(tmp_path):
 
 
 def test_the_loop_of_a_blocking_node_survives_an_exit():
-    """Only the step fails. The process would otherwise live on with a node that no longer responds."""
-    with BlockingNode(APP, listen="127.0.0.1:0", groups=1) as node:
-        assert node.wait(node.start(leaving, True).id, 20).error.name == "SystemExit"
+    """Only the step is held. The process would otherwise live on with a node that no longer responds."""
+    held = pytest.raises(RunHeld, match="after SystemExit")
+    with BlockingNode(APP, listen="127.0.0.1:0", groups=1) as node, held:
+        node.run(leaving, True, timeout=20)

@@ -14,7 +14,8 @@ pytestmark = pytest.mark.long
 
 
 SOURCE = """
-activity math.divide(by: int) -> int
+error ZeroDivisionError
+activity math.divide(by: int) -> int raises ZeroDivisionError
 workflow job version 1 () -> int {
     signal go(n: int)
     checkpoint turns = 0

@@ -17,7 +17,7 @@ import pytest
 from raftoral import Node
 from raftoral.codec import pack_record
 from raftoral.errors import DefinitionRefused, NodeStopped, NotLeader, ReleaseTooOld, UsageError
-from raftoral.formats import NEWEST, OLDEST, RELEASES, release_order
+from raftoral.formats import NEWEST, RELEASES, release_order
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.lang.verify import decode as decode_program
 from raftoral.machines.cluster import management
@@ -298,34 +298,5 @@ def test_forms_of_format_3_wait_for_its_upgrade(monkeypatch: pytest.MonkeyPatch)
             assert not decode_program((await node.definition("old", 1)).ir).places
             monkeypatch.undo()
             assert len(await node.deploy(new)) == 1
-
-    asyncio.run(main())
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("form", "body"),
-    [
-        ("after until", "signal go()  race { on go {}  after until self.started + 3h {} }"),
-        ("on newest", "sleep 1s  restart with () on newest"),
-        ("compute ... limit", 'compute a.b() limit "mails"'),
-    ],
-)
-def test_new_forms_of_the_language_wait_for_the_end_of_the_upgrade(
-    form: str, body: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Release 0.2 would call the program damaged. The rest of the file is not deployed either."""
-    old = "activity a.b()  workflow old version 1 () { compute a.b() }"
-    both = f"{old}  workflow new version 1 () {{ {body} }}"
-
-    async def main() -> None:
-        async with Node(listen="127.0.0.1:0") as node:
-            monkeypatch.setattr(management, "cluster_format", lambda _reader: OLDEST)
-            with pytest.raises(DefinitionRefused, match=f"uses `{form}`.*raftoral upgrade"):
-                await node.deploy(both)
-            assert await node.definitions() == []
-            await node.deploy(old)
-            monkeypatch.undo()
-            assert len(await node.deploy(both)) == 2
 
     asyncio.run(main())

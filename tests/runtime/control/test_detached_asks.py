@@ -15,6 +15,7 @@ from raftoral import (
     Saga,
     Sleep,
     Update,
+    UsageError,
     WorkflowFailed,
     durable,
 )
@@ -43,9 +44,14 @@ def gate():
             yield from line.pop(0).respond(holder)
 
 
-def _visit(_item=None):
+def _enter():
     ticket = yield from TAKE.compensate(GATE.signal("give", RESULT))
     yield from Sleep("2s")
+    return ticket
+
+
+def _visit(_item=None):
+    ticket = yield from _enter()
     yield from Compute("work", record, "work")
     yield from GATE.signal("give", ticket)
 
@@ -54,7 +60,7 @@ def _visits(shape):
     if shape == "fan":
         yield from ForEach(None, range(3), _visit)
     elif shape == "timed":
-        yield from Race(None, _visit(), Sleep("1s"))
+        yield from Race(None, _enter(), Sleep("1s"))
         yield from Compute("work", record, "work")
     elif shape == "bug":
         yield from TAKE.undone_by(lambda ticket: GATE.signal("give", ticket[9]))
@@ -87,12 +93,11 @@ async def start(node, shape, *, is_taken=False):
 @pytest.mark.long
 @virtual
 async def test_a_failed_branch_frees_what_its_siblings_wait_for():
-    """Each late grant is compensated, and a retry acquires all three again."""
+    """Each late grant is compensated."""
     async with cluster("work", registry=REGISTRY) as node:
         await start(node, "fan")
         assert (await node.reaches("r", "failed", 20)).error.name == "Broken"
-        await retried(node)
-    assert LEDGER == ["in", "out"] * 3 + ["in", "work", "out"] * 3
+    assert LEDGER == ["in", "out"] * 3
 
 
 @pytest.mark.long
@@ -132,7 +137,7 @@ async def test_a_time_limit_holds_and_only_the_end_waits(then):
 @pytest.mark.parametrize("reply", ["in1", "refuse"])
 @virtual
 async def test_a_retry_does_not_send_a_detached_step_again(reply):
-    """The cut lies between the end of its race and its response."""
+    """The cut lies between the end of its race and its response. A compensated one refuses the retry."""
     async with cluster("work", registry=REGISTRY) as node:
         await start(node, "timed", is_taken=True)
         await asyncio.sleep(12)
@@ -140,8 +145,12 @@ async def test_a_retry_does_not_send_a_detached_step_again(reply):
         await node.reaches("r", "failed")
         await asyncio.sleep(1)
         before = [*LEDGER]
-        await retried(node)
-    assert [*before, "work"] == LEDGER
+        if reply == "refuse":
+            await retried(node)
+        else:
+            with pytest.raises(UsageError, match="never goes back past work"):
+                await retried(node)
+    assert before + ["work"] * (reply == "refuse") == LEDGER
 
 
 @virtual

@@ -54,6 +54,8 @@ async def test_a_call_gets_the_end_of_a_child_that_was_stopped_after_the_retry(s
         await asyncio.sleep(30)
         assert (await node.show("r")).error.name == error
         assert (await node.show("r/0/c")).generation == 1
+        if stop == "cancel":
+            await node.resolve("r/0/c", "work", "fail")
         await node.retry("r")
         await asyncio.sleep(30)
         assert (await node.show("r")).status == "completed"

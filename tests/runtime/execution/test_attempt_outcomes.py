@@ -10,7 +10,7 @@ import pytest
 
 from raftoral import Compute, Queue, Registry, Saga, activity, current_attempt, durable, remember
 from raftoral.errors import CorruptionError
-from raftoral.replay.attempt_outcomes import step_outcomes
+from raftoral.replay.attempt_outcomes import recorded_outcome, step_outcomes
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
@@ -28,7 +28,7 @@ KINDS = ("plain", "once", "saga")
 TABLE = [
     # The attempts, the step's limit, and the actions       plain        once         saga
     ("return",          "",          "",                    "done        done         done"),
-    ("oversize",        "",          "",                    "done        done         done"),
+    ("oversize",        "",          "",                    "unknown     unknown      unknown"),
     ("raise",           "",          "",                    "no_effect   no_effect    no_effect"),
     ("unreached",       "",          "",                    "no_effect   no_effect    no_effect"),
     ("part",            "",          "",                    "partial     partial      partial"),
@@ -42,13 +42,13 @@ TABLE = [
     ("heed_raise",      "",          "cancel",              "unknown     unknown      partial"),
     ("hang",            "queue",     "cancel",              "not_started not_started  not_started"),
     ("hang unreached",  "",          "crash",               "unknown     unknown      unknown"),
-    ("hang raise",      "",          "crash",               "no_effect   unknown      no_effect"),
+    ("hang raise",      "",          "crash",               "unknown     unknown      unknown"),
     ("hang unreached",  "",          "terminate retry",     "unknown     unknown      unknown"),
     ("hang",            "", "pause crash cancel resume",    "unknown     unknown      unknown"),
     ("heed",            "", "pause stop cancel resume",     "unknown     unknown      unknown"),
-    ("reset unreached", "",          "again     ",          "unknown     unknown      done"),
-    ("reset raise",     "",          "again     ",          "no_effect   no_effect    done"),
-    ("part unreached",  "",          "again     ",          "partial     partial      partial"),
+    ("reset unreached", "",          "again",               "unknown     unknown      unknown"),
+    ("reset raise",     "",          "again",               "unknown     unknown      unknown"),
+    ("part unreached",  "",          "again",               "partial     partial      partial"),
 ]
 # fmt: on
 
@@ -140,15 +140,14 @@ def test_every_end_of_an_attempt_has_its_outcome(script, limit, actions, expecte
                     await getattr(stage.node, action)(run_id)
         await asyncio.sleep(30)
         for run_id in ids:
-            events = map(decode, (await stage.node.history(run_id)).events)
-            seen[run_id] = outcome = step_outcomes(events).get("step", "not_started")
-            if run_id.endswith("saga") and not (await stage.node.show(run_id)).ended:
+            if (await stage.node.show(run_id)).held:
                 await stage.node.cancel(run_id)
-            if (
-                run_id.endswith("saga")
-                and (await stage.node.wait(run_id, 60)).status != "completed"
-            ):
-                assert undone.count(run_id) == (outcome in ("done", "unknown")), run_id
+            status = (await stage.node.wait(run_id, 60)).status
+            events = map(decode, (await stage.node.history(run_id)).events)
+            end = next(each for each in events if isinstance(each, ActivityEnded))
+            seen[run_id] = outcome = recorded_outcome(end)
+            if run_id.endswith("saga") and status != "completed":
+                assert undone.count(run_id) == (end.ok or outcome in ("done", "unknown"))
 
     assert stage.run(story()) == []
     assert seen == dict(zip(ids, 2 * expected.split(), strict=True))

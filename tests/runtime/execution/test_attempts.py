@@ -306,7 +306,7 @@ def test_a_failed_attempt_leaves_its_traceback_and_its_last_line(
         assert failure[3].startswith(place[0])
         assert failure[3].endswith(place[1])
     records = [each for each in caplog.records if "r-1" in each.message]
-    assert [each.levelno for each in records] == [logging.WARNING, logging.ERROR]
+    assert [each.levelno for each in records] == [logging.WARNING] * 2
     for number, record in enumerate(records, start=1):
         assert f"step pay: attempt {number} of {activity.name} failed" in record.message
         told = logging.Formatter().format(record)

@@ -927,7 +927,7 @@ async def test_input_that_does_not_fit_the_code_parks_the_run() -> None:
     async with cluster(ours, ours) as made:
         made.start("r", steps, wrong=1)
         await made.until(lambda: made.find("r").status == runs.PARKED)
-        assert "wrong" in made.find("r").reason
+        assert "its input cannot be read" in made.find("r").reason
         made.check_same()
 
 

@@ -60,7 +60,7 @@ def test_a_run_can_leave_code_that_loops_but_not_move_to_it(tmp_path):
     create_ring(tmp_path / "keys")
     options = {"listen": "127.0.0.1:0", "groups": 1, "encryption": tmp_path / "keys"}
     with BlockingNode(Registry(workflows=[sound, looping]), **options) as node:
-        node.start(sound, id="r")
+        node.start(sound.at(1), id="r")
         with pytest.raises(RunConflict, match=LINE):
             node.migrate("r", 2)
         node.terminate("r")

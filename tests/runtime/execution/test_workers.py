@@ -151,7 +151,7 @@ def test_a_process_that_dies_fails_its_attempt_alone() -> None:
     assert held_alone(w)[0][:3] == [
         "ProcessDied",
         "the process of the activity ended by signal 9",
-        {"last_heartbeat": {"page": 7}},
+        {"last_heartbeat": {"page": 7}, "outcome": "unknown"},
     ]
     assert run_alone(again) == RunEnded("completed", None)
 

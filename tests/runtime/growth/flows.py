@@ -75,7 +75,9 @@ def family(size: int, pause: str = "0s", queue: str = "") -> Flow[list[str]]:
 
     first = yield from ForEach("first", range(size), lambda _: child("first"))
     yield from Sleep("10s")
-    return first + (yield from ForEach("second", range(size), lambda _: child("second")))
+    second = yield from ForEach("second", range(size), lambda _: child("second")).tolerate()
+    second.raise_first()
+    return first + second.values()
 
 
 @durable

@@ -29,7 +29,7 @@ def order() -> Flow[None]:
 
 @durable
 def other() -> Flow[None]:
-    """Have the name of a workflow that is deployed in `.rwf`."""
+    """Replace `order` on a node."""
     yield from Compute("other", charge)
 
 
@@ -50,7 +50,7 @@ async def scrape(node: Node) -> dict:
 
 @pytest.mark.long
 def test_counters_start_at_zero_and_all_warnings_are_exported(tmp_path) -> None:
-    """Also warnings that only this node knows, or that it has to ask for."""
+    """Also warnings that this node has to ask for."""
     counters = [
         ("raftoral_runs_started_total", "order"),
         ("raftoral_runs_ended_total", "failed", "order"),
@@ -65,10 +65,9 @@ def test_counters_start_at_zero_and_all_warnings_are_exported(tmp_path) -> None:
             await node.wait((await node.start(order)).id, 20)
             after = await scrape(node)
             assert [(before[each], after[each]) for each in counters] == [(0, 1)] * len(counters)
-            await node.deploy("workflow other version 1 () { sleep 1s }")
         async with node_of(other, data=tmp_path) as node:
             warnings = (await node.status()).warnings
-            assert {"not_deployed", "code_differs"} <= {each.code for each in warnings}
+            assert "code_differs" in {each.code for each in warnings}
             assert {
                 key[1:]: value
                 for key, value in (await scrape(node)).items()
