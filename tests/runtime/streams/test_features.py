@@ -388,6 +388,7 @@ async def test_a_fork_starts_empty_and_a_child_has_its_own_stream(stage):
     """The id of another stream's item reads from the start."""
 
     def flow():
+        yield from Compute("first", int)  # The two streams then begin at different log indexes.
         yield from Compute("before", emit, "before")
         yield from CallWorkflow("child", speech, ["of the child"])
         yield from Compute("after", emit, "after")
@@ -396,7 +397,7 @@ async def test_a_fork_starts_empty_and_a_child_has_its_own_stream(stage):
     items = await read(node)
     assert values(items) == ["before", "after"]
     assert values(await read(node, "r/0/child", items[-1].id)) == ["of the child"]
-    await node.fork("r", 2, new_id="copy")
+    await node.fork("r", 3, new_id="copy")
     assert shapes(await read(node, "copy")) == [("after", "1/after", 1, True)]
 
 
