@@ -9,7 +9,7 @@ from datetime import timedelta
 from raftoral import WorkflowFailed
 from tests.harness.runs import verdicts
 from tests.harness.runs.checks import accounting, advice, agreement, deletion, labels, restarts
-from tests.harness.runs.flows import FLOW, V1, V1_AMENDED
+from tests.harness.runs.flows import FLOW
 from tests.harness.runs.record import is_within
 from tests.harness.runs.services import SECRET
 from tests.harness.runs.story import ON_DEMAND
@@ -356,12 +356,8 @@ async def canary(player, action):
 
 @performs("amend")
 async def amend(player, _action):
-    """Correct version 1 without checking that its live runs replay, and restart with the new code."""
-    call = player.node.amend(player.definition(V1_AMENDED), player.definition(V1).meaning_hash)
-    request = await player.ask("amend", "", call)
-    if request.outcome == "ok" and player.workflows[1] is player.in_edition(V1):
-        player.workflows[1] = player.in_edition(V1_AMENDED)
-        await player.restart()
+    """Correct version 1 under its live runs."""
+    await player.ask("amend", "", player.amend())
 
 
 @performs("set_version")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 from itertools import count
 
-from tests.harness.runs.holds import let_rivals_lose
 from tests.harness.runs.story import trees, walk
 
 CLOSINGS = ("", "", "cell", "nap", "group")
@@ -59,8 +58,7 @@ def twin_story(random):
         for each in random.choices(DISTURBANCES, k=random.randint(0, 3))
         for do in each.split()
     ]
-    story |= {"encrypted": True} if random.random() < 0.2 else {}
-    return story | ({"edition": 2} if random.random() < 0.5 else {})
+    return story | ({"encrypted": True} if random.random() < 0.2 else {})
 
 
 def add_bugs(story, random):
@@ -69,10 +67,6 @@ def add_bugs(story, random):
     hosts = [tree for tree in trees(story) if tree[0] in ("generation", "steps", "lease", "scope")]
     for host in random.choices(hosts, k=random.randint(1, 2)):
         host.insert(random.randint(3, len(host)), _guarded_bug(random, numbers))
-    if story.get("edition") == 2:
-        for run in story["runs"]:
-            for generation in run["generations"]:
-                let_rivals_lose(generation)
     for do in random.choices(("cancel", "cancel", "crash", "amend"), k=random.randint(0, 2)):
         action = {"do": do, "gap": random.choice((0, 1, 4)), "who": random.randrange(6)}
         actions.insert(random.randint(0, len(actions) - ("id_retention" in story)), action)

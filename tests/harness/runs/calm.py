@@ -66,8 +66,6 @@ async def _resume_schedule(player):
 
 async def _help(player, view, tried):
     cause = parked_for(player.record, view)
-    if cause == "old code":
-        return  # The restart that follows each amendment must have freed it.
     if (view.status == "paused" and not (view.queue or view.turn)) or cause == "lost owners":
         await actions.control(player, {"do": "resume"}, view.id)
     elif cause and (state := (view.id, view.generation, view.events)) not in tried:

@@ -338,6 +338,7 @@ class ClusterPlayer(Player):
         self._one_outage = asyncio.Lock()
         self._killer = None
         self.record.in_order = False
+        stage.rolls_back = self.rolls_back
 
     def report(self, law, detail):
         """Record a violation. What a process logs as the simulator unwinds it is none."""

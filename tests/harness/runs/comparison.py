@@ -295,7 +295,7 @@ class Comparison:
         options = [each for tree, each in self._options if tree == name]
         options += [each["undo"] for each in options if "undo" in each]
         for each in options:
-            has_jitter = "edition" in pairs[0][0].story and "tries" not in each
+            has_jitter = "tries" not in each
             if "deadline" in each and (has_jitter or {"queue", "backoff"} & {*each}):
                 return "a deadline that includes a queue or a random delay"
             if {"timeout", "heartbeat", "deadline"} & {*each} and not self._exact_time:

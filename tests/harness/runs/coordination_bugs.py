@@ -13,7 +13,6 @@ from raftoral.owner import asks
 from raftoral.owner.core import RunOwner
 from raftoral.owner.decisions import MarkCallback, Settle
 from raftoral.replay.history import RunAsked
-from raftoral.runtime.control.retry import refused_updates
 from tests.harness.runs.reading import ASK_ID
 from tests.harness.sim.mutants import Mutant
 
@@ -44,9 +43,9 @@ def _deliver_a_copy(right):
     return deliver
 
 
-def _overwrite(right):
+def _store_another(right):
     def store(context, run, update_id, seen, ok, value):
-        right(context, run, update_id, seen._replace(response=None), ok, value)
+        right(context, run, update_id, seen, ok, "another" if ok else value)
 
     return store
 
@@ -92,8 +91,8 @@ BUGS = (
      Mutant("coordination: deliver a signal twice", mail, "receive_signal", _deliver_twice)),
     ("accounting/a run receives what no step has sent", "verbs",
      Mutant("coordination: deliver twice, under two ids", mail, "_deliver", _deliver_a_copy)),
-    ("accounting/a response changes", "later retry book7",
-     Mutant("coordination: replace a response after a retry", mail, "store_response", _overwrite)),
+    ("accounting/a response changes", "later submit",
+     Mutant("coordination: store another response", mail, "store_response", _store_another)),
     ("accounting/an update has a false outcome", "later",
      Mutant("coordination: report an open update as unanswered", open_updates, "accept", _abandon_at_once)),
     ("accounting/an update has a false outcome", "forgets",
@@ -110,8 +109,6 @@ BUGS = (
      Mutant("coordination: stop waiting for an accepted update", asks, "decide", _stop_waiting)),
     ("accounting/a fork acts on the child of its source", '"at":"r0","position"',
      Mutant("coordination: let a fork ask any run", asks, "_refusal", _nothing)),
-    ("accounting/a retry does refused work", '"refuses":true,"cleanup":true retry',
-     Mutant("coordination: retry despite a refusal", refused_updates, "explain", _nothing)),
     ("liveness/a run stays ", '["result"',
      Mutant("coordination: tell no waiter of a run's end", waiters, "report_end", _nothing)),
 )

@@ -1,4 +1,4 @@
-"""Plays a story on a function with ``since``, which is edited or rolled back whenever a node restarts.
+"""Plays a story on a function that is edited or rolled back whenever a node restarts.
 
 The first release marks nothing. Each later one passes its own ``wording`` to the steps without a compensation, and to
 the compensations that `undone_by` builds, and marks them. The third also raises the limits of groups.
@@ -10,7 +10,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from raftoral import DefinitionRefused, Workflow, run_version
+from raftoral import Workflow, run_version
 from tests.harness.runs.cluster_stage import ClusterPlayer
 from tests.harness.runs.flows import FLOW, QUERIES, V1, V2, _generation
 from tests.harness.runs.player import Player
@@ -48,9 +48,9 @@ def _with_new_parameter(generations: Any, kept: Any, version: int = 2):
     return (yield from _generation(generations, kept, version))
 
 
-SECOND_VERSION = Workflow(FLOW, 2, _with_new_parameter, queries=QUERIES, search=V2.search)
+SECOND_VERSION = Workflow(FLOW, 2, _with_new_parameter, since=2, queries=QUERIES, search=V2.search)
 RELEASES = [
-    Workflow(FLOW, 1, function, since=1, queries=QUERIES)
+    Workflow(FLOW, 1, function, queries=QUERIES)
     for function in (V1.function, _second_release, _third_release)
 ]
 
@@ -74,48 +74,28 @@ class EditingPlayer(Player):
     def __init__(self, story, stage):
         super().__init__(story, stage)
         self._releases = Random(dumps(story))
-        self._code = [*map(self.in_edition, RELEASES)]
-        self.workflows[1] = self._code[0]
-        self.second_version = self.in_edition(SECOND_VERSION)
-        self.record.is_editable = True
+        self.workflows[1] = self._started = RELEASES[0]
+        self.second_version = SECOND_VERSION
 
     def definition(self, workflow):
         """Return what is deployed for a workflow. The catalog keeps the first code of a version."""
-        return super().definition(RELEASES[0] if workflow in self._code else workflow)
+        return super().definition(RELEASES[0] if workflow in RELEASES else workflow)
 
     async def _start_node(self):
-        previous = self.workflows[1]
         if self.node is not None:
-            others = [each for each in self._code if each is not previous]
+            others = [each for each in RELEASES if each is not self.workflows[1]]
             self.workflows[1] = self._releases.choice(others)
-        try:
-            await super()._start_node()
-        except DefinitionRefused as error:
-            if not self.rolls_back(error):
-                raise
-            self.workflows[1] = previous
-            await super()._start_node()
+        await super()._start_node()
 
     def rolls_back(self, error):
         """Return whether a start was refused for a reason that these edits allow, or for a hidden one.
 
-        If no owner has the earlier code, nothing shows that a run was about to fail on that too. Version 2 has no
-        ``since``, so a run that has moved from it has recorded no compensations.
+        If no owner has the earlier code, nothing shows that a run was about to fail on that too.
         """
         reasons = [line for line in str(error).splitlines() if "would not continue" in line]
         is_hidden = self.story.get("encrypted")
-        allowed = ["would fail at once"]
-        moves = self.record.accepted(None, "migrate", "retry", "fork")
-        if any(each.action.get("version") == 1 for each in moves):
-            allowed.append("has recorded no compensation")
-        return bool(reasons) and all(
-            is_hidden or any(text in each for text in allowed) for each in reasons
-        )
+        return bool(reasons) and all(is_hidden or "would fail at once" in each for each in reasons)
 
 
 class EditingClusterPlayer(EditingPlayer, ClusterPlayer):
     """Only the nodes that restart get the other release."""
-
-    def __init__(self, story, stage):
-        super().__init__(story, stage)
-        stage.rolls_back = self.rolls_back

@@ -43,9 +43,9 @@ class Program:
     Each part is a pair: its text in `.rwf`, and in Python.
     """
 
-    def __init__(self, rng, edition, *, restarts, calls=1):
+    def __init__(self, rng, *, restarts, calls=1):
         self.calls = calls
-        self.rng, self.edition, self.numbers = rng, edition, count(1)
+        self.rng, self.numbers = rng, count(1)
         parts = [(RWF_HEAD, PYTHON_HEAD), self.workflow("kid", 1)]
         parts.append(self.workflow("top", 1, restarts=restarts))
         if restarts:
@@ -65,9 +65,8 @@ class Program:
         if restarts:
             rwf += "\nif again { restart with (again: false) on newest }"
             python += "\nif again:\n    yield from ContinueAsNew(again=False).on_newest()"
-        edition = "edition 2" if self.edition == 2 else ""
         return (
-            f"workflow {name} version {version} {edition} (again: bool = true) {{\nsignal go()\n{rwf}\n}}\n",
+            f"workflow {name} version {version} (again: bool = true) {{\nsignal go()\n{rwf}\n}}\n",
             f"\n@durable({name!r}, version={version}, since={version})\n"
             f"def {name}{version}(again: bool = True):\n{_body(python)}\n",
         )
@@ -89,7 +88,7 @@ class Program:
         if in_saga and rng.random() < 0.6:
             rwf += f" compensate job.back({n}) timeout {timeout}"
             python += f".undone_by(lambda _: Compute(None, back, {n}).timeout('{timeout}'))"
-        elif self.edition == 2 and (may_lose or rng.random() < 0.15):
+        elif may_lose or rng.random() < 0.15:
             rwf, python = f"{rwf} best_effort", f"{python}.best_effort()"
         return (
             f"compute x{n} = job.{name}({n}) {rwf}",
@@ -158,10 +157,10 @@ class Program:
                 )
 
 
-def valid_program(rng, edition, **options):
+def valid_program(rng, **options):
     """Return a program that the checker of `.rwf` accepts, and its units."""
     while True:
-        program = Program(rng, edition, **options)
+        program = Program(rng, **options)
         compiled = compile_source(Source("w.rwf", program.rwf))
         if not compiled.has_errors:
             return program, compiled.units

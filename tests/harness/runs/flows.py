@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
-from functools import cache
 from itertools import accumulate, chain, count, cycle, islice, repeat
 from typing import Any
 
@@ -139,26 +138,11 @@ def _work(name, options, _parts, version):
     return booked
 
 
-def _book_twice(name, options, parts, version):
-    """Book under an explicit key, execute the parts, and send the same request from another step."""
-    key = yield from Uuid(f"{name}-key")
-    first, second = (
-        _step(each, "book", {**options, "own_key": key}).idempotency_key(key)
-        for each in (name, f"{name}-again")
-    )
-    booking = yield from first.compensate("service.unbook", {}, booking=RESULT)
-    kept = yield from _steps(name, options, parts, version)
-    yield from second
-    return [booking, *kept]
-
-
 def _book(name, options, parts, version):
     """A step with a compensation: one with the options ``undo``, or one that is refused ``refusals`` times.
 
     Code that ``mutates`` then changes the result, and an argument of the compensation.
     """
-    if options.get("shares_key"):
-        return (yield from _book_twice(name, options, parts, version))
     extra = {"notes": []} if options.get("mutates") else {}
     step = _step(name, "book", {key: options[key] for key in options if key != "undo_edit"})
     if "undo" in options:
@@ -593,13 +577,4 @@ def _tag(cells):
 QUERIES = {"cells": _cells, "tag": _tag}
 V1 = Workflow(FLOW, 1, _first, queries=QUERIES)
 V1_AMENDED = Workflow(FLOW, 1, _amended, queries=QUERIES)
-V2 = Workflow(FLOW, 2, _second, queries=QUERIES, search=("tag",))
-
-
-@cache
-def in_edition(workflow, edition):
-    """Return a workflow with the same code in an edition."""
-    if edition == workflow.edition:
-        return workflow
-    options = {"since": workflow.since, "queries": QUERIES, "search": workflow.search}
-    return Workflow(FLOW, workflow.version, workflow.function, edition=edition, **options)
+V2 = Workflow(FLOW, 2, _second, since=2, queries=QUERIES, search=("tag",))

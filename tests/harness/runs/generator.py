@@ -14,7 +14,7 @@ from raftoral.interface.views import Overlap, Policy
 from tests.harness.runs.bugs import add_bugs, twin_story
 from tests.harness.runs.coordination import add_coordination
 from tests.harness.runs.hazards import add_hazards
-from tests.harness.runs.holds import add_late_verdicts, with_holds
+from tests.harness.runs.holds import add_late_verdicts, let_rivals_lose, with_holds
 from tests.harness.runs.loops import looping_story
 from tests.harness.runs.outages import add_outage
 from tests.harness.runs.story import trees
@@ -121,20 +121,18 @@ INTERRUPTIONS = ("cancel", "terminate", "pause", "migrate", "fork", "amend", "cr
 SERVICES_OF = {"work": ("work",), "book": ("book", "unbook"), "lease": ("open", *["close"] * 3)}
 COORDINATED = 1_000_000_000
 """From this seed on, two of three stories also have `tests.harness.runs.coordination`."""
-WITH_BATCHES = COORDINATED + 1_000_000
-"""From this seed on, stories may have `_add_batch`."""
 WITH_HAZARDS = 3_000_000_000
 """From this seed on, stories may have `tests.harness.runs.hazards`."""
 WITH_HOLDS, ONLY_HOLDS = 5_000_000_000, 7_000_000_000
-"""From these seeds on, every second story and every story is in edition 2; see `tests.harness.runs.holds`."""
+"""From these seeds on, every second story and every story has the faults of `tests.harness.runs.holds`."""
 WITH_LOOPS = 9_000_000_000
 """From this seed on, and below `WITH_BUGS`, every story is one of `tests.harness.runs.loops`."""
 WITH_BUGS = WITH_LOOPS + 1_000_000
-"""From this seed on, every second story is in edition 2, and stories may have `tests.harness.runs.bugs`."""
+"""From this seed on, every second story has those faults, and stories may have `tests.harness.runs.bugs`."""
 WITH_TURNS = WITH_BUGS + 1_000_000
 """From this seed on, every fourth of the other stories is one of `tests.harness.runs.turns`."""
 WITH_LATE_VERDICTS = WITH_TURNS + 1_000_000
-"""From this seed on, stories of edition 2 may have `add_late_verdicts`."""
+"""From this seed on, stories with those faults may have `add_late_verdicts`."""
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -142,6 +140,10 @@ GROUPS_UNTIL = 10
 
 def generate(seed, without=()):
     """Return the story of a seed. ``without`` names features that a place cannot play."""
+    return let_rivals_lose(_story(seed, without))
+
+
+def _story(seed, without):
     if WITH_LOOPS <= seed < WITH_BUGS:
         return looping_story(Random(f"loops {seed}"))
     if seed >= WITH_BUGS and seed % 5 == 0:
@@ -150,13 +152,11 @@ def generate(seed, without=()):
         return story_with_turns(Random(f"turns {seed}"))
     story = _Generator(Random(f"story {seed}"), {*without}).story()
     _add_expiring_child(story, Random(f"expiry {seed}"))
-    _add_failing_sagas(story, Random(f"sagas {seed}"))
+    _add_failing_end(story, Random(f"sagas {seed}"))
     add_outage(story, Random(f"outage {seed}"))
     _add_items(story, Random(f"items {seed}"))
     _add_slow_losers(story, Random(f"losers {seed}"))
     _add_reuse(story)
-    if seed >= WITH_BATCHES:
-        _add_batch(story, Random(f"batch {seed}"))
     if seed >= COORDINATED and seed % 3:
         add_coordination(story, Random(f"coordination {seed}"))
     if seed >= WITH_HAZARDS:
@@ -202,32 +202,13 @@ def _add_expiring_child(story, random):
         story["actions"].append({"do": "retry", "gap": 8, "patient": True})
 
 
-def _add_failing_sagas(story, random):
-    """In half of the stories with a retry, enclose a run in a booking and a step that fails, and retry it at the end.
-
-    That retry drops the whole history, whatever features it has.
-    """
+def _add_failing_end(story, random):
+    """In half of the stories with a retry, end a run with a step that fails, and retry it at the end."""
     if any(each["do"] == "retry" for each in story["actions"]) and random.random() < 0.5:
         generation = story["runs"][0]["generations"][0]
-        generation.insert(3, ["book", "book0", {"takes": random.choice(SPANS)}])
         generation.append(["work", "work0", {"script": ["no"] * random.randint(1, 2)}])
         retry = {"do": "retry", "gap": 8, "patient": True}
         story["actions"] += [retry, {**retry}]
-
-
-def _add_batch(story, random):
-    """Start some stories that have a retry with two branches of sagas, of which one fails."""
-
-    def branch(n, script):
-        book = ["book", f"book{n}", {"takes": random.choice(SPANS)}]
-        work = ["work", f"work{n}", {"takes": random.choice(SPANS), "script": script}]
-        saga = ["regret", f"regret{n}", {}, book, work]
-        return ["steps", f"steps{n}", {}, saga, ["work", f"work{n + 1}", {}]]
-
-    if any(each["do"] == "retry" for each in story["actions"]) and random.random() < 0.3:
-        branches = branch(950, ["no"] * random.randint(1, 2)), branch(952, [])
-        story["runs"][0]["generations"][0].insert(3, ["parallel", "parallel950", {}, *branches])
-        story["actions"] += [{"do": "retry", "gap": 8, "patient": True} for _ in range(2)]
 
 
 def _add_slow_losers(story, random):

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from raftoral.machines.asks import waiters
-from raftoral.machines.retry import doubts, explicit_keys
 from raftoral.owner.snapshot import Snapshot
-from raftoral.replay import recorded_calls
 from raftoral.replay.calls import arguments
 from tests.harness.sim.mutants import Mutant
 
@@ -26,22 +24,14 @@ def _never(_right):
     return lambda *_: False
 
 
-def _renew_by_path(right):
-    return lambda reader, run, path, key, _stored: right(reader, run, path, key, b"")
-
-
 # fmt: off
 BUGS = (
     ("resources/a compensation gets a changed result", "mutates", "node",
-     Mutant("hazard: share a result with its compensation", recorded_calls, "copy_value", _no_copy)),
-    ("resources/a compensation gets changed arguments", "mutates", "edits",
+     Mutant("hazard: share a result with its compensation", arguments, "copy_call", _no_copy)),
+    ("resources/a compensation gets changed arguments", "mutates", "node",
      Mutant("hazard: share the arguments of a compensation", arguments, "copy_call", _no_copy)),
     ("accounting/an update handler does not take effect once", 'iterator "t" "crash"', "node",
      Mutant("hazard: take an iterator for unchanged", Snapshot, "_visit_instance", _skip_iterators)),
-    ("accounting/a step in doubt gets another key", "work960", "edits",
-     Mutant("hazard: withhold no step in doubt", doubts, "must_withhold", _never)),
-    ("accounting/a compensated key is sent again", "shares_key", "node",
-     Mutant("hazard: renew an explicit key only for its step", explicit_keys, "to_send", _renew_by_path)),
     ("accounting/a result skips a generation", "ask980", "node",
      Mutant("hazard: tell no waiter of an end before a restart", waiters, "report_restart", _never)),
 )

@@ -34,24 +34,11 @@ def _start_with(story, random, tree):
 
 
 def _add_doubt(story, random):
-    """In some stories with a retry, lose the response to a step whose arguments that retry changes."""
+    """In some stories with a retry, let a time limit end a run while an idempotent step is in doubt."""
     if _has_action(story, "retry") and random.random() < 0.15:
-        options = {"booked": True, "script": ["lost"], "takes": random.choice((0, 1))}
-        options |= random.choice(({}, {}, {"once": True}, {"own_key": True}))
+        options = {"idempotent": True, "takes": 2} | random.choice(({}, {"own_key": True}))
+        story["runs"][0]["limit"] = 1
         _start_with(story, random, ["work", "work960", options])
-
-
-def _add_shared_key(story, random):
-    """In some stories with a retry, fail between or after two steps that have the same explicit key.
-
-    A fork would send that key too, and so share a booking with its source.
-    """
-    if _has_action(story, "retry") and not _has_action(story, "fork") and random.random() < 0.2:
-        book = ["book", "book970", {"shares_key": True, "takes": random.choice((0, 1))}]
-        steps = ["steps", "steps970", {}, book]
-        work = ["work", "work970", {"script": ["no"] * random.randint(1, 2)}]
-        random.choice((book, steps)).append(work)
-        _start_with(story, random, steps)
 
 
 def _add_restarted_target(story, random):
@@ -85,6 +72,5 @@ def add_hazards(story, random):
     _add_mutations(story, random)
     _add_iterators(story, random)
     _add_doubt(story, random)
-    _add_shared_key(story, random)
     _add_close_race(story, random)
     _add_restarted_target(story, random)

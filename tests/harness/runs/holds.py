@@ -1,4 +1,4 @@
-"""Moves any story to edition 2: its steps fail in every way, and an operator resolves them."""
+"""Lets the steps of any story fail in every way, and adds an operator who resolves them."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def _add_faults(story, random, share):
         if kind == "book" and ("undo" in options or random.random() < 0.2):
             steps.append(("undo", options.setdefault("undo", {})))
     for kind, options in steps:
-        if "shares_key" in options or random.random() > share:
+        if random.random() > share:
             continue
         options["script"] = random.choices(faults, k=random.randint(1, 4))
         for each in choices:
@@ -108,14 +108,21 @@ def _add_faults(story, random, share):
             options["script"] = [each.replace("resent", "429") for each in options["script"]]
 
 
-def let_rivals_lose(tree, *, may_lose=False):
-    """Make the steps and children in races ``best_effort`` unless they have a compensation, as the edition requires."""
+def let_rivals_lose(story):
+    """Make the steps and children in races ``best_effort`` unless they have a compensation, as a race requires."""
+    for run in story["runs"]:
+        for generation in run["generations"]:
+            _let_lose(generation)
+    return story
+
+
+def _let_lose(tree, *, may_lose=False):
     kind, _, options, *parts = tree
     if may_lose and kind in ("work", "lease", "callback", "call"):
         options["best_effort"] = True
     may_lose |= kind in ("race", "enough", "either")
     for part in parts:
-        let_rivals_lose(part, may_lose=may_lose and kind not in ("call", "start", "ask"))
+        _let_lose(part, may_lose=may_lose and kind not in ("call", "start", "ask"))
 
 
 def _add_operator(story, random):
@@ -140,14 +147,10 @@ def add_late_verdicts(story, random):
 
 
 def with_holds(story, random):
-    """Return a story in edition 2: this one, changed in place, or more often a small one."""
+    """Return a story with holds: this one, changed in place, or more often a small one."""
     if is_small := random.random() < 0.7:
         story = _small_story(random)
-    story["edition"] = 2
     _add_faults(story, random, 0.8 if is_small else random.choice((0.2, 0.5)))
-    for run in story["runs"]:
-        for generation in run["generations"]:
-            let_rivals_lose(generation)
     if not is_small or random.random() < 0.3:
         _add_operator(story, random)
     return story

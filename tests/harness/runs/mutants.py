@@ -28,7 +28,7 @@ from raftoral.machines.children import children, earlier_children, waiting_child
 from raftoral.machines.queues import queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
 from raftoral.machines.records.runs import Run
-from raftoral.machines.retry import causes, deferred, finished_sagas, outcomes
+from raftoral.machines.retry import causes, deferred, effectless, outcomes
 from raftoral.machines.runs import deletion, lifecycle, mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
@@ -50,6 +50,7 @@ from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.cluster import compaction
 from raftoral.runtime.control.deletion import Deletions
 from raftoral.runtime.control.family import Family
+from raftoral.runtime.control.retry import refused_updates
 from raftoral.runtime.control.retry.cuts import Cuts
 from raftoral.runtime.control.retry.retry_and_fork import ForkService
 from raftoral.runtime.definitions.canaries import Canaries
@@ -65,7 +66,6 @@ from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.generator import (
     COORDINATED,
     ONLY_HOLDS,
-    WITH_BATCHES,
     WITH_BUGS,
     WITH_HAZARDS,
     WITH_LOOPS,
@@ -193,6 +193,19 @@ async def _start_over(call, op):
         runs.Start(workflow=started.name, input=started.input, id=op.id, policy="retry_failed")
     )
     return started.generation + 1
+
+
+def _past_work(owner, attribute, replacement):
+    """Return a handler of retries with a bug that shows only if they also go back past work."""
+
+    async def wrong(call, op):
+        with (
+            patch.object(effectless, "refusal", return_value=""),
+            patch.object(owner, attribute, replacement),
+        ):
+            return await call(op)
+
+    return wrong
 
 
 def _lose_a_failed_run(view, _op):
@@ -431,6 +444,8 @@ MUTANTS = (
     _handling("accounting/a repeated retry gets another response", "ignore the generation of a retry",
               runs.Retry, _with(generation=None), "twice"),
     _handling("accounting/a dry run takes effect", "retry in a dry run", runs.Retry, _with(dry_run=False), "dry_run"),
+    _handling("accounting/a step in doubt gets another key", "retry with new keys",
+              runs.Retry, _with(new_keys=True), "work960")._replace(first=WITH_HAZARDS),
     _handling("accounting/a retry ignores its version", "retry on the run's own version",
               runs.Retry, _with(version=None), '"retry" "version"'),
     _handling("accounting/a start ignores its policy", "join under every policy",
@@ -481,16 +496,17 @@ MUTANTS = (
          starting, "_inherits_signals", _returning(False), "start_again retry_failed signal"),
     _handling("accounting/a recorded step is done again", "retry from the start",
               runs.Retry, _start_over, "work retry"),
-    _bug("accounting/a retry decides a wait differently", "retry: forget how the dropped waits ended",
-         outcomes, "record", lambda _: lambda *arguments: arguments[-1], "book0"),
+    _handling("accounting/a retry decides a wait differently", "retry: go back, and forget how the waits ended",
+              runs.Retry, _past_work(outcomes, "record", lambda *arguments: arguments[-1]), "book work0 signal"),
     _bug("liveness/a retry does not revive its child", "retry: leave failed children as they are",
          deferred, "is_overruled", _returning(True), '"call", retry'),
     _bug("liveness/a retry does not attempt its cause", "retry: reuse the failures of the causes",
          causes._EndedHistory, "cut", _keep_causes, "retry"),
-    _bug("accounting/a retry repeats a finished saga", "retry: repeat the sagas of all branches",
-         finished_sagas, "keep", lambda _: lambda *given: given[-1], "parallel950")._replace(first=WITH_BATCHES),
-    _bug("accounting/a completed run has bypassed work", "retry: reopen a race that was won",
-         causes._EndedHistory, "_in_won_groups", _returning(set()), "race990")._replace(first=WITH_HAZARDS),
+    _bug("accounting/a retry goes back past work", "retry: go back past work",
+         effectless, "refusal", _returning(""), "book retry"),
+    _handling("accounting/a retry does refused work", "retry: go back past a refusal",
+              runs.Retry, _past_work(refused_updates, "explain", lambda *_: None),
+              '"refuses":true,"cleanup":true retry')._replace(first=COORDINATED),
     _bug("accounting/an outcome denies a step's work", "take an interrupted attempt for one that never started",
          endings, "outcome_of_interruption", _returning(AttemptOutcome.NOT_STARTED), "work takes race"),
     _bug("accounting/a completed run has bypassed work", "retry: guess the causes, as without a cut",

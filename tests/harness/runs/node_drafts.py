@@ -1,6 +1,6 @@
 """The law that the REPL predicts what a whole node does, or names the difference in a note.
 
-A seed gives a program (`node_programs`) and the commands. Its last two bits choose the edition and the language. Each
+A seed gives a program (`node_programs`) and the commands. Its second-lowest bit chooses the language. Each
 command is typed into the REPL, and performed on a node in virtual time. Both must accept or refuse it, and then have
 the same events, holds and attempts in flight.
 
@@ -443,7 +443,7 @@ def check(seed, folder, *, is_plain=False):
     """Play the story of a seed, and return what it had. A plain one has one language and no edits."""
     rng, is_python = Random(seed), bool(seed & 2)
     is_mixed, has_edits = (not is_plain and rng.random() < 0.5 for _ in range(2))
-    program = valid_program(rng, 2 - seed % 2, is_python=is_python, has_values=has_edits)
+    program = valid_program(rng, is_python=is_python, has_values=has_edits)
     sources = ("", program.python) if is_python else (program.rwf, "")
     rwf_source, python_source = program.split(is_python=is_python) if is_mixed else sources
     app, rwf = folder / f"noded_{seed}.py", folder / f"noded_{seed}.rwf"

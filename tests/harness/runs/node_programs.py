@@ -67,13 +67,13 @@ KID_START = ('log "{k}"', "yield from Log(str(k))")
 class Program(failing_programs.Program):
     """Two equal versions of a workflow `top`, and a child. ``python`` and ``rwf`` have only the workflows."""
 
-    def __init__(self, rng, edition, *, is_python, has_values=False):
+    def __init__(self, rng, *, is_python, has_values=False):
         self.has_values = has_values
         self.queued = rng.choice([0, 0, 0.5])
         self.misfit = (
             rng.choice([0, 0, 0.2]) if is_python else 0
         )  # A node deploys no such `.rwf` file.
-        super().__init__(rng, edition, restarts=False, calls=3)
+        super().__init__(rng, restarts=False, calls=3)
         self.rwf = self.rwf.replace(failing_programs.RWF_HEAD, RWF_HEAD).replace("narrow", "safe")
         self.python = re.sub(
             r"(except WorkflowFailed .*)",
@@ -87,7 +87,7 @@ class Program(failing_programs.Program):
         python_kid, python_top = self.python.split("\n@durable('top'", 1)
         if is_python:
             return RWF_HEAD + rwf_kid, f"\n@durable('top'{python_top}".replace("kid1", "'kid'")
-        contract = re.sub(r"edition 2| \{$", "", rwf_kid.partition("\n")[0])
+        contract = rwf_kid.partition("\n")[0].removesuffix(" {")
         return f"{RWF_HEAD}{contract}\nworkflow top{rwf_top}", python_kid
 
     def span(self):
@@ -101,7 +101,6 @@ class Program(failing_programs.Program):
         if self.has_child:
             rwf += '\nawait go as got\nlog "{got.n}"'
             python += "\ngot = yield from ReceiveSignal('go', int)\nyield from Log(str(got))"
-        edition = "edition 2" if self.edition == 2 else ""
         versions = (1, 2) if self.has_child else (1,)
         inputs = output = ""
         if self.has_values:
@@ -111,7 +110,7 @@ class Program(failing_programs.Program):
             python = f"{starts[1]}\n{python}\nreturn k + 1".replace("kid1)", "kid1, k)")
         return (
             "".join(
-                f"workflow {name} version {v} {edition} ({inputs}){output} {{\nsignal go(n: int)\n{rwf}\n}}\n"
+                f"workflow {name} version {v} ({inputs}){output} {{\nsignal go(n: int)\n{rwf}\n}}\n"
                 for v in versions
             ),
             "".join(
@@ -138,7 +137,7 @@ class Program(failing_programs.Program):
             undo = "narrow" if rng.random() < self.misfit else "back"
             rwf += f" timeout 9d compensate job.{undo}({n}) timeout 9d"
             python += f".compensate({undo}, {n})"
-        elif self.edition == 2 and (may_lose or rng.random() < 0.15):
+        elif may_lose or rng.random() < 0.15:
             rwf, python = f"{rwf} timeout 9d best_effort", f"{python}.best_effort()"
         else:
             rwf += " timeout 9d"
@@ -156,9 +155,9 @@ class Program(failing_programs.Program):
         return pair
 
 
-def valid_program(rng, edition, **options):
+def valid_program(rng, **options):
     """Return a program that the checker of `.rwf` accepts."""
     while True:
-        program = Program(rng, edition, **options)
+        program = Program(rng, **options)
         if not compile_source(Source("w.rwf", program.rwf)).has_errors:
             return program

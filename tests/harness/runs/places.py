@@ -86,7 +86,7 @@ def on_growing_cluster(story):
 
 def in_world(story):
     """Play a story in the test world, where a bug fails the test, and nothing is queued, scheduled or expired."""
-    kept = ("runs", "actions", "step_queue", "child_queue", "failures_recorded", "edition")
+    kept = ("runs", "actions", "step_queue", "child_queue", "failures_recorded")
     story = {key: story[key] for key in kept if key in story}
     story, actions, gap = _without_bugs(story), [], 0
     for run in story["runs"]:
@@ -114,7 +114,6 @@ def as_rwf(story):
         options.pop("booked", None)
         options.pop("forgets", None)
         options.pop("mutates", None)
-        options.pop("shares_key", None)
         options.pop("priority", None)
         options |= declared[activity_of(tree)]
         for name in ("priority", "raises"):

@@ -14,6 +14,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from raftoral import (
+    DefinitionRefused,
     NodeStopped,
     Queue,
     RaftoralError,
@@ -31,11 +32,11 @@ from tests.harness.runs import actions, checks, times
 from tests.harness.runs.archive import Archive
 from tests.harness.runs.calm import calm
 from tests.harness.runs.checks import agreement, errors, labels
-from tests.harness.runs.flows import FLOW, V1, V2, in_edition
+from tests.harness.runs.flows import FLOW, V1, V1_AMENDED, V2
 from tests.harness.runs.reading import first_generation
 from tests.harness.runs.record import EXPIRED, NEVER, History, Record, Request, Violation
 from tests.harness.runs.services import Services
-from tests.harness.runs.story import dumps
+from tests.harness.runs.story import dumps, trees
 from tests.harness.runs.throttling import throttling
 from tests.harness.runs.virtual_stage import VirtualStage
 
@@ -84,16 +85,16 @@ class Player:
         self.story = story
         self.stage = stage
         self.services = self.services_class(stage.now, stage.block)
-        self.services.edition = story.get("edition", 1)
         self.record = Record(story, self.services, stage.slack_ms)
         self.queues = {
             "steps": Queue("steps", **story.get("step_queue", {"concurrency": 100})),
             "runs": Queue("runs", **story.get("run_queue", {"concurrency": 100})),
             "children": Queue("children", **story.get("child_queue", {"concurrency": 100})),
         }
-        self.workflows = {1: self.in_edition(V1)}
-        self.second_version = self.in_edition(V2)
+        self.workflows = {1: V1}
+        self.second_version = V2
         """The code that the node gets at its next start, by version."""
+        self._started = V1
         self.archive = Archive(self)
         self.emits = '"emits"' in dumps(story)
         self._crashes = 0
@@ -322,24 +323,45 @@ class Player:
         )
 
     # -------------------------------------------------------------- the node
-    def in_edition(self, workflow):
-        """Return a workflow in the story's edition."""
-        return in_edition(workflow, self.story.get("edition", 1))
-
     def code(self, workflow):
         """Return what histories are replayed on for one of the workflows of `tests.harness.runs.flows`."""
         return workflow
 
     def definition(self, workflow):
         """Return what is deployed for one of the workflows of `tests.harness.runs.flows`."""
-        return python_definition(self.in_edition(workflow))
+        return python_definition(workflow)
 
     def registry(self, workflows):
         """Return a registry with these workflows, and the story's activities and queues."""
         activities, queues = self.services.activities(), self.queues.values()
         return Registry(workflows=workflows, activities=activities, queues=queues, lint=False)
 
+    async def amend(self):
+        """Restart on the corrected version 1. Raises `DefinitionRefused` if the node is back on the earlier code."""
+        if self.workflows[1] is V1:
+            self.workflows[1] = V1_AMENDED
+            await self.restart()
+            if self.workflows[1] is V1:
+                raise DefinitionRefused("the release check has refused the correction")
+
+    def rolls_back(self, error):
+        """Return whether a start may be refused, because the correction changes what a run of the story does."""
+        return "would not continue" in str(error) and any(
+            kind == "bug" or (kind == "fail" and "version" in options)
+            for kind, _, options, *_ in trees(self.story)
+        )
+
     async def _start_node(self):
+        try:
+            await self._start_stage()
+        except DefinitionRefused as error:
+            if not self.rolls_back(error):
+                raise
+            self.workflows[1] = self._started
+            await self._start_stage()
+        self._started = self.workflows[1]
+
+    async def _start_stage(self):
         registry = self.registry(self.workflows.values())
         settings = {}
         if "retention" in self.story:

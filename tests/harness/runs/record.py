@@ -115,8 +115,6 @@ class Record:
     dropped_at: int = NEVER
     in_order: bool = True
     """Whether calls that overlap reach the log in the order of their starts, as they do through a single node."""
-    is_editable: bool = False
-    """Whether version 1 has ``since``. Version 2 never has."""
     due_at: dict[str, int] = field(default_factory=dict)
     """The earliest start of each delayed run."""
     observed: list[tuple[int, dict[str, RunView]]] = field(default_factory=list)
@@ -174,15 +172,6 @@ class Record:
             not history.events or event in history.events
             for source in sources
             for history in self.histories.get(source, [EXPIRED])
-        )
-
-    def has_since(self, run):
-        """Return whether all code that has executed a run is known to have ``since``."""
-        if not self.is_editable or run not in self.views or self.accepted(run, "migrate"):
-            return False
-        histories = self.histories[run] + [each for of, each in self.exported if of == run]
-        return self.views[run].version == 1 and all(
-            each.events and each.events[0].version == 1 for each in histories
         )
 
     def with_start(self, run):

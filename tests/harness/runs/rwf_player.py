@@ -138,6 +138,11 @@ class RwfPlayer(Player):
 
     code = definition
 
+    async def amend(self):
+        """Amend version 1 without checking that its live runs replay, and restart as for Python code."""
+        await self.node.amend(self.definition(V1_AMENDED), self.definition(V1).meaning_hash)
+        await super().amend()
+
     def registry(self, _workflows):
         """Return a registry without workflows."""
         return super().registry(())

@@ -22,7 +22,6 @@ UNSAYABLE = {
     "later": "a wait that responds later has no check, so it accepts unwelcome updates too",
     "forgets": "the compiler requires an `answer` on each path",
     "mutates": "values are immutable",
-    "shares_key": "the key is a random value, so it is printed as one plain booking",
     "raises": "like `idempotent`, it belongs to an activity, so all steps of one activity share it",
     "priority": "`limit` has no priority",
     "race.limit": "all arms of a `race` start together",
@@ -80,19 +79,18 @@ def printed(story, version, *, amended=False):
     printer = _Printer(version, 0 if amended else version)
     for number, run in enumerate(story["runs"]):
         printer.generations(run["generations"], f"r{number}")
-    edition, declared = " edition 2" * ("edition" in story), declarations(story)
+    declared = declarations(story)
     errors = sorted({name for each in declared.values() for name in each.get("raises", ())})
     activities = [f"error {name}" for name in errors] + [
         f"activity service.{name}{suffix}(options: string, booking: string? = none)"
         f" -> {'json' if name == 'work' else 'string'}"
         + _declaration(declared.get(f"service.{name}{suffix}", {}))
-        * bool(edition)
         for name in SERVICES
         for suffix in ("", "_plain")
     ]
     others = sorted(printer.children - {(FLOW, version)})
     workflow = _block(
-        f"workflow {FLOW} version {version}{edition} {SIGNATURE}{' search tag' * (version == 2)}",
+        f"workflow {FLOW} version {version} {SIGNATURE}{' search tag' * (version == 2)}",
         *(f"signal {name}(value: string)" for name in "ab"),
         *(f"update {name}(value: string) -> string" for name in "utl"),
         "query tagged -> string = tag",

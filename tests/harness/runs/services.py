@@ -6,7 +6,7 @@ The options of a step say how its service behaves:
     One word for each of the first calls of the step; later ones succeed. ``no`` refuses and ``busy`` is unreachable,
     both without doing the work. ``lost`` does it and loses the response, ``hang`` responds very late, and ``big``
     returns more than can be stored. ``limited`` refuses and states a retry delay.
-    Edition 2 adds HTTP statuses, of which only ``500`` follows the work, and ``resent``: a 429 after the work.
+    Of the HTTP statuses, only ``500`` follows the work; ``resent`` is a 429 after the work.
     The activity has a ``bug`` before the work, or a ``late_bug`` after it.
 ``takes``, ``beats``
     The duration in seconds, and whether the activity sends a heartbeat first.
@@ -164,7 +164,6 @@ class Services:
         self.released: defaultdict[str, list[Release]] = defaultdict(list)
         self.leases: dict[tuple[str, str], bool] = {}
         """Whether the lease of a run and path is open."""
-        self.edition = 1
         self.unreachable = False
         """Set while a crashed node is being stopped, so that it starts nothing after its crash."""
 
@@ -233,11 +232,11 @@ class Services:
 
     def _cannot_refuse(self, behavior, run, key):
         """A service does not refuse what it has done, and a fork may hold what its source has done."""
-        if self.edition > 1 and not run.startswith("f"):
+        if not run.startswith("f"):
             return behavior == "no" and any(
                 each.has_worked for each in self.calls if each.key == key
             )
-        return behavior in WITHOUT_WORK and (key in self.booked or run.startswith("f"))
+        return behavior in WITHOUT_WORK
 
     def is_hidden(self, key):
         """Return whether each call that worked under a key then raised an error that implies no doubt."""

@@ -19,8 +19,6 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     every minute if it has a ``zone``.
 ``retention``, ``id_retention``, ``encrypted``
     Settings of the node.
-``edition``
-    2, if the workflows are in that edition. All activities then declare the error ``No``.
 ``failures_recorded``
     How many failed attempts a history records, in place of the hundreds that no story reaches.
 ``long_after``
@@ -29,6 +27,7 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     Every result counts as large, and a node delays attempts while one waits to be stored.
 
 A tree is ``[kind, name, options, *parts]``, where the parts are trees. `tests.harness.runs.flows` executes it.
+All activities declare the error ``No``.
 """
 
 from __future__ import annotations

@@ -50,10 +50,6 @@ ERASURE = {
     "actions": [{"do": "signal", "name": "a"}, {"do": "delete", "gap": 1, "compact": True}],
 }
 """Few random stories erase a run that got a message."""
-LOST_RESPONSE = {
-    "runs": [{"generations": [["generation", "g", {}, ["work", "work0", {"script": ["lost"]}]]]}],
-    "actions": [{"do": "retry", "gap": 1}],
-}
 
 REGRESSIONS = [
     *map(json.loads, Path(__file__).with_name("regressions.jsonl").read_text().splitlines())
@@ -82,7 +78,7 @@ EXEMPT = {
     "ClusterCalls.finish_upgrade": "needs nodes of an earlier release; see tests/golden",
     "ClusterCalls.live_histories": "only reads; see tests/runtime/definitions/test_release_check.py",
     "ClusterCalls.backup": "a restore loses acknowledged requests by design; see `make drill`",
-    "ClusterCalls.amend(signature)": "decides who may deploy, and changes no run",
+    "ClusterCalls.amend": "only `.rwf` is amended; see the place `rwf`",
     "ClusterCalls.deploy_all(signature)": "decides who may deploy, and changes no run",
     "ClusterCalls.deploy_all(checks)": "a text that `definitions` only displays",
     "ClusterCalls.deploy(path)": "names a `.rwf` source in diagnostics",
@@ -128,9 +124,8 @@ def test_a_tenth_of_the_fixed_seeds_keep_the_laws(first):
 
 @on_fixed_seeds
 def test_every_law_judges_something(totals):
-    """No exemption has emptied a law. Only the place `edits` has workflows with ``since``."""
+    """No exemption has emptied a law."""
     tally = totals.tally + PLACES["node"](ERASURE).tally
-    tally += PLACES["edits"](LOST_RESPONSE).tally
     for seed in MORE_SEEDS:
         if not (empty := [law for law in checks.all_laws() if not tally[law, JUDGED, ""]]):
             break

@@ -1,4 +1,4 @@
-"""Random stories of edition 2 whose first history is full after a few events, and is then retried."""
+"""Random stories whose first history is full after a few events, and is then retried."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A small story for each planted bug of edition 2, so that `make test` shows that the laws see them."""
+"""A small story for each planted bug of held steps, so that `make test` shows that the laws see them."""
 
 import pytest
 
@@ -12,13 +12,13 @@ def story(script, *actions, kind="work", **options):
     step = [kind, f"{kind}1", {"script": script.split(), **options}]
     tree = ["try", "try2", {}, step, ["nap", "nap3", {"s": 5}]]
     runs = [{"generations": [["generation", "g", {}, tree]]}]
-    return {"edition": 2, "runs": runs, "actions": [{"gap": 1, **each} for each in actions]}
+    return {"runs": runs, "actions": [{"gap": 1, **each} for each in actions]}
 
 
 def queued(limits, *parts):
     """Return a story of one run for each part, in a queue with these limits."""
     runs = [{"generations": [["generation", "g", {}, part]], "queue": "k"} for part in parts]
-    return {"edition": 2, "run_queue": limits, "runs": runs, "actions": [{"do": "look", "gap": 8}]}
+    return {"run_queue": limits, "runs": runs, "actions": [{"do": "look", "gap": 8}]}
 
 
 HELD_STEP = ["work", "work1", {"script": ["bug"], "takes": 2}]
@@ -50,7 +50,6 @@ STORIES = {
     "keep the record of a step that has ended": story("bug", {"do": "look"}, deadline=0.5),
     "ignore the outcome that a saga finds": story("lost bug", {"do": "cancel"}, kind="book"),
     "start a fork outside its source's queue": {
-        "edition": 2,
         "run_queue": {"concurrency": 1},
         "runs": [{"generations": [["generation", "g", {}, *SLOW_STEPS]], "queue": "k"}],
         "actions": [{"gap": 1, "do": "fork"}],
@@ -74,6 +73,7 @@ STORIES = {
         ["try", "try3", {}, ["ask", "ask2", {"verbs": ["result"], "target": "r0"}]],
     ),
 }
+STORIES["end no deadlock"]["runs"][1]["delay"] = 1  # Runs that start together may change places.
 
 
 @pytest.mark.sampled

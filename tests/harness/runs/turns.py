@@ -54,9 +54,9 @@ class _Trees:
 
 
 def story_with_turns(random):
-    """Return a story in edition 2. In some, each run of the queue needs the result of the run before it."""
+    """Return a story with held runs. In some, each run of the queue needs the result of the run before it."""
     trees, is_chain = _Trees(random), False
-    story = {"edition": 2, "runs": [], "actions": []}
+    story = {"runs": [], "actions": []}
     if random.random() < 0.3:
         story["schedule"] = {"overlap": random.choice(OVERLAPS)}
         story["runs"].append({"generations": [["generation", "g", {}, trees.tree(1)]]})
@@ -74,6 +74,8 @@ def story_with_turns(random):
                 parts.insert(0, trees.node("try", {}, ask))
             generation = ["generation", "g", {}, *parts]
             story["runs"].append({"generations": [generation], "queue": random.choice("kkl")})
+            if is_chain and number:  # Runs that start together may change places in the queue.
+                story["runs"][-1]["delay"] = number / 4
     if trees.queues_children:
         story["child_queue"] = dict(random.choice(LIMITS))
     for sequence in random.choices(

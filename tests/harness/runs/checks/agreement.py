@@ -56,8 +56,7 @@ async def check_listings(player):
 
 async def check_holds(player):
     """The stored holds say what the histories say."""
-    if "edition" in player.story:
-        await _check_lasting(player, stored_holds)
+    await _check_lasting(player, stored_holds)
 
 
 async def _counts(player, views):

@@ -1,4 +1,4 @@
-"""Edition 2: each failed attempt is followed by what the tables of docs/reference/failures.md say."""
+"""Each failed attempt is followed by what the tables of docs/reference/failures.md say."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Edition 2: no work is hidden or done twice, a verdict counts once, and the stored holds agree with the histories."""
+"""No work is hidden or done twice, a verdict counts once, and the stored holds agree with the histories."""
 
 from __future__ import annotations
 
@@ -48,6 +48,15 @@ def _is_terminated_unheld(step):
     )
 
 
+def _precedes(record, at, call, *, is_retried):
+    """Return whether an event came before a call. In one millisecond, only a retry between them shows that."""
+    retries = record.accepted(call.run, "retry") if is_retried else ()
+    return at < call.started - record.slack_ms or any(
+        each.outcome == "ok" and at <= each.started and each.calls_before <= call.index
+        for each in retries
+    )
+
+
 def lasting_work_is_known(record):
     """Work that nobody compensated is its step's result, and has one key. The reference names each exemption."""
     for step in steps_of(record):
@@ -62,7 +71,7 @@ def lasting_work_is_known(record):
             each in ends and not (each.ok or is_cancellation(each))
             for history in step.histories
             for at, each in history.timed()
-            if at >= worked[0].started - record.slack_ms
+            if not _precedes(record, at, worked[0], is_retried=history is not step.histories[-1])
         )
         if len(lasting) <= is_known and not (lasting and is_raised and not ends[-1].ok):
             record.tally.judges()
@@ -75,6 +84,11 @@ def lasting_work_is_known(record):
             listed_until_purged=len(lasting) == 1
             and not is_raised
             and _is_purged_hold(record, step),
+            new_keys=len(lasting) > 1
+            and any(
+                "new_keys" in each.action and each.calls_before <= worked[-1].index
+                for each in record.inherited(first.run, "retry")
+            ),
             terminated_while_attempted=_is_terminated_unheld(step),
             compensation_skipped=any(
                 each.name.removesuffix("#outcome") == f"undo/{first.path}"

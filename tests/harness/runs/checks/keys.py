@@ -1,4 +1,4 @@
-"""Accounting for idempotency keys: a retry changes a key only if that is safe, and whenever it is needed."""
+"""Accounting for idempotency keys: a retry changes a key only if that is safe."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from itertools import pairwise
 
 from raftoral.replay import history as h
 from tests.harness.runs.checks.accounting import whole_runs
-from tests.harness.runs.reading import booking_key
 
 
 def _repeated_calls(record, run):
@@ -31,8 +30,8 @@ def _fresh_starts(record, run):
 
 
 def steps_in_doubt_keep_their_keys(record):
-    """With ``since``, a step that has failed with an unknown outcome gets another key only if a retry asks for it."""
-    for run in filter(record.has_since, dict(whole_runs(record))):
+    """A step that has failed with an unknown outcome gets another key only if a retry asks for it."""
+    for run, _ in whole_runs(record):
         consents = [each for each in record.inherited(run, "retry") if "new_keys" in each.action]
         for one, other in _repeated_calls(record, run):
             if one.key == other.key:
@@ -52,16 +51,4 @@ def steps_in_doubt_keep_their_keys(record):
                 yield "accounting/a step in doubt gets another key", f"{one.key}, then {other.key}"
 
 
-def compensated_keys_are_not_sent_again(record):
-    """No step of a run sends an explicit key whose booking that run has released."""
-    released = set()
-    for call in record.services.calls:
-        if call.booking is not None:
-            released.add((call.run, booking_key(call.booking)))
-        elif (
-            "own_key" in call.options and record.tally.judges() and (call.run, call.key) in released
-        ):
-            yield "accounting/a compensated key is sent again", f"{call.run} {call.path} {call.key}"
-
-
-LAWS = (steps_in_doubt_keep_their_keys, compensated_keys_are_not_sent_again)
+LAWS = (steps_in_doubt_keep_their_keys,)

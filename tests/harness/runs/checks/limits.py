@@ -46,9 +46,9 @@ def _renewals(record, call):
     ]
 
 
-def _has_default_retries(record, options):
-    """Return whether edition 2 chooses the attempts of a step; `failure_table` judges those."""
-    return "edition" in record.story and not {"tries", "once", "best_effort"} & {*options}
+def _has_default_retries(options):
+    """Return whether the default policy chooses the attempts of a step; `failure_table` judges those."""
+    return not {"tries", "once", "best_effort"} & {*options}
 
 
 def attempts_keep_their_policy(record):
@@ -71,7 +71,7 @@ def attempts_keep_their_policy(record):
         if first.service != "work":
             continue  # The others are also attempted to find out an unknown outcome.
         tries = options.get("tries", 1) + ("part" in options)
-        tries += len(options.get("script", ())) * _has_default_retries(record, options)
+        tries += len(options.get("script", ())) * _has_default_retries(options)
         if len(calls) > tries * (1 + revivals + len(renewals)) + len(record.outages):
             yield "limits/a step has too many attempts", f"{first.key} {len(calls)}"
         stops = record.inherited(first.run, "retry", "start_again", "cancel", "terminate")
@@ -143,7 +143,7 @@ def long_histories_are_reported(record):
             length_at_log, uncounted = {}, 0
             for position, event in enumerate(history.events):
                 scope = getattr(event, "path", "").rpartition("/")[0]
-                if "edition" in record.story and _is_failure_or_refusal(event):
+                if _is_failure_or_refusal(event):
                     uncounted += 1
                 elif isinstance(event, h.Logged):
                     length_at_log[scope] = position + 1 - uncounted
@@ -347,7 +347,7 @@ def _needs_no_permit(record, first):
 
 def _queued_forks(record):
     """Return the requests of the forks that wait in their source's queue, if that has one, by the fork's id."""
-    forks = record.accepted(None, "fork") if "edition" in record.story else ()
+    forks = record.accepted(None, "fork")
     return {each.name: each for each in forks if each.name in record.histories}
 
 
@@ -536,7 +536,7 @@ def attempts_keep_their_time(record):
                 after_retry=record.has_preceded(ended, revivals),
                 after_verdict=record.has_preceded(ended, _renewals(record, call)),
                 repeatable_in_doubt="idempotent" in options
-                and _has_default_retries(record, options)
+                and _has_default_retries(options)
                 and any(
                     each.has_worked or each.behavior == "503"
                     for each in calls

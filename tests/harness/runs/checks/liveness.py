@@ -22,8 +22,6 @@ def parked_for(record, view):
         return "bug"  # Only the owner of an encrypted run is sure to know it.
     if "history has" in view.reason and record.accepted(None, "amend"):
         return "amended code"
-    if "still has the old code" in view.reason and record.accepted(None, "amend"):
-        return "old code"
     return None
 
 

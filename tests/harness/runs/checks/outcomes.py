@@ -4,21 +4,11 @@ from __future__ import annotations
 
 from raftoral.replay.history import ActivityEnded
 
-REFUSALS = ("no", "limited")
-"""The responses by which a service says that it has not done the work, in this attempt or an earlier one."""
-
 
 def _has_worked(record, key, until):
-    """Return whether a service worked under an idempotency key before a time, and has not denied it since."""
-    if "edition" in record.story:
-        # No service of these stories denies its work, but a `late_bug` hides it, as documented.
-        calls = [each for each in record.services.calls if each.key == key and each.started < until]
-        return any(each.has_worked and each.behavior != "late_bug" for each in calls)
-    has_worked = False
-    for call in record.services.calls:
-        if call.key == key and call.behavior != "busy":
-            has_worked = call.behavior not in REFUSALS and (has_worked or call.started < until)
-    return has_worked
+    """Return whether a service worked under a key before a time. A `late_bug` hides that, as documented."""
+    calls = [each for each in record.services.calls if each.key == key and each.started < until]
+    return any(each.has_worked and each.behavior != "late_bug" for each in calls)
 
 
 def outcomes_hide_no_work(record):

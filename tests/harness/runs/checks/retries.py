@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from itertools import pairwise
 
 from raftoral.replay import history as h
@@ -11,8 +10,6 @@ from tests.harness.runs.story import trees, walk
 
 CHOICES = ("try", "save", "race", "parallel", "each", "tolerate", "enough")
 """The kinds of tree that can continue although a part has failed or is stopped by a bug."""
-IN_BRANCH = re.compile(r"(?P<branch>(?P<group>(parallel|each|tolerate)\d+[\[/])[^/]+/)book\d+")
-"""The path of a booking in a branch of an outermost group."""
 
 
 def retried(record):
@@ -182,45 +179,21 @@ def retries_take_the_same_path(record):
                 yield "accounting/a retry decides a wait differently", detail
 
 
-def _finished_bookings(events):
-    """Yield the bookings that a branch gave back before it did more work, with trouble only in its siblings.
-
-    After another compensated step, the retry repeats the saga by design: that step's new result may need it.
-    """
-    paths = {getattr(each, "path", "") for each in events}
-    for end in events:
-        found = isinstance(end, h.ActivityEnded) and IN_BRANCH.fullmatch(end.path)
-        if not (found and end.ok):
-            continue
-        group, branch = found["group"], found["branch"]
-        is_undone = False
-        for event in events:
-            path = getattr(event, "path", "")
-            step = path.removeprefix("undo/")
-            if step.startswith(group) and not step.startswith(branch):
-                continue
-            is_stop = isinstance(event, h.CancelRequested | h.ChildAbandoned | h.StepSkipped)
-            is_whole = getattr(event, "ok", True) and not getattr(event, "partial", False)
-            may_repeat = "book" in step or step.endswith("-input") or f"undo/{step}" in paths
-            if is_stop or (may_repeat and step != end.path) or not is_whole:
-                break
-            if isinstance(event, h.ActivityEnded):
-                is_undone |= path == f"undo/{end.path}"
-                if is_undone and path.startswith(f"{branch}work") and not event.cleanup:
-                    yield end
-                    break
+def _work_of(history):
+    """Return the completed steps and the messages that the code has received or responded to."""
+    ends = history.of(h.ActivityEnded | h.SignalReceived | h.UpdateAccepted | h.UpdateResponded)
+    return {
+        (type(each).__name__, each.path)
+        for each in ends
+        if not isinstance(each, h.ActivityEnded) or each.ok
+    }
 
 
-def retries_keep_finished_sagas(record):
-    """A retry for the failure of one branch does not book again what another has finished with."""
-    for run, (old, *_), (new, *_) in retried(record):
-        if not getattr(old[-1], "causes", None):
-            continue
-        ends = {each.path: each for each in new if isinstance(each, h.ActivityEnded)}
-        for end in _finished_bookings(old):
-            is_judged = record.tally.judges(other_code=has_other_code(record, run, old))
-            if is_judged and ends.get(end.path, end).value != end.value:
-                yield "accounting/a retry repeats a finished saga", f"{run} {end.path}"
+def retries_keep_all_work(record):
+    """A retry never goes back past work."""
+    for run, old, new in retried(record):
+        if record.tally.judges() and (dropped := _work_of(old) - _work_of(new)):
+            yield "accounting/a retry goes back past work", f"{run} {sorted(dropped)}"
 
 
-LAWS = (retries_take_the_same_path, retries_keep_finished_sagas)
+LAWS = (retries_take_the_same_path, retries_keep_all_work)

@@ -1,4 +1,4 @@
-"""Pairs the calls that the services have seen with the events of their steps, for the laws of edition 2."""
+"""Pairs the calls that the services have seen with the events of their steps."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def is_cancellation(event):
 
 
 def steps_of(record):
-    """Yield each `Step` that has made a call, in a story of edition 2."""
-    for run, histories in record.histories.items() if "edition" in record.story else ():
+    """Yield each `Step` that has made a call."""
+    for run, histories in record.histories.items():
         if record.tally.skips(run_expired=not all(each.events for each in histories)):
             continue
         starts, calls = defaultdict(list), defaultdict(list)

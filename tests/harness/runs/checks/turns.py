@@ -1,4 +1,4 @@
-"""Edition 2: after a hold, a run and its children work within the limits above them, as the services see it."""
+"""After a hold, a run and its children work within the limits above them, as the services see it."""
 
 from __future__ import annotations
 
@@ -103,8 +103,6 @@ def _queued(record):
 
 def limits_hold_after_holds(record):
     """No more families work at once than their queue or schedule allows, except to end a deadlock."""
-    if "edition" not in record.story:
-        return
     for queue, runs in _queued(record).items():
         limit = record.story.get(queue, {}).get("concurrency", NEVER)
         yield from _overlaps(record, "a queue", runs, limit)
@@ -117,7 +115,7 @@ def limits_hold_after_holds(record):
 
 def keys_are_kept_through_holds(record):
     """With ``per_key=1``, no run works between two calls of another run with its key."""
-    for queue, runs in _queued(record).items() if "edition" in record.story else ():
+    for queue, runs in _queued(record).items():
         if record.story.get(queue, {}).get("per_key") != 1:
             continue
         spans = {run: found for run in runs if (found := _spans(record, run))}

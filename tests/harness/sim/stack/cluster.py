@@ -67,13 +67,14 @@ class StackCluster(Cluster):
         """Runs that somebody has paused and has to let go on, each with the request."""
         self.changed: list[tuple[str, str, str]] = []
         """What runs were asked and acknowledged: to what, which run, by which request."""
+        self.resolver = Resolver(self)
         self._made = 0
         self._found()
         self.events.after(0.0, Founder(self).go_on)
 
     def run(self, *args, **kwargs):
         """Run the seed with an operator who gives verdicts, and check each replay that an owner skips."""
-        self.promises.on_held = Resolver(self).on_held
+        self.promises.on_held = self.resolver.on_held
         with audited(lambda why: self.checkers.fail(LAW, why)) as self.skipped_replays:
             return super().run(*args, **kwargs)
 

@@ -140,6 +140,7 @@ class SeatedCluster(ResizingCluster):
 
     def run(self, *arguments):
         """Let the cluster form in the chosen format without faults, so that they meet seats that are up."""
+        self.promises.on_held = self.resolver.on_held
         with patch.object(registration, "NEWEST", self._first_format):
             faults = self.faults
             self.faults = self.network.faults = CALM
