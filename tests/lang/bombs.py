@@ -206,7 +206,7 @@ def run(name: str) -> dict[str, object]:
     """Return how the run of one bomb ended."""
     from tests.lang.worlds import history
 
-    last = history(f"workflow w version 1 () {{ {RUN[name]} }}")[-1]
+    last = history(f"workflow w version 1 () raises TooLarge {{ {RUN[name]} }}")[-1]
     return {"ended": last[:200]}
 
 

@@ -123,3 +123,11 @@ def test_the_order_of_clauses_means_nothing(form: str, clauses: list[str]) -> No
         assert not compiled.has_errors, render_all(compiled.diagnostics, compiled.source)
         meanings.add(compiled.units[0].meaning_hash)
     assert len(meanings) == 1
+
+
+def test_edition_2_changes_nothing() -> None:
+    """A source that was written for release 1.2 compiles to the same program."""
+    texts = [f"workflow w version 1 {words}() {{ sleep 1s }}" for words in ("", "edition 2 ")]
+    plain, named = (compile_source(Source("w.rwf", text)) for text in texts)
+    assert not named.diagnostics
+    assert named.units[0].meaning_hash == plain.units[0].meaning_hash

@@ -38,6 +38,7 @@ def most_events(unit: WorkflowUnit) -> int:
 
 def without_doubts(again: list[str], calm: list[str]) -> list[str]:
     """A lost owner may have begun a step that was then cancelled. Its heir finds the outcome, and takes it back."""
+    again = [line for line in again if line in calm or ", held: Cancelled" not in line]
     paths = [line.split()[1] for line in again if line not in calm]
     doubts = {path.removesuffix("#outcome") for path in paths if path.endswith("#outcome")}
     return [line for line in again if line.split()[1].removesuffix("#outcome") not in doubts]

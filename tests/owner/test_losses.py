@@ -13,7 +13,10 @@ def test_a_run_that_was_terminated_before_its_turn_has_lost_no_attempt():
     booking = ["generation", "g", {}, ["book", "book", {}]]
     record = play(
         {
-            "runs": [{"generations": [each], "queue": "k"} for each in (busy, booking)],
+            "runs": [
+                {"generations": [busy], "queue": "k"},
+                {"generations": [booking], "queue": "k", "delay": 0.5},
+            ],
             "run_queue": {"concurrency": 1},
             "actions": [
                 {"do": "terminate", "gap": 1, "who": 1, "blind": True},

@@ -152,11 +152,11 @@ def test_whatever_fails_nothing_is_left_booked(seed: int) -> None:
             break
         if holds := world.holds(run):
             world.resolve(run, chance.choice(holds).path, "again")
-        elif how_it_ended(world, run) == "CompensationFailed":
+        elif ledger.open():
+            assert how_it_ended(world, run) == "CompensationFailed"
             generation = runs.find(world.reader, run).generation
             world.propose(commands.RetryRun(RunId(run), generation, thorough=True))
         else:
-            assert not ledger.open()
             run = world.start("trip", steps, run_id=f"run-{turn}")
     assert Counter(world.result(run)) == ledger.open()  # type: ignore[arg-type]
     world.close()

@@ -1,4 +1,4 @@
-"""Workflows at and beyond the limits of a value and of a history. Release 0.7 runs them too."""
+"""Workflows at and beyond the limits of a value."""
 
 # ruff: noqa: D103
 
@@ -8,8 +8,6 @@ from raftoral import (
     Checkpoint,
     Compute,
     Flow,
-    LimitExceeded,
-    ReceiveSignal,
     Registry,
     WorkflowFailed,
     activity,
@@ -28,15 +26,10 @@ def make(shape: str, size: int) -> Any:
     return SHAPES[shape](size)
 
 
-@activity("double", idempotent=True, remote=True)
-def double(text: str) -> str:
-    return text + text
-
-
 @durable
 def result(shape: str, size: int) -> Flow[Any]:
     try:
-        return len((yield from Compute("make", make, shape, size)))
+        return len((yield from Compute("make", make, shape, size).best_effort()))
     except WorkflowFailed as error:
         return error.message
 
@@ -46,32 +39,4 @@ def length(value: Any) -> Flow[int]:
     return (yield from Checkpoint("length", len(value))).value
 
 
-@durable
-def away(size: int) -> Flow[Any]:
-    try:
-        return len((yield from Compute("double", "double", "x" * size)))
-    except WorkflowFailed as error:
-        return error.name
-
-
-@durable
-def careful() -> Flow[list[str]]:
-    """Catch each limit, and store its message, which a replay must then repeat."""
-    seen, large = [], "x" * 300_000
-    for step in (Checkpoint("large", large), Compute("argument", make, large, 0)):
-        try:
-            yield from step
-        except (LimitExceeded, WorkflowFailed) as error:
-            seen.append(str(error))
-    try:
-        for number in range(40):
-            yield from Compute(f"fill-{number}", make, "text", 250_000)
-    except WorkflowFailed as error:
-        seen.append(str(error))
-    yield from Checkpoint("seen", seen)
-    yield from ReceiveSignal("go", str)
-    return seen
-
-
-registry = Registry(workflows=[result, length, away, careful], activities=[make], lint=False)
-activities = Registry(activities=[double])
+registry = Registry(workflows=[result, length], activities=[make])

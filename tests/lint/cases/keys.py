@@ -46,9 +46,7 @@ def twice(name: str, flag: bool) -> Flow[None]:
     made = Compute("e", work, name)
     yield from made
     yield from Compute("e", work, name)  ### RPY03: the step `e`
-    text = (yield from Compute("f", work, name)) + (
-        yield from Compute("f", work, name)
-    )  ### RPY03: the step `f`
+    text = (yield from Compute("f", work, name)) + (yield from Compute("f", work, name))  ### RPY03: the step `f`
     for n in range(2):
         with scope(f"turn-{n}"):
             yield from Compute("a", work, name)
@@ -69,9 +67,7 @@ def calls(name: str) -> Flow[None]:
 @durable
 def loops(names: list[str]) -> Flow[None]:
     for name in names:
-        yield from Compute(
-            "a", work, name
-        )  ### RPY04: the step `a` has the same key in each iteration
+        yield from Compute("a", work, name)  ### RPY04: the step `a` has the same key in each iteration
         yield from Compute(None, work, name)
         yield from Compute(f"a-{name}", work, name)
         yield from ForEach("all", names, helper)  ### RPY04: the step `all`
@@ -93,9 +89,7 @@ def loops(names: list[str]) -> Flow[None]:
 
 @durable
 def asks(names: list[str]) -> Flow[None]:
-    while not (
-        yield from Compute("done", work, "x")
-    ):  ### RPY04: the step `done` has the same key in each iteration
+    while not (yield from Compute("done", work, "x")):  ### RPY04: the step `done` has the same key in each iteration
         yield from Sleep("1s")
     while (yield from Compute("leaves", work, "x")):
         break
