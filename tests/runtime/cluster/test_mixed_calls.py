@@ -12,7 +12,7 @@ APP = """
 import os
 from raftoral import Compute, ReceiveSignal, Registry, WorkflowFailed, activity, durable
 
-@activity("charge")
+@activity("charge", raises="Declined")
 def charge(flag: str) -> None:
     if not os.path.exists(flag):
         raise WorkflowFailed("Declined", "no funds")

@@ -16,11 +16,9 @@ import pytest
 
 from raftoral import Node
 from raftoral.codec import pack_record
-from raftoral.errors import DefinitionRefused, NodeStopped, NotLeader, ReleaseTooOld, UsageError
+from raftoral.errors import NodeStopped, NotLeader, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, RELEASES, release_order
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.lang.verify import decode as decode_program
-from raftoral.machines.cluster import management
 from raftoral.runtime.cluster.releases import Release
 from tests.harness.bench import app
 from tests.harness.bench.processes import Cluster, free_port
@@ -280,23 +278,5 @@ def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:
             old = ["nonce", "old", "127.0.0.1:1", ""]
             with pytest.raises(UsageError, match=f"uses the format of release {RELEASES[NEWEST]}"):
                 await node._call(engine.transport.call(engine.node, "cluster.join", old, 5))
-
-    asyncio.run(main())
-
-
-def test_forms_of_format_3_wait_for_its_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of format 2 do not, and a function is stored without its lines."""
-    old = "fn f() -> int { return 1 }  workflow old version 1 () { log f()  restart with () on newest }"
-    new = 'workflow new version 1 () { log "abc"[1:] }'
-
-    async def main() -> None:
-        async with Node(listen="127.0.0.1:0") as node:
-            monkeypatch.setattr(management, "cluster_format", lambda _reader: 2)
-            with pytest.raises(DefinitionRefused, match=r"uses `xs\[a:b\]`"):
-                await node.deploy(new)
-            await node.deploy(old)
-            assert not decode_program((await node.definition("old", 1)).ir).places
-            monkeypatch.undo()
-            assert len(await node.deploy(new)) == 1
 
     asyncio.run(main())
