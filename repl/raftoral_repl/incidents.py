@@ -25,7 +25,7 @@ NOTES_MAX: Final = 5
 def complete_run(session: Session) -> Iterator[Line]:
     """Add its children and its present state to the open run, unless it is a fork, which has inherited them."""
     run = session.opened
-    if run is None or run.root.parent or run.root.is_local or not session.whole_run:
+    if run is None or run.root.parent or run.root.is_local:
         return
     if session.is_live and session.stop.position == len(run.root.times):
         with suppress(RaftoralError):  # `read_present` reports it.
@@ -44,7 +44,7 @@ def complete_run(session: Session) -> Iterator[Line]:
 
 def fetch_for_breakpoints(session: Session) -> Iterator[Line]:
     """Fetch the children in which a breakpoint may stop, if some are missing."""
-    if (run := session.opened) and session.whole_run and count_unfetched(run.root):
+    if (run := session.opened) and count_unfetched(run.root):
         yield from fetch_children(session, run.root)
 
 

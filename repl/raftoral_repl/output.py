@@ -120,7 +120,7 @@ def describe_opened(session: Session) -> Iterator[Line | str]:
         return
     view = session.run.view
     yield f"run {view.run_id} of {view.name} version {view.version}, {len(view.events):,} events"
-    if (limit := session.run.root.alarms.cancel_after) and session.whole_run:
+    if limit := session.run.root.alarms.cancel_after:
         yield Line(f"it has a time limit of {format_span(span_of(limit))}; see `timers`", "note")
     if not _is_recorded_code(session.trace.code.definition, view):
         yield Line("this code differs from the code that the run was recorded with", "note")
@@ -141,7 +141,7 @@ def describe_unknown(session: Session) -> Iterator[Line]:
     """Yield why a node may act differently from the current history."""
     run, reasons = session.run, []
     recorded = run.histories[0]
-    if run.attached and session.whole_run and not recorded.has_ended:
+    if run.attached and not recorded.has_ended:
         reasons = [*dict.fromkeys([*run.unknown, *doubts(recorded, run.root, run.state)])][:5]
     for name in ignored_queues(recorded, run.root, run.state, session.sources):
         reasons.append(f"the queue {name} may be full, and the debugger ignores it")

@@ -295,9 +295,7 @@ def _timers(session: Session, _: str) -> Output:
 
 def _control_lines(session: Session) -> Iterator[str]:
     history, cut = session.run.current, max(1, session.stop.position)
-    if not session.whole_run:
-        return
-    with closing(ForkBuilder(history, cut, **session.switches)) as builder:
+    with closing(ForkBuilder(history, cut, **session.lookups)) as builder:
         controls, due = builder.run.controls, builder.run.cancels_at()
     yield from output.describe_pause(history, controls)
     limit = f"the time limit of {format_span(span_of(history.alarms.cancel_after))}"

@@ -9,11 +9,11 @@ import re
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from uuid import UUID
 
 from raftoral.convert import result_as
-from raftoral.errors import InvalidInput, RaftoralError, UsageError, WorkflowFailed
+from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang.inspecting import Typed
 from raftoral.replay import history as h
 from raftoral.replay.display.describe import last_key
@@ -40,12 +40,10 @@ T = TypeVar("T")
 
 def in_scope(
     session: Session,
-    trace: Trace,
-    at: int,
     func: Callable[[Scope], T],
     old: Mapping[str, Typed] = NO_NAMES,
 ) -> T:
-    """Call a function with the scope at the prompt or, after `whole-program off`, at a stop of ``trace``.
+    """Call a function with the scope at the prompt.
 
     The scope also has the names in ``old``, unless they mean something else there.
     """
@@ -53,7 +51,7 @@ def in_scope(
     def call(scope: Scope) -> T:
         return func(scope._replace(names={**old, **session.names}))
 
-    return session.with_scope(call) if session.whole_program else trace.with_scope(at, call)
+    return session.with_scope(call)
 
 
 def evaluate_outcome(
@@ -66,10 +64,10 @@ def evaluate_outcome(
     old: Mapping[str, Typed] = NO_NAMES,
 ) -> Outcome:
     """Evaluate an expression as the result of a step of ``trace`` or, with ``fails``, as its error."""
-    code, at = trace.code, trace.steps[wait.path][0]
+    code = trace.code
     if not fails:
-        return in_scope(session, trace, at, lambda s: code.evaluate_result(text, s, wait), old)
-    error = in_scope(session, trace, at, lambda scope: evaluate_error(code, text, scope), old)
+        return in_scope(session, lambda s: code.evaluate_result(text, s, wait), old)
+    error = in_scope(session, lambda scope: evaluate_error(code, text, scope), old)
     return as_raised(wait, error) if isinstance(wait, ComputeWait) else error
 
 
@@ -93,53 +91,41 @@ def evaluate_error(code: Code, text: str, scope: Scope) -> Exception:
     return WorkflowFailed("Failed", error) if isinstance(error, str) else error
 
 
-def edited_input(session: Session, arguments: str) -> tuple[Value, str]:
-    """Return the run's input with some other ``arguments``, and why a node would refuse it, if it would."""
+def edited_input(session: Session, arguments: str) -> Value:
+    """Return the run's input with some other ``arguments``. Refuses one that a node would refuse."""
     trace = session.trace
     code, old = trace.code, trace.code.given(session.run.current.started)
-    given = in_scope(session, trace, 0, lambda scope: code.arguments(arguments, scope, old), old)
+    given = in_scope(session, lambda scope: code.arguments(arguments, scope, old), old)
     stored = code.encode_input(given)
-    try:
-        code.check_typed_input(given, stored)
-    except InvalidInput as error:
-        return stored, str(error)
-    return stored, ""
+    code.check_typed_input(given, stored)
+    return stored
 
 
 def edited_outcome(
     session: Session, wait: Wait, event: Any, text: str, *, fails: bool, is_call: bool
-) -> tuple[Outcome, str]:
-    """Return what replaces an event of the current run, and why a node would not record it, if it would not.
+) -> Outcome:
+    """Return what replaces an event of the current run. Refuses what a node would not record.
 
     With ``is_call``, ``text`` has some arguments of a signal or an update.
     """
     trace = session.trace
     code, old = trace.code, _replaced(trace.code, wait, event)
     if fails or not isinstance(wait, SignalWait | UpdateWait | ValueWait):
-        return evaluate_outcome(session, trace, wait, text, fails=fails, old=old), ""
-    at = trace.steps[wait.path][0]
+        return evaluate_outcome(session, trace, wait, text, fails=fails, old=old)
     if isinstance(wait, ValueWait):
         value = evaluate_outcome(session, trace, wait, text, fails=False, old=old)
-        stored, problem = _checked_value(wait, value)
-        is_converted = session.whole_program or isinstance(code, RwfCode)
-        return (
-            stored if is_converted else value,
-            problem,
-        )  # A script's Python code gets it as typed.
+        return _checked_value(wait, value)
     name, noun = wait.effect.name, "signal" if isinstance(wait, SignalWait) else "update"
     payload: Any
     if is_call:
         parts = code.parts(old["old"]) if old else ()
         fields = {key.strip("'"): part for key, part in parts}  # The keys of a `dict` are quoted.
         evaluate = partial(code.payload, name, text, noun=noun, old=event.value)
-        payload = in_scope(session, trace, at, evaluate, {**old, **fields})
+        payload = in_scope(session, evaluate, {**old, **fields})
     else:
         payload = evaluate_outcome(session, trace, wait, text, fails=False, old=old)
-    try:
-        code.encode_message(noun, name, payload)
-    except InvalidInput as error:
-        return payload, str(error)
-    return payload, ""
+    code.encode_message(noun, name, payload)
+    return cast("Outcome", payload)
 
 
 def _replaced(code: Code, wait: Wait, event: Any) -> dict[str, Typed]:
@@ -158,30 +144,30 @@ def _replaced(code: Code, wait: Wait, event: Any) -> dict[str, Typed]:
     return {}
 
 
-def _checked_value(wait: ValueWait, value: Any) -> tuple[Value, str]:
-    """Return a time, a random number or an id as a node stores it, or else unchanged with what is wrong."""
+def _checked_value(wait: ValueWait, value: Any) -> Value:
+    """Return a time, a random number or an id as a node stores it."""
     match wait.effect:
         case Now():
             with suppress(RaftoralError):
                 time = result_as(value, datetime)
                 if time.tzinfo is not None:
-                    return millis_since_epoch(time), ""
+                    return millis_since_epoch(time)
             expected = "a time with a time zone"
         case Random(below):
             if type(value) is int and 0 <= value < below:
-                return value, ""
+                return value
             expected = f"a whole number from 0 to {below - 1}"
         case Uuid():
             with suppress(RaftoralError):
-                return str(result_as(value, UUID)), ""
+                return str(result_as(value, UUID))
             expected = "a UUID"
         case ThisRun():
             ids = result_as(value)
             match [ids.get("id"), ids.get("parent")] if isinstance(ids, dict) else ids:
                 case [str(run_id), str() | None as parent]:
-                    return [run_id, parent], ""
+                    return [run_id, parent]
                 case _:
                     expected = 'two ids, as in `("other", old.parent)`'
         case _:
-            return value, ""
-    return value, f"`{wait.path}` must be {expected}"
+            return cast("Value", value)
+    raise UsageError(f"`{wait.path}` must be {expected}")

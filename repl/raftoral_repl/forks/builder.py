@@ -35,24 +35,18 @@ if TYPE_CHECKING:
     from raftoral_repl.history import History, Route
 
 
-class Switches(TypedDict):
-    """The options of a `ForkBuilder` that a session chooses."""
+class Lookups(TypedDict):
+    """How a `ForkBuilder` finds the code and the version of a child."""
 
-    delivers: bool
-    in_flight: bool
-    whole_run: bool
-    find: Find | None
-    choose: Choose | None
+    find: Find
+    choose: Choose
 
 
 class ForkBuilder:
     """Builds a fork of the tree ``base``, from the time when the run at ``route`` had ``cut`` events.
 
-    The attribute ``run`` is that run. Without ``delivers``, no step reaches another run of the tree. Without
-    ``in_flight``, a pending activity has not started. Without ``whole_run``, pauses, alarms and the cluster's
-    present time are ignored, and a recorded run does not continue as new. Without ``find``, only
-    children of the same file or application run, and a reused result keeps its time even if its step has moved.
-    Without ``choose``, a call that names no version starts the newest.
+    The attribute ``run`` is that run. Without ``find``, only children of the same file or application run. Without
+    ``choose``, a call that names no version starts the newest.
     """
 
     def __init__(
@@ -61,9 +55,6 @@ class ForkBuilder:
         cut: int,
         route: Route = (),
         *,
-        delivers: bool = True,
-        in_flight: bool = True,
-        whole_run: bool = True,
         find: Find | None = None,
         choose: Choose | None = None,
     ) -> None:
@@ -74,27 +65,19 @@ class ForkBuilder:
         rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
         mocks, silent = {**base.mocks}, base.silent_since
         silent = silent if silent is not None and silent <= clock else None
-        now = base.now if whole_run and (is_end or clock >= base.now) else 0
+        now = base.now if is_end or clock >= base.now else 0
         self._shared = SharedState(
             clock,
             sequence,
             rng,
             mocks,
             base.is_local,
-            {*base.real},
-            delivers,
-            in_flight,
-            whole_run,
             silent,
             now,
             find,
             choose,
         )
-        cut_of = (
-            (lambda each: len(each.times))
-            if is_end
-            else cut_points(base, route, cut, clock, delivers, whole_run)
-        )
+        cut_of = (lambda each: len(each.times)) if is_end else cut_points(base, route, cut, clock)
         self._top = self.run = ForkRun(self._shared, base, cut_of)
         for path in route:
             if path not in self.run.children:
@@ -105,8 +88,7 @@ class ForkBuilder:
         self._reach_present()
         for each in [*self._top.tree()]:
             each.add_yielded()
-            closes_callbacks = (delivers and not is_end) if base.sequence else whole_run
-            if closes_callbacks:
+            if not (base.sequence and is_end):
                 each.close_abandoned()
 
     @property
@@ -129,7 +111,6 @@ class ForkBuilder:
     def run_imported(self, workflow: str) -> None:
         """Let an imported or mocked workflow run its own code from now on."""
         self.mocks.pop(workflow, None)
-        self._shared.real.add(workflow)
         for each in [*self._top.tree()]:
             each.start_pending(workflow)
 
@@ -198,7 +179,7 @@ class ForkBuilder:
         is_paused = any(not r.has_ended and r.controls.is_stopped for r in self._top.tree())
         needs_user = is_paused or not all(
             isinstance(decision, Later)
-            and not (self._shared.in_flight and getattr(wait, "is_held", False))
+            and not getattr(wait, "is_held", False)
             and (isinstance(wait, TimerWait | ComputeWait | AskWait) or wait.path in run.children)
             for run, wait, decision in decisions
         )
@@ -213,7 +194,7 @@ class ForkBuilder:
         """
         self._reach_present()
         newest, has_time_left = self._top.newest, (until or 0) > self._shared.clock
-        if self._shared.whole_run and has_time_left and newest.continue_as_new():
+        if has_time_left and newest.continue_as_new():
             return True
         if newest.next_alarm() <= self._shared.clock:
             newest.ring_alarm()
@@ -247,13 +228,11 @@ class ForkBuilder:
         return [at for at in (*times, self._top.newest.next_alarm()) if at and at != NEVER]
 
 
-def cut_points(
-    top: History, route: Route, cut: int, clock: int, delivers: bool, whole_run: bool
-) -> Callable[[History], int]:
+def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[History], int]:
     """Return a function that gives each run's event count at the fork point.
 
-    The ancestors of the run at ``route`` are cut so that they are still waiting for it. If the fork ``delivers``,
-    no run keeps an event from after ``clock``, which a step on it would see too early.
+    The ancestors of the run at ``route`` are cut so that they are still waiting for it. No run keeps an event
+    from after ``clock``, which a step on it would see too early.
     """
     fixed = {top.at(route): cut}
     for depth, path in enumerate(route):
@@ -272,8 +251,8 @@ def cut_points(
         count = bisect_right(history.times, clock)
         if history.sequence and target.sequence:
             earlier = bisect_right(history.sequence, target.sequence[cut] - 1)
-            count = min(count, earlier) if delivers else earlier
-        if whole_run and not top.is_local:  # Only their times order the events of recorded runs.
+            count = min(count, earlier)
+        if not top.is_local:  # Only their times order the events of recorded runs.
             count = min(
                 max(count, bisect_left(history.times, clock)), bisect_right(history.times, clock)
             )

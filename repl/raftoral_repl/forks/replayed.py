@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 
     from raftoral.ids import RunId
-    from raftoral_repl.forks.builder import Switches
     from raftoral_repl.forks.fork_run import Find
     from raftoral_repl.history import History, Route
     from raftoral_repl.languages.base import Code
@@ -55,7 +54,7 @@ class Replayed:
         code: Code,
         started: h.RunStarted,
         ended: Container[Route],
-        find: Find | None,
+        find: Find,
     ) -> None:
         self._old, self._ended, self._find = old, ended, find
         self.outdated: list[Route] = []
@@ -84,9 +83,9 @@ class Replayed:
         for path, child in run.children.items():
             name, version = child.started.name, requested.get(path, 0)
             edited = code.sibling(name, child.started.version) or code.sibling(name, version)
-            if edited is None and (self._find or name in self._old.real):
+            if edited is None:
                 edited = code.imported(name, version)
-            if edited is None and self._find:
+            if edited is None:
                 edited = self._find(name, child.started.version)
             self._replay((*route, path), edited or child.trace.code, child.started)
 
@@ -115,15 +114,13 @@ class Replayed:
                     yield route, position
                     break
 
-    def kept(self, switches: Switches) -> History:
+    def kept(self) -> History:
         """Return the tree on the new code, as it was before the difference. Its later events are kept for reuse."""
         if self.difference is None:
             return self._truncated((), lambda run: len(run.times))
         route, cut = self.difference[0], max(1, self.difference[1])
         clock = self._old.at(route).times[cut - 1]
-        cut_of = cut_points(
-            self._old, route, cut, clock, switches["delivers"], switches["whole_run"]
-        )
+        cut_of = cut_points(self._old, route, cut, clock)
         return replace(self._truncated((), cut_of), clock=clock)
 
     def _truncated(self, route: Route, cut_of: Callable[[History], int]) -> History:
