@@ -173,7 +173,7 @@ class _Wants(IntEnum):
     RESULTS = 1
     """The sender is no member, so it is also sent the results."""
     OWN_COMMIT = 2
-    """The entries are quiet. A leader of 0.11.0 reads this as `RESULTS`, which a member ignores."""
+    """The entries are quiet."""
 
 
 class _Sent(NamedTuple):

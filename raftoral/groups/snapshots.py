@@ -51,7 +51,7 @@ AHEAD_SECONDS: Final = 0.005
 _SEND_ATTEMPTS: Final = 4
 """How many times unacknowledged parts are sent before the transfer is aborted."""
 _ARRIVING: Final = -1
-"""The transfer number in an acknowledgement that only says that bytes are arriving. Older releases ignore it."""
+"""The transfer number in an acknowledgement that only says that bytes are arriving."""
 
 
 class _Part(IntEnum):

@@ -44,7 +44,7 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
 
 
 def unrefused_breaks(old: Unit, new: Unit) -> list[str]:
-    """Return the changes that can break a caller, but which earlier releases have deployed without a refusal."""
+    """Return the changes that can break a caller, but of which a deploy only warns."""
     return sorted(text for text, level in _compare(old, new).items() if level == _Level.WARNED)
 
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import functools
 import re
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -26,9 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from lark import Token, Tree
 from lark.exceptions import UnexpectedInput
 
-from raftoral.lang import deprecated, grammar
-from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
-from raftoral.lang.fixing import apply_safe_fixes
+from raftoral.lang import grammar
 from raftoral.lang.layout import (
     Broken,
     Cat,
@@ -45,11 +42,11 @@ from raftoral.lang.layout import (
 from raftoral.lang.parse import check_limits, parse
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from lark import Lark
 
-    from raftoral.lang.diagnostics import Diagnostic
+    from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.source import Source
 
 WIDTH: Final = 100
@@ -119,7 +116,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
         return None
     parser = _parser()
     try:
-        tree = parser.parse(deprecated.make_parseable(source).text, start="start")
+        tree = parser.parse(source.text, start="start")
     except UnexpectedInput:
         parse(source, diagnostics)
         assert diagnostics.has_errors
@@ -130,20 +127,6 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
     expected = [token for token in tokens.values() if token.text != ","]
     assert [token for token in printer.tokens if token.text != ","] == expected, "a token was lost"
     return text
-
-
-def modernize(source: Source) -> Source:
-    """Replace the deprecated syntax in a clean source. The program's meaning does not change."""
-
-    def warnings(candidate: Source) -> Iterable[Diagnostic]:
-        diagnostics = Diagnostics()
-        with suppress(TooManyErrors):
-            file = parse(candidate, diagnostics, explain=False)
-            if file is not None and not diagnostics.has_errors:
-                return deprecated.warnings(file, candidate)
-        return ()
-
-    return apply_safe_fixes(source, warnings)[0] if deprecated.may_contain(source) else source
 
 
 @functools.cache

@@ -14,7 +14,6 @@ from lark import Lark, TextSlice
 from lark.exceptions import UnexpectedInput
 
 from raftoral.lang import ast, grammar
-from raftoral.lang.deprecated import make_parseable
 from raftoral.lang.reductions.definitions import Definitions
 from raftoral.lang.reductions.tokens import Reading, reading
 from raftoral.lang.source import Source, Span, code_only
@@ -60,7 +59,7 @@ def diagnose_syntax(
     """
     from raftoral.lang.recovery.syntax import Explanation  # lazy: valid source never needs it
 
-    return Explanation(_parser(), make_parseable(source), judge, refuted)
+    return Explanation(_parser(), source, judge, refuted)
 
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
@@ -105,7 +104,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
 
     token = reading.set(Reading(source.text, diagnostics, parse_interpolation))
     try:
-        return parser.parse(make_parseable(source).text, start=rule)
+        return parser.parse(source.text, start=rule)
     except UnexpectedInput as error:
         if rule != "start":
             at = getattr(error, "pos_in_stream", None) or 0

@@ -24,7 +24,7 @@ from raftoral.lang.diagnostics import Diagnostics, Fix
 from raftoral.lang.editor.semantic_tokens import KINDS, MODIFIERS, classify_tokens
 from raftoral.lang.editor.signature_help import signatures
 from raftoral.lang.editor.workspace import Workspace, home_of
-from raftoral.lang.format import format_source, modernize
+from raftoral.lang.format import format_source
 from raftoral.lang.symbols import outline
 from raftoral.registry.files import import_loader
 from raftoral.registry.local_calls import call_diagnostics, project_units
@@ -424,7 +424,7 @@ def _register_edits(server: Server) -> None:
 
 def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
     """Return the line edits that format the document, or none if it does not parse."""
-    new = format_source(modernize(text.current.source), Diagnostics())
+    new = format_source(text.current.source, Diagnostics())
     if new is None or any(
         diagnostic.code == "RWF0001" for diagnostic in text.current.read.diagnostics.all()
     ):

@@ -90,7 +90,6 @@ class Tables:
         info = step_info(wait, probe, failure, transactional)._replace(
             lineage=f"{self._token}/{run.started_at}",
             generation=run.generation,
-            may_bar=True,
             simulated=True,
         )
         context.pulse.results = results = PlainResults(info)

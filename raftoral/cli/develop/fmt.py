@@ -25,12 +25,12 @@ def fmt(
 ) -> None:
     """Format `.rwf` files.
 
-    There are no style options. Deprecated syntax is replaced with its current equivalent. Files are rewritten in
-    place; standard input is formatted to standard output. Exit code 0: success; 1: a file has a syntax error (it
-    is left unchanged), or --check found a file that would change.
+    There are no style options. Files are rewritten in place; standard input is formatted to standard output.
+    Exit code 0: success; 1: a file has a syntax error (it is left unchanged), or --check found a file that would
+    change.
     """
     from raftoral.lang.diagnostics import Diagnostics
-    from raftoral.lang.format import format_source, modernize
+    from raftoral.lang.format import format_source
     from raftoral.lang.parse import diagnose_syntax
     from raftoral.lang.render import render_all
 
@@ -40,7 +40,7 @@ def fmt(
     for source in files:
         diagnostics = Diagnostics()
         clean = source.clean()
-        text = format_source(modernize(clean), diagnostics)
+        text = format_source(clean, diagnostics)
         # An incomplete line may parse together with the next line. Formatting would join them and hide the error.
         reports = (
             diagnostics.all() if text in (None, source.text) else diagnose_syntax(clean).reports

@@ -17,9 +17,7 @@ if TYPE_CHECKING:
 
 def note_backlog(http: Client, consequence: str) -> None:
     """Print how many tasks wait in the outbox, if any. ``consequence`` says what that means for this command."""
-    with suppress(
-        RaftoralError
-    ):  # An earlier release lacks the call, and `doctor` reports a failing database.
+    with suppress(RaftoralError):  # `doctor` reports a failing database.
         if count := http.undelivered_tasks():
             tasks = "1 task is" if count == 1 else f"{count:,} tasks are"
             typer.echo(f"note: {tasks} still in the outbox; {consequence}", err=True)

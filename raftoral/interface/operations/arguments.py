@@ -291,7 +291,7 @@ def _check_value(value: object, check: Callable[[bytes], bytes] = check_items) -
     data = pack_value(stored)
     if len(data) <= VALUE_BYTES_MAX:
         return stored
-    data = member_names.fit(data)  # A client of release 0.8 sends every name.
+    data = member_names.fit(data)
     return Large(stored) if len(check(data)) > VALUE_BYTES_MAX else unpack_trusted(data)
 
 
@@ -382,7 +382,7 @@ DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_check_flag, bool)}
 class Wire(NamedTuple):
     """The name of a field in a request, if it differs from the name of the Python argument.
 
-    Earlier releases reject unknown fields but ignore an unknown ``header``. A field with an empty name is not sent.
+    With ``header``, it is sent as a header. A field with an empty name is not sent.
     """
 
     name: str

@@ -223,7 +223,7 @@ class Call:
         return self.replace(**missing) if missing else self
 
     def to_request(self) -> Request:
-        """Convert to a request. Defaults are omitted, because nodes of earlier releases reject new fields."""
+        """Convert to a request. Defaults are omitted, so that a node needs to know only the fields in use."""
         request = Request([], {}, {}, {})
         for field in self.spec.fields:
             value = vars(self)[field.name]
@@ -308,7 +308,7 @@ class Stream(Call, Generic[R]):
 
     event: ClassVar[str]
     timeout_event: ClassVar[str] = "end"
-    """The event that says that ``wait_ms`` has passed. Clients up to release 0.4 reconnect after any but ``end``."""
+    """The event that says that ``wait_ms`` has passed."""
 
     @classmethod
     def handled_by(cls, handler: Callable[[Self], AsyncGenerator[R]]) -> tuple[type, Any]:

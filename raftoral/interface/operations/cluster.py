@@ -36,7 +36,7 @@ def _check_scopes(value: object) -> list[str]:
 
 
 def _write_scopes(scopes: list[str]) -> list[str]:
-    """Send all scopes as ``all``, since a node of an earlier release refuses those that it does not know."""
+    """Send all scopes as ``all``, which also means those that only the node knows."""
     return ["all"] if scopes == [*SCOPES] else scopes
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftoral.lang import ast
-from raftoral.lang.deprecated import walk
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from raftoral.lang.diagnostics import Diagnostics
 
 
@@ -16,7 +17,7 @@ def warn_of_discarded_signals(body: ast.Block, diagnostics: Diagnostics) -> None
     """Report each filtered wait that competes with another branch for its mailbox."""
     if all(wait.where is None for wait in _waits_in(body)):
         return
-    for node, _ in walk(body):
+    for node in _walk(body):
         branches = _concurrent_waits(node)
         readers = Counter(name for waits in branches for name in {w.source.text for w in waits})
         for wait in (wait for waits in branches for wait in waits):
@@ -49,4 +50,16 @@ def _concurrent_waits(node: object) -> list[list[ast.Await | ast.OnArm]]:
 
 
 def _waits_in(root: object) -> list[ast.Await | ast.OnArm]:
-    return [node for node, _ in walk(root) if isinstance(node, ast.Await | ast.OnArm)]
+    return [node for node in _walk(root) if isinstance(node, ast.Await | ast.OnArm)]
+
+
+def _walk(root: object) -> Iterator[object]:
+    """Yield each node of a syntax tree."""
+    todo: list[Any] = [root]
+    while todo:
+        node = todo.pop()
+        if type(node) is tuple:
+            todo += node
+        elif type(node).__module__.startswith(ast.__name__):
+            yield node
+            todo += (getattr(node, name) for name in node.__match_args__)

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
 from raftoral.lang.check.workflows import Workflow
-from raftoral.lang.deprecated import redundant_none_checks
 from raftoral.lang.diagnostics import Diagnostics, Suggestion, TooManyErrors, did_you_mean
 
 if TYPE_CHECKING:
@@ -70,7 +69,7 @@ class RealChildren:
             with suppress(TooManyErrors):
                 bodies += (Workflow(each, origin, local) for each in origin.workflows)
         bodies, local = self._checked[origin.path]
-        if local.has_errors and not redundant_none_checks(local.all()):
+        if local.has_errors:
             label = f"`raftoral check {origin.path}` shows them"
             self._diagnostics.error("RWF0132", f"`{origin.path}` has errors", step.name.span, label)
         return bodies

@@ -44,10 +44,6 @@ class Survey:
         }
         """For each file its origin, or why it cannot be read, or None if it is no backup of Raftoral."""
 
-    def has_regular_backup(self) -> bool:
-        """Return whether the setting ``backups`` has written one of the files."""
-        return any(map(time_of, self.files))
-
     def read_headers(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Read the files whose names do not tell their origin, several at once."""
 

@@ -1,7 +1,7 @@
 """Adds and retires the stand-ins of `raftoral.registry.earlier_served`, and clears them away for a release.
 
-It uses only the commands of any deploy, so nodes of earlier releases apply the same changes. A stand-in is a draft
-between two of them. If a node dies there, the leader of group 0 retires the draft, and never activates it.
+It uses only the commands of any deploy, and a stand-in is a draft between two of them. If a node dies there, the leader
+of group 0 retires the draft, and never activates it.
 """
 
 from __future__ import annotations

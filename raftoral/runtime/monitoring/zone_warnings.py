@@ -45,11 +45,7 @@ def zone_warnings(topology: Reader, groups: Iterable[GroupView]) -> Iterator[War
     if zones.capacity(voting, size) < size:
         yield WarningView("zones_too_small", severity, text, _what_to_add(voting, replicas))
         return
-    hint = (
-        "Voters move by themselves while the nodes are up; `raftoral groups --why` shows the progress"
-        if management.follows_zone_rule(topology)
-        else "Voters move once the upgrade is finished; see `raftoral upgrade`"
-    )
+    hint = "Voters move by themselves while the nodes are up; `raftoral groups --why` shows the progress"
     yield WarningView("zone_critical", severity, text, hint)
 
 

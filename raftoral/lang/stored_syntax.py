@@ -1,0 +1,44 @@
+"""Reads what only a stored source can contain: `retry never`, `contains(xs, x)`, and a needless check for none.
+
+Runs execute stored IR. But the debugger, and a deploy that compares imports, compile the stored source. Neither word is
+in the grammar, so programs can use both as names.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lang.source import STRING_OR_COMMENT, Source
+
+if TYPE_CHECKING:
+    from raftoral.lang.diagnostics import Diagnostics
+
+_NEVER: Final = re.compile(
+    r"[{}]|(?:(?<![\w.])retry\s+|(?P<policy>\bpolicy\s+\w+\s*=\s*))(?P<word>never)\b(?!\s*[.:=])"
+)
+_POLICY_NAMED_NEVER: Final = re.compile(r"\bpolicy\s+never\s*=")
+
+
+def make_parseable(source: Source) -> Source:
+    """Replace `never` as a retry count with `00001`, which the parser accepts and which keeps all offsets."""
+    text = source.text
+    masked = STRING_OR_COMMENT.sub(
+        lambda token: (" " if token[0][0] == "#" else '"') * len(token[0]), text
+    )
+    is_name, depth = _POLICY_NAMED_NEVER.search(masked), 0
+    for token in _NEVER.finditer(masked):
+        if token["word"] is None:
+            depth += 1 if token[0] == "{" else -1
+        elif depth == 0 if token["policy"] else depth > 0 and not is_name:
+            text = f"{text[: token.start('word')]}00001{text[token.end('word') :]}"
+    return Source(source.path, text)
+
+
+def has_needless_none_check(diagnostics: Diagnostics) -> bool:
+    """Return whether a source handles none after a check has ruled it out.
+
+    Release 0.1.0 accepted that for a `var`, whose type a check did not narrow.
+    """
+    errors = (each for each in diagnostics.all() if each.severity == "error")
+    return any("never none" in f"{each.message} {each.label}" for each in errors)

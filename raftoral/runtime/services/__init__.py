@@ -1,1 +1,0 @@
-"""Earlier import paths of public types."""
