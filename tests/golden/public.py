@@ -2,11 +2,7 @@
 
 import pkgutil
 
-EXPORTED, EXCEPTIONS, VIEWS = (
-    "all in `__all__`",
-    "all exceptions",
-    "all classes whose names end in `View`",
-)
+EXPORTED, EXCEPTIONS = "all in `__all__`", "all exceptions"
 
 MODULES = {
     "raftoral": EXPORTED,
@@ -18,22 +14,12 @@ MODULES = {
     "raftoral.django": EXPORTED,
     "raftoral.django.models": ["Message"],
     "raftoral.django.tasks": ["Backend"],
+    "raftoral.security.keys": ["Codec", "KeyRing"],
+    "raftoral.security.tls": ["TlsFiles"],
     "raftoral.sqlalchemy": EXPORTED,
     "raftoral.agents": ["Durable"],
     "raftoral.otel": ["Tracing"],
 }
-
-EARLIER_PATHS = {
-    "raftoral.client.http": ["Client"],
-    "raftoral.registry.definition": ["Definition"],
-    "raftoral.runtime.blocking": ["BlockingRun"],
-    "raftoral.runtime.config": ["NodeConfig"],
-    "raftoral.runtime.services.histories": ["Steps"],
-    "raftoral.runtime.views": VIEWS,
-    "raftoral.security.keys": ["Codec", "KeyRing"],
-    "raftoral.security.tls": ["TlsFiles"],
-}
-"""They keep working, but the reference shows the shorter ones."""
 
 NEEDS_SETTINGS = ("raftoral.django.models", "raftoral.django.tasks")
 """It can be imported only in a Django project."""
@@ -87,11 +73,9 @@ def found(name):
 
 def names_of(module):
     """Return the public names of a listed module, in the installed release."""
-    rule = (MODULES | EARLIER_PATHS)[module]
+    rule = MODULES[module]
     if rule == EXPORTED:
         return [*getattr(found(module), "__all__", ())]
-    if rule == VIEWS:
-        return [name for name in vars(found(module)) if name.endswith("View")]
     if rule == EXCEPTIONS:
         classes = {
             name: each for name, each in vars(found(module)).items() if isinstance(each, type)
@@ -102,7 +86,7 @@ def names_of(module):
 
 def paths():
     """Return every public name as ``module:name``."""
-    return [f"{module}:{name}" for module in MODULES | EARLIER_PATHS for name in names_of(module)]
+    return [f"{module}:{name}" for module in MODULES for name in names_of(module)]
 
 
 def is_returned(name):

@@ -1,4 +1,4 @@
-"""Programs that were correct on an earlier release keep their results."""
+"""The arguments of an activity that is called by name, and of annotated aliases."""
 
 from datetime import date
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""Records what an application may have pickled, as in a cache. Run this file with the Python of a release."""
+"""Records what an application may have pickled, as in a cache. Run this module at a release."""
 
 import json
 import pickle
@@ -9,8 +9,9 @@ from pathlib import Path
 
 import raftoral
 from raftoral import BlockingNode, Flow, Log, Money, Registry, durable
+from tests.golden import public
 
-FOLDER = Path(__file__).with_name("pickles")
+FOLDER = Path(__file__).parent
 
 
 @dataclass
@@ -47,15 +48,12 @@ def views():
 
 def record():
     """Write a pickle of each public class, and one of real views. A record is never written again."""
-    import public
-
     found = {path: public.found(path) for path in public.paths() if ".django" not in path}
     classes = {path: each for path, each in found.items() if isinstance(each, type)}
     pickled = {
         "classes": {path: pickle.dumps(each, 0).decode() for path, each in classes.items()},
         "views": {name: pickle.dumps(each).hex() for name, each in views().items()},
     }
-    FOLDER.mkdir(exist_ok=True)
     with (FOLDER / f"{raftoral.__version__}.json").open("x", encoding="utf-8") as file:
         print(json.dumps(pickled, indent=1, sort_keys=True), file=file)
 

@@ -1,0 +1,1 @@
+"""What applications may have pickled with each release."""
