@@ -69,7 +69,7 @@ def test_a_result_of_another_type_names_the_version_and_the_way_to_read_it():
 
     async def test(node):
         with pytest.raises(InvalidInput, match=r"run m has completed on version 2 .*`show"):
-            await node.run(moving, id="m")
+            await node.run(moving.at(1), id="m")
         assert (await node.show("m")).result == "done"
 
     on_node(test)

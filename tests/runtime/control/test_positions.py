@@ -99,10 +99,10 @@ def test_a_release_moves_no_argument(tmp_path, caplog, is_encrypted):
             Registry(activities=[activity("scale", task=True)(old.function)]), **options
         ).start()
     with BlockingNode(Registry(activities=[new]), **options) as node, Client(node.url) as client:
-        for caller in (node, client):
-            assert caller.start(old.task, "cat", 9, id="listed", request="q").result() == [0, 9]
-            assert caller.run(old.task, "cat", 9, id="named") == [0, 9]
-            assert caller.run(old.task, "dog", 7) == [0, 7]
+        for caller, task in (node, old.task.at(1)), (client, old.task):
+            assert caller.start(task, "cat", 9, id="listed", request="q").result() == [0, 9]
+            assert caller.run(task, "cat", 9, id="named") == [0, 9]
+            assert caller.run(task, "dog", 7) == [0, 7]
             assert caller.run("resize", "dog", 7) == [7, 1]
         node.put_schedule("bare", "resize", {"image": "cat", "höhe": 9}, when="@yearly")
         for name in ("known", "bare"):

@@ -128,7 +128,7 @@ def test_a_restart_takes_the_defaults_of_its_version(by_run, is_rollback, expect
     async def main():
         registry = Registry(workflows=[bill_1, bill_2, sender])
         async with virtual_node(registry) as node, asyncio.timeout(99):
-            await node.signal("r", "go", start=bill_1, input=[0])
+            await node.signal("r", "go", start=bill_1.at(1), input=[0])
             if not is_rollback:
                 await node.set_version("bill", 2, "retiring")
             if by_run:

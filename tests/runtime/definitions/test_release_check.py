@@ -109,7 +109,7 @@ async def test_the_command_and_a_starting_node_name_the_same_runs(
                     hotel.engines[pod],
                     accepted.activity_types(code.activities.values()),
                 )
-                digest = accepted.digest_of(code.declared_workflows(), types, code.editable)
+                digest = accepted.digest_of(code.declared_workflows(), types, code.newest_versions)
                 assert not accepted.find(
                     engine.services.routing.topology, "stay", digest, engine.node
                 )
