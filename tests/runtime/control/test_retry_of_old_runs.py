@@ -1,0 +1,104 @@
+"""Runs with the rules of 0.5 or earlier lack the records that keep a retry from repeating work, so it is refused."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftoral import Compute, Registry, Saga, UsageError, WorkflowFailed, activity, durable
+from raftoral.replay.rules import EARLIER, RELEASE_0_4, RELEASE_0_5
+from raftoral.runtime.control.starts import Starts
+from tests.runtime.executors import run
+from tests.runtime.virtual_node import virtual_node
+
+old_rules = pytest.mark.parametrize(
+    "rules", [EARLIER, RELEASE_0_4, RELEASE_0_5], ids=lambda each: each.number
+)
+
+
+@durable
+def pay():
+    """Fail with the step's error, even if that leaves it in doubt."""
+    yield from Compute("charge", "serve", "charge").best_effort()
+
+
+@durable
+def book():
+    """Compensate a step with an explicit key."""
+    return (yield from Saga(booking()))
+
+
+def booking():
+    """Take a seat, and then pay."""
+    seat = Compute("seat", "serve", "seat").idempotency_key("seat-1")
+    yield from seat.compensate("serve", "release")
+    yield from Compute("charge", "serve", "charge").raises("Declined")
+
+
+@asynccontextmanager
+async def failed(workflow, rules, error, monkeypatch):
+    """Yield a node whose run `r` has failed because the first charge raised ``error``, and the calls so far."""
+    calls = []
+
+    @activity("serve")
+    async def serve(name):
+        calls.append(name)
+        if name == "charge" and calls.count(name) == 1:
+            raise error
+
+    monkeypatch.setattr(Starts, "rules", lambda _self: rules)
+    async with virtual_node(Registry(workflows=[pay, book], activities=[serve])) as node:
+        await node.start(workflow, id="r")
+        await node.reaches("r", "failed")
+        yield node, calls
+
+
+@old_rules
+@run
+async def test_a_step_with_an_unknown_outcome_refuses_the_retry(rules, monkeypatch):
+    """The refusal names the step, and the way on."""
+    async with failed(pay, rules, WorkflowFailed("Timeout"), monkeypatch) as (node, calls):
+        with pytest.raises(UsageError, match=r"step `charge` may have had an effect.*retry_failed"):
+            await node.retry("r", new_keys=True)
+        assert calls == ["charge"]
+
+
+@old_rules
+@run
+async def test_a_compensated_step_refuses_the_retry(rules, monkeypatch):
+    """Its explicit key would be sent again, and the service would book nothing."""
+    async with failed(book, rules, WorkflowFailed("Declined"), monkeypatch) as (node, calls):
+        with pytest.raises(UsageError, match="never goes back past work"):
+            await node.retry("r")
+        assert calls == ["seat", "charge", "release"]
+
+
+@old_rules
+@run
+async def test_a_step_that_a_cancellation_interrupted_refuses_the_retry(rules, monkeypatch):
+    """Its end looks like that of a step which never started."""
+    has_started = asyncio.Event()
+
+    @activity("serve")
+    async def serve(_name):
+        has_started.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(Starts, "rules", lambda _self: rules)
+    async with virtual_node(Registry(workflows=[pay], activities=[serve])) as node:
+        await node.start(pay, id="r")
+        await has_started.wait()
+        await node.cancel("r")
+        await node.reaches("r", "cancelled")
+        with pytest.raises(UsageError, match="step `charge` may have had an effect"):
+            await node.retry("r", new_keys=True)
+
+
+@old_rules
+@run
+async def test_a_step_without_an_effect_is_retried(rules, monkeypatch):
+    """Its error says so."""
+    async with failed(pay, rules, WorkflowFailed("Declined"), monkeypatch) as (node, calls):
+        await node.retry("r")
+        await node.reaches("r", "completed")
+        assert calls == ["charge", "charge"]
