@@ -11,6 +11,7 @@ from raftoral import (
     RunRef,
     StartWorkflow,
     UsageError,
+    activity,
     durable,
 )
 from raftoral.testing import World
@@ -92,3 +93,13 @@ def test_a_node_refuses_it_wherever_a_function_names_a_start():
                 start()
         started = node.start(pay_1.at(1)), node.start_run(pay_1, version=1), node.start(pay_2)
         assert [node.show(each.id).version for each in started] == [1, 1, 2]
+
+
+def test_the_advice_for_a_task_names_its_attribute():
+    """An activity has no `at`."""
+
+    @activity("resize", task=True)
+    def resize():
+        pass
+
+    assert "pass `resize.task.at(1)`" in resize.task.older_function_problem(2)
