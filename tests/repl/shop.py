@@ -16,6 +16,7 @@ from raftoral import (
     Registry,
     WorkflowFailed,
     current_attempt,
+    durable,
 )
 
 registry = Registry()
@@ -58,7 +59,7 @@ def reserved(item: str) -> Flow[str]:
     return place.upper()
 
 
-@registry.workflow("order", version=1)
+@durable
 def order(order: Order) -> Flow[str]:
     """Reserve all items, wait for an approval, charge."""
     status = yield from Checkpoint("status", "received")
@@ -79,11 +80,15 @@ def order(order: Order) -> Flow[str]:
     return payment
 
 
-@registry.workflow("order", version=2)
+@durable("order", version=2, since=2)
 def hasty(order: Order) -> Flow[str]:
     """Charge at once, which no history of version 1 does."""
     yield from Checkpoint("status", "received")
     return (yield from Compute("payment", charge, order.email, 1))
+
+
+registry.add_workflow(order)
+registry.add_workflow(hasty)
 
 
 # The activities of workflows/checkout.rwf.

@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from raftoral.replay.history import ActivityEnded
-from raftoral_repl.app import run_script
+from raftoral_repl.app import BAD_SCRIPT, run_script
 from raftoral_repl.forks.builder import ForkBuilder
 from tests.repl.workbench import opened, typed
 
@@ -43,17 +43,17 @@ def session(tmp_path):
     return opened(str(file))
 
 
-@pytest.mark.parametrize(("switch", "says"), [("", '"invoice"'), ("in-flight on", "is held")])
-def test_a_script_keeps_its_results_until_it_opts_in(session, switch, says):
-    """Before, an attempt had not started at its deadline."""
-    results = [*run_script(session, [switch, "new limited()", "advance 5s"])]
-    assert says in str(results[-1])
+def test_an_attempt_is_in_doubt_at_its_deadline(session):
+    """In a script too."""
+    *_, last = run_script(session, ["new limited()", "advance 5s"])
+    assert "is held" in str(last)
 
 
-def test_a_saved_script_opts_in(session, tmp_path):
-    """So it repeats the session."""
-    typed(session, "new limited()", f"script {tmp_path / 'steps.rdb'}")
-    assert "in-flight on\n" in (tmp_path / "steps.rdb").read_text()
+def test_the_header_of_a_script_that_release_1_2_saved_is_skipped(session):
+    """Other uses of those switches are mistakes."""
+    header = ["auto-deliver on", "in-flight on", "whole-run on", "whole-program on"]
+    assert [each.code for each in run_script(session, [*header, "new limited()"])] == [0]
+    assert [each.code for each in run_script(session, ["in-flight off"])] == [BAD_SCRIPT]
 
 
 def test_a_cancelled_attempt_is_compensated(session):
@@ -65,7 +65,8 @@ def test_a_cancelled_attempt_is_compensated(session):
 def test_failures_after_the_tenth_are_counted(session):
     """A node stores them beside the history."""
     typed(session, "new patient()", *['answer fails "no"'] * 11)
-    assert "RunEnded failed" in typed(session, 'answer fails "no"')
+    assert "is held after 12 attempts" in typed(session, 'answer fails "no"')
+    assert "RunEnded failed" in typed(session, "resolve compute#0 fails")
 
 
 def test_repeated_crashes_say_that_a_node_would_park(session):

@@ -106,7 +106,7 @@ def hinted(output):
     [*(("zoo.py", each) for each in PYTHON_TYPES), *(("zoo.rwf", each) for each in RWF_TYPES)],
 )
 def test_each_hint_works_for_each_type(file, kind):
-    """A sample result or payload completes the run, a sample error fails it, and `real` prompts."""
+    """A sample result or payload completes the run, a sample error holds the step, and `real` prompts."""
     session = draft(file, kind)
     for start in ("new calls()", "new waits()"):
         commands = hinted(typed(session, start))
@@ -114,8 +114,13 @@ def test_each_hint_works_for_each_type(file, kind):
         for command in commands:
             done = '"done"' if file.endswith(".rwf") else "'done'"
             expected = "type `yes`" if command == "real" else f"RunEnded completed {done}"
-            expected = "RunEnded failed" if "answer fails" in command else expected
-            assert expected in typed(session, start, command), command
+            expected = "is held" if "answer fails" in command else expected
+            output = typed(session, start, command)
+            assert expected in output, command
+            if expected == "is held":
+                returns, fails = re.findall(r"`(resolve step [^`]+)`", output)
+                assert f"RunEnded completed {done}" in typed(session, returns), returns
+                assert "RunEnded failed" in typed(session, start, command, fails)
 
 
 @pytest.mark.long

@@ -67,11 +67,10 @@ def add_test(workflow, lines):
 
 @pytest.mark.long
 def test_an_imported_child_runs_in_a_draft_and_in_its_recorded_test():
-    """It runs at once, or else the hint offers the command, and a reload keeps it."""
-    assert "the child x waits for signal go" in typed(opened("main.rwf"), "new main()")
-    session = opened("main.rwf", "whole-program off")
-    assert "`mock gate real`" in typed(session, "new main()")
-    typed(session, "mock lib.gate real", "signal go(3)", "answer result = Ticket(n: 7)", "reload")
+    """It runs at once, and a reload keeps it."""
+    session = opened("main.rwf")
+    assert "the child x waits for signal go" in typed(session, "new main()")
+    typed(session, "signal go(3)", "answer result = Ticket(n: 7)", "reload")
     test = typed(session, 'record-test "t"')
     for line in (
         "mock lib.gate real",
@@ -129,12 +128,9 @@ def test_an_edited_message_replaces_the_recorded_one(commands):
     assert session.run.root.children["id"].trace.events[-1].value == 6
 
 
-def test_a_script_delivers_only_if_it_says_so(raftoral):
-    """One that `script` writes does."""
-    Path("old.rdb").write_text("new parent()\nanswer result = 9\n")
-    assert "completed 9" in raftoral("debug main.rwf --script old.rdb")
-    opened("main.rwf", "new parent()", "script new.rdb")
-    assert "completed 4" in raftoral("debug main.rwf --script new.rdb")
+def test_a_script_delivers_too(raftoral):
+    """The child gets its signal."""
+    assert "completed 4" in raftoral("debug main.rwf --script -", "new parent()")
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from raftoral.errors import RaftoralError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
 from raftoral.registry.files import import_loader
+from raftoral.replay.recorded_calls import Attempt, as_called
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World, run_trial
 from raftoral_repl.commands import execute
@@ -56,6 +57,12 @@ def by_chance(seed: int) -> Session:
     return opened("w.rhx")
 
 
+def events_of(history):
+    """Return the events without the calls that only the release check reads, and that a fork drops."""
+    events = history.trace.events
+    return [as_called(each, b"") if isinstance(each, Attempt) else each for each in events]
+
+
 @pytest.mark.in_ci(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
@@ -83,7 +90,7 @@ def test_a_fork_without_a_change_is_the_history(seed: int) -> None:
     for cut in range(1, len(recorded.times), 1 + len(recorded.times) // 8):
         with closing(ForkBuilder(recorded, cut)) as builder:
             fork = builder.finish("", "")
-        assert fork.trace.events[: len(recorded.times)] == recorded.trace.events, cut
+        assert events_of(fork)[: len(recorded.times)] == events_of(recorded), cut
         assert fork.times[: len(recorded.times)] == recorded.times
 
 

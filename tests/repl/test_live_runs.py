@@ -164,7 +164,7 @@ def test_an_outage_until_the_deadline_becomes_a_test(node, session, kind):
     assert fails_after(kind, "1500ms", "100ms")
 
 
-def test_a_fork_starts_now_unless_a_script_is_old(node, session):
+def test_a_fork_starts_now(node, session):
     """An earlier position and an export keep their clock."""
     start(node, "invite", 3 * 86_400_000)
     node.advance_clock("2d")
@@ -174,10 +174,9 @@ def test_a_fork_starts_now_unless_a_script_is_old(node, session):
         typed(session, "signal comes(True)")
     assert "withdrawn" not in typed(session, "open r", "goto 1", "advance 36h")
     assert "withdrawn" not in typed(session, "open r.rhx", "advance 36h")
-    for switch in ("", "whole-run on"):
-        session.open("r")
-        *_, last = run_script(session, [switch, "advance 36h"])
-        assert ("withdrawn" in "".join(last.output)) == bool(switch)
+    session.open("r")
+    (result,) = run_script(session, ["advance 36h"])
+    assert "withdrawn" in "".join(result.output)
 
 
 def test_a_fork_reads_what_has_arrived_since_the_run_was_opened(node, session):
@@ -228,7 +227,7 @@ def test_the_repl_says_what_it_cannot_know(node, session, monkeypatch):
 
 @BOTH
 def test_a_fork_continues_as_new_for_the_next_command(node, session, kind):
-    """It may come from a live run, an earlier generation or an export. A script still stops at the restart."""
+    """It may come from a live run, an earlier generation or an export."""
     yes, no = ("True", "False") if kind == "py" else ("stays: true", "stays: false")
     start(node, "dues", ANN, 1, kind=kind)
     assert "the end: ContinuedAsNew" in typed(
@@ -238,10 +237,9 @@ def test_a_fork_continues_as_new_for_the_next_command(node, session, kind):
     assert "RunEnded completed" in typed(session, f"signal renew({no})")
     typed(session, "open r.rhx", f"signal renew({yes})", f"signal renew({no})")
     assert "RunEnded completed" in typed(session, 'answer result = "paid"')
-    for switch in ("", "whole-run on"):
-        session.open("r")
-        lines = [switch, f"signal renew({yes})", "continue", "expect-stop end", "expect month == 1"]
-        assert [each.wrong for each in run_script(session, lines) if each.code] == []
+    session.open("r")
+    lines = [f"signal renew({yes})", "continue", "expect-stop end", "expect month == 1"]
+    assert [each.wrong for each in run_script(session, lines) if each.code] == []
     renew(node, kind)
     session.open("r", None, 0)
     assert "waits for signal renew" in typed(session, 'answer result = "paid"')

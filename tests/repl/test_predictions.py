@@ -7,7 +7,7 @@ import pytest
 
 from raftoral import UsageError
 from raftoral.replay import history as h
-from raftoral_repl.app import run_script
+from raftoral_repl.app import BAD_SCRIPT, run_script
 from tests.repl.workbench import opened, typed
 
 pytestmark = pytest.mark.long
@@ -110,7 +110,7 @@ def test_a_typed_exception_is_classified_as_a_raised_one(lab):
 
 
 def test_a_message_that_a_node_refuses_is_refused(lab):
-    """That holds before the code waits for it too. A script only gets the node's words."""
+    """That holds before the code waits for it too. A script fails there."""
     typed(lab, "new measure()")
     for line, words in [
         ("signal relaese(1)", "takes no signal relaese; did you mean release?"),
@@ -121,20 +121,19 @@ def test_a_message_that_a_node_refuses_is_refused(lab):
             typed(lab, line)
     assert not lab.run.root.messages
     (result,) = run_script(lab, ["signal relaese(1)"])
-    assert not result.code
-    assert result.output[0].startswith("warning: workflow measure takes no signal relaese")
+    assert result.code == BAD_SCRIPT
+    assert "workflow measure takes no signal relaese" in result.wrong
 
 
 def test_a_cancellation_that_a_node_omits_is_refused(lab):
-    """A script keeps the event, and so its event numbers."""
+    """A script fails there."""
     late = ["new measure()", "answer result = 1", "signal release(1)", "back"]
     with pytest.raises(UsageError, match="run run has ended: it is completed"):
         typed(lab, *late, "cancel")
     assert len(lab.run.histories) == 1
     *_, result = run_script(lab, [*late, "cancel"])
-    assert not result.code
-    assert result.output[0].startswith("warning: run run has ended")
-    assert len(lab.run.root.times) == 5
+    assert result.code == BAD_SCRIPT
+    assert "run run has ended" in result.wrong
 
 
 def test_a_cancellation_after_the_last_step_reaches_the_next_generation(lab):

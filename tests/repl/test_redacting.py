@@ -72,7 +72,7 @@ def print_form(name: str) -> bytes:
     return f"form of {name}".encode()
 
 
-@activity("check")
+@activity("check", raises="Unknown")
 def check(name: str) -> None:
     """Fail with a transformed secret."""
     raise WorkflowFailed("Unknown", name.upper(), {"initials": name[:3]})

@@ -27,6 +27,8 @@ LEAVES = {
     "mark": ("checkpoint {key} = {n}", 'yield from Checkpoint("{key}", {n})'),
     "child": ("call {key} = pot({n})", 'yield from CallWorkflow("{key}", pot, {n})'),
 }
+MAY_LOSE = {"rwf": " best_effort", "py": ".best_effort()"}
+"""Marks work in a race. That of these programs is harmless."""
 FILES = {
     "rwf": """activity kiln.fire(n: int) -> int timeout 1m
 workflow pot version 1 (n: int) -> int {{\n{}\n  return n\n}}
@@ -77,18 +79,19 @@ class Program:
         else:
             block.insert(at, self._leaf(["step", "sleep", "log", "mark"]))
 
-    def _text(self, block):
+    def _text(self, block, *, races=False):
         lines = []
         for kind, key, rest in block:
             if kind in LEAVES:
-                lines.append(LEAVES[kind][self.language == "py"].format(key=key, n=rest))
-            elif self.language == "py":
-                lines += [f"def {key}_{n}():\n{self._text(b)}" for n, b in enumerate(rest)]
+                line = LEAVES[kind][self.language == "py"].format(key=key, n=rest)
+                lines.append(line + MAY_LOSE[self.language] * (races and kind in ("step", "child")))
+                continue
+            texts = [self._text(each, races=races or kind == "race") for each in rest]
+            if self.language == "py":
+                lines += [f"def {key}_{n}():\n{text}" for n, text in enumerate(texts)]
                 lines.append(f'yield from {kind.title()}("{key}", {key}_0(), {key}_1(), {key}_2())')
             else:
-                arms = [
-                    f"branch b{n} {{\n{self._text(b)}\n  give {n}\n}}" for n, b in enumerate(rest)
-                ]
+                arms = [f"branch b{n} {{\n{text}\n  give {n}\n}}" for n, text in enumerate(texts)]
                 lines += [f"{kind} as {key} {{", *arms, "}"]
         return indent("\n".join(lines), "  ")
 
@@ -167,8 +170,8 @@ RACE = """activity kiln.fire(n: int) -> int timeout 1m
 workflow pot version 1 () -> int { sleep 5s return 5 }
 workflow batch version 1 () -> int {
   race as first {
-    branch slow { call made = pot() give made }
-    branch quick { compute fired = kiln.fire(1) give fired }
+    branch slow { call made = pot() best_effort give made }
+    branch quick { compute fired = kiln.fire(1) best_effort give fired }
   }
   return first
 }

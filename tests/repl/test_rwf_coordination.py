@@ -41,16 +41,6 @@ def test_each_hint_for_a_send_works():
         (["new caller()", "advance"], "expect failure Timeout"),
         (["new caller()", "answer fails UnknownRun"], "mock remote.echo fails UnknownRun()"),
         (
-            [
-                "auto-deliver off",
-                "new parent()",
-                "answer result = 1",
-                "answer fails Full(size: 2)",
-                "answer result = 3",
-            ],
-            "mock counter returns 3",
-        ),
-        (
             ["new careless()", "update ask(1)", "answer fails Full(size: 2)", "cancel"],
             "update ask(n: 1)",
         ),

@@ -87,7 +87,7 @@ registry = Registry.of(__name__)
 def test_a_changed_call_that_keeps_its_version_names_that_of_a_node(raftoral, monkeypatch, body):
     """The child has ended, or is live. An unchanged call needs no note, and neither does an unchanged version."""
     Path("resale.py").write_text(RESALE)
-    tax = f"workflow tax version %d edition 2 (amount: int) -> int {{ {body} }}"
+    tax = f"workflow tax version %d (amount: int) -> int {{ {body} }}"
 
     def edit(arguments):
         return raftoral("repl a --app resale.py", f"edit input({arguments})\n")

@@ -128,12 +128,10 @@ def test_the_sample(raftoral, rewrite):
 
 
 # ------------------------------------------------------------------ children
-def test_a_script_runs_such_a_child_only_if_it_says_so(raftoral):
-    """The answer goes to the call, or to the child's first step."""
+def test_a_script_runs_such_a_child_too(raftoral):
+    """The answer goes to the child's first step, and not to the call."""
     script = "\n".join([*LATE, "answer result = 2026-02-01T00:00:00Z"])
-    assert "completed 3.00EUR" in raftoral(f"debug {LOAN} --script -", script)
-    shown = raftoral(f"debug {LOAN} --script -", f"whole-program on\n{script}", 3)
-    assert "the result of card.charge" in shown
+    assert "the result of card.charge" in raftoral(f"debug {LOAN} --script -", script, 3)
 
 
 @pytest.mark.parametrize(
@@ -250,13 +248,13 @@ def test_an_edited_update_is_handled_again():
     ],
 )
 def test_a_value_that_no_node_records_is_refused(line, message, raftoral):
-    """A script only warns."""
+    """A script fails there."""
     session = opened("desks.py", *DRAW)
     with pytest.raises(UsageError, match=message):
         typed(session, line)
     assert len(session.run.histories) == 1
-    shown = raftoral("debug desks.py --script -", "\n".join([*DRAW, line]))
-    assert re.search(f"warning: .*{message}", shown)
+    shown = raftoral("debug desks.py --script -", "\n".join([*DRAW, line]), 3)
+    assert re.search(f"FAILED .*{message}", shown)
 
 
 def test_only_the_input_of_the_top_level_run_comes_from_outside():
@@ -282,10 +280,9 @@ def test_a_recorded_test_keeps_an_edit_or_says_that_it_cannot(file, lines, kept)
 
 
 # ------------------------------------------------------------------ expressions
-def test_a_script_keeps_the_frame_of_the_step(raftoral):
-    """Unless `script` has written it."""
+def test_a_script_uses_the_selected_frame(raftoral):
+    """So a saved one repeats its session."""
     lines = (*DESK, "edit text result = stage")
-    assert '"ann 1 open' in raftoral("debug desk.rwf --script -", "\n".join(lines))
     opened("desk.rwf", *lines, "script saved.rdb")
     assert '"ann 1 closed' in raftoral("debug desk.rwf --script saved.rdb")
 
@@ -326,8 +323,8 @@ def test_advance_names_the_attempts_that_it_passes(raftoral):
     session = opened("desk.rwf", *lines[:-1])
     assert re.search(r"passed \d attempts of `text`.*\n.*`fork fork1`", typed(session, lines[-1]))
     assert 'note("due") (line' in typed(session, "fork fork1")
-    script = "\n".join(["in-flight on", *LATE[:2], "advance 14d5m"])
-    assert "use `advance 14d` instead" in raftoral(f"debug {LOAN} --script -", script)
+    script = "\n".join([*lines, "fork fork1"])
+    assert 'note("due") (line' in raftoral("debug desk.rwf --script -", script).split("fork1\n")[-1]
     assert "passed" not in typed(opened("desk.rwf", *lines[:-1]), "advance")
 
 

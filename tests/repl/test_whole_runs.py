@@ -124,7 +124,7 @@ def test_children_beyond_the_limit_get_typed_stubs(node, session, waves, monkeyp
     run_test_on_version_2()
 
 
-def test_a_limit_compensates_in_the_child_unless_a_script_is_old(node, session):
+def test_a_limit_compensates_in_the_child(node, session):
     """An export says that it lacks the limit."""
     start(node, "gated", cancel_after="2h")
     session.open("r")
@@ -132,10 +132,9 @@ def test_a_limit_compensates_in_the_child_unless_a_script_is_old(node, session):
     assert "undrain" in typed(session, "export r.rhx", "advance 3h")
     assert "undrain" in typed(session, "open r", "cancel")
     assert "whether the run has a time limit" in typed(session, "open r.rhx", "advance 3h")
-    for switch in ("", "whole-run on"):
-        for command in ("advance 3h", "cancel"):
-            *_, last = run_script(session, [switch, "open r", command])
-            assert (last.code, "undrain" in "".join(last.output)) == (0, bool(switch))
+    for command in ("advance 3h", "cancel"):
+        *_, last = run_script(session, ["open r", command])
+        assert (last.code, "undrain" in "".join(last.output)) == (0, True)
 
 
 def test_a_delay_and_a_pause_stop_a_fork(node, session):
