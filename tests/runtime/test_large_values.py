@@ -30,7 +30,8 @@ from raftoral import (
 )
 from raftoral.interface import explanations
 from raftoral.machines import keyspace
-from raftoral.runtime.cluster import registration
+from raftoral.replay.rules import RELEASE_0_7
+from raftoral.runtime.control.starts import Starts
 from raftoral.values.limits import LARGE_BYTES_MAX, LARGE_ITEMS_MAX
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
@@ -315,14 +316,11 @@ async def test_unread_large_messages_are_bounded_in_bytes(monkeypatch):
 
 @in_virtual_time
 async def test_an_older_run_keeps_its_limits_until_it_continues_as_new(monkeypatch):
-    """Before the upgrade is finished, every run is such a run."""
-    monkeypatch.setattr(registration, "NEWEST", 6)
+    """They bound its signals and the results of its steps."""
+    monkeypatch.setattr(Starts, "rules", lambda _self: RELEASE_0_7)
     async with virtual_node(REGISTRY) as node:
-        with pytest.raises(LimitExceeded, match="upgrade --finish"):
-            await node.start(keep, TEXT)
         old, renewed = [await node.start(careful, id=each) for each in ("old", "renewed")]
         monkeypatch.undo()
-        await node.finish_upgrade()
         with pytest.raises(LimitExceeded, match="until it continues as new"):
             await node.signal("old", "go", TEXT)
         await node.signal("old", "go", "end")

@@ -1,4 +1,4 @@
-"""Nodes read the responses of newer releases, send older ones only what they accept, and refuse unknown requests."""
+"""Nodes read the responses of newer releases, and refuse unknown requests."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from base64 import b64decode
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, fields, is_dataclass, make_dataclass
+from dataclasses import dataclass
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest.mock import AsyncMock, Mock
@@ -33,17 +33,12 @@ from raftoral import (
 )
 from raftoral.advice import slips
 from raftoral.codec import unpack
-from raftoral.formats import NEWEST, OLDEST, PEER_FIELDS, accepted_fields, supports
 from raftoral.interface import views
 from raftoral.interface.operations import runs
-from raftoral.interface.peer_records import read_request, read_response, to_map, to_request, to_row
-from raftoral.machines.cluster import management
-from raftoral.machines.records import counters
+from raftoral.interface.peer_records import read_request, read_response, to_map, to_request
 from raftoral.machines.runs.listing import Filter
 from raftoral.runtime.cluster import joining, node_reports
-from raftoral.runtime.control import requests
 from raftoral.runtime.definitions import canaries
-from raftoral.runtime.execution.driver import step_counts
 from raftoral.runtime.visibility import lookup
 from raftoral.storage.disk_space import DiskSpace
 from raftoral.transport.tcp import TcpTransport
@@ -53,7 +48,6 @@ from tests.runtime.non_members import without_seats
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
-STRICT = [number for number in range(OLDEST, NEWEST + 1) if not supports(number, "tolerant_peers")]
 NEW = "from a newer release"
 
 RUN = views.RunView(
@@ -67,52 +61,18 @@ RUN = views.RunView(
 )
 
 
-def _record_class(name: str) -> Any:
-    modules = views, counters, step_counts, requests
-    return next(getattr(each, name) for each in modules if hasattr(each, name))
-
-
-def _names(kind: Any) -> tuple[str, ...]:
-    return tuple(each.name for each in fields(kind)) if is_dataclass(kind) else kind._fields
-
-
 # ------------------------------------------------------------------ sending
-@pytest.mark.parametrize("name", PEER_FIELDS)
-def test_the_released_fields_are_the_first_fields_of_their_class(name: str) -> None:
-    """Rows are positional, so a field may only be appended, and never renamed or removed."""
-    for cluster_format in STRICT:
-        accepted = accepted_fields(cluster_format, name)
-        assert accepted
-        assert _names(_record_class(name))[: len(accepted)] == accepted
-    assert accepted_fields(NEWEST, name) is None
 
 
-@pytest.mark.parametrize("name", PEER_FIELDS)
-def test_a_field_added_to_a_record_is_sent_only_once_no_strict_release_is_left(name: str) -> None:
-    """The author of the field has nothing to remember."""
-    known = _names(_record_class(name))
-    record = make_dataclass(name, [(each, str) for each in (*known, "added")])(*known, NEW)
-    for cluster_format in STRICT:
-        assert "added" not in to_map(record, cluster_format)
-        assert NEW not in to_row(record, cluster_format)
-    assert to_map(record, NEWEST)["added"] == NEW
-    assert to_row(record, NEWEST) == [*known, NEW]
-
-
-def test_nested_views_are_filtered_for_each_release() -> None:
+def test_a_view_is_sent_with_its_nested_views() -> None:
     """Values of the application stay as they are."""
-    sent = {number: to_map(RUN, number) for number in STRICT}
-    assert ["standing" in each for each in sent.values()] == [False, True, True]
-    assert ["queue" in each["attempts"][0] for each in sent.values()] == [False, True, True]
-    assert ["traceback" in each["attempts"][0] for each in sent.values()] == [False, False, True]
-    assert ["traceback" in each["error"] for each in sent.values()] == [False, False, True]
-    assert all(views.run_of(each).result == RUN.result for each in sent.values())
-    assert views.run_of(sent[2]).attempts[0].error_name == "Busy"
-    assert views.run_of(to_map(RUN, NEWEST)) == RUN
+    sent = to_map(RUN)
+    assert (sent["result"], sent["attempts"][0]["queue"]) == (RUN.result, "q")
+    assert views.run_of(sent) == RUN
 
 
 def test_a_request_omits_defaults_and_is_refused_for_an_unknown_field() -> None:
-    """Release 0.2 has no ``where``. A filter that was silently ignored would select too many runs."""
+    """A filter that was silently ignored would select too many runs."""
     run_filter = Filter(name="w", started_before=0)
     assert to_request(run_filter) == {"name": "w", "started_before": 0}
     assert read_request(Filter, to_request(run_filter)) == run_filter
@@ -393,7 +353,7 @@ def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.Mon
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_a_node_filters_by_the_format_of_its_cluster_and_refuses_unknown_requests(
+def test_a_node_sends_an_added_field_and_refuses_unknown_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """`RunView` gains a field, as it might in the next release."""
@@ -416,10 +376,6 @@ def test_a_node_filters_by_the_format_of_its_cluster_and_refuses_unknown_request
                 return [{*responses["run.show"][-1]}, {*responses["run.list"][-1][0][0]}]
 
             assert all("added" in each for each in await sent_fields())
-            for number in STRICT:
-                with monkeypatch.context() as patch:
-                    patch.setattr(management, "cluster_format", lambda _, number=number: number)
-                    assert await sent_fields() == [{*accepted_fields(number, "RunView")}] * 2
 
             call = outsider._engine.services.routing.call
             for body, problem in [
@@ -455,18 +411,18 @@ def test_the_third_item_of_a_checked_verdict_is_its_warnings(monkeypatch, more, 
 
 @pytest.mark.parametrize(
     ("more", "is_established"),
-    [([], False), ([True], False), ([False], True), ([True, NEW], False), ([False, NEW], True)],
+    [([True], False), ([False], True), ([True, NEW], False), ([False, NEW], True)],
 )
 def test_the_fifth_item_of_a_join_says_whether_the_cluster_is_new(more, is_established) -> None:
-    """Releases before 0.6 omit it."""
+    """A newer release may append more."""
     transport = Mock(call=AsyncMock(return_value=["cluster", 2, "node-2", [], *more]))
     membership = asyncio.run(joining._request_id("seed", Mock(), transport, []))
     assert membership.is_established == is_established
 
 
-@pytest.mark.parametrize(("more", "held"), [([], 0), ([2], 2), ([2, NEW], 2)])
+@pytest.mark.parametrize(("more", "held"), [([2], 2), ([2, NEW], 2)])
 def test_the_fourth_item_of_a_tally_counts_held_runs(more, held) -> None:
-    """Release 0.12 omits it."""
+    """A newer release may append more."""
     stats = canaries._RunStats()
     stats.merge([{}, [], [], *more])
     assert stats.held == held

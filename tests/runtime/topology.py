@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.codec import pack
 from raftoral.errors import RaftoralError
-from raftoral.formats import OLDEST
+from raftoral.formats import NEWEST
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, RunId, Term, Version
@@ -181,7 +181,6 @@ class Topology:
         *,
         groups: int = 2,
         leave_grace_s: float = 2.0,
-        data_format: int = OLDEST,
         **options: Any,
     ) -> None:
         self.random = Random(seed)
@@ -204,7 +203,7 @@ class Topology:
         self._add(FOUNDER).start()
         self.run(1)
         founder = self.nodes[FOUNDER]
-        form = FormCluster("sim", groups, data_format).encode()
+        form = FormCluster("sim", groups, NEWEST).encode()
         self.ask(founder, lambda: founder.host.propose(MANAGEMENT, form, 5))
         self.join("founder")
 

@@ -149,10 +149,12 @@ def test_an_unusable_url_is_refused_with_its_remedy(url, remedy, monkeypatch, ca
 
 @pytest.mark.long
 def test_a_node_with_data_starts_with_an_unusable_url(monkeypatch, caplog):
-    """So does an empty one, if only the variable has it. `doctor` has the remedy."""
+    """An empty one does not, even if only the variable has it. `doctor` has the remedy."""
     monkeypatch.setenv("RAFTORAL_BACKUPS", WITH_KEYS)
-    with_a_run("data", **settings())
-    assert "so a new cluster starts" in caplog.text
+    with pytest.raises(UsageError, match="has no data") as refusal:
+        node_of("data", **settings()).start()
+    assert not has_keys(str(refusal.value))
+    with_a_run("data")
     with node_of("data", backups=WITH_KEYS) as node:
         assert "to s3://... (the URL is invalid; write s3://" in until(lambda: failure(node))
         assert not has_keys(f"{caplog.text} {node.metrics()} {node.status()} {node.config}")

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftoral import BlockingNode, UsageError, settings
+from raftoral import BlockingNode, UsageError
 from raftoral.runtime.backup import empty_start, regular
 from raftoral.runtime.backup.survey import Survey
 from tests.ports import next_port
@@ -32,10 +32,17 @@ def test_a_founder_with_join_names_the_backup_and_so_does_later_advice(tmp_path,
 
 @pytest.fixture
 def backups(tmp_path, monkeypatch):
-    """Return a missing folder that only the variable names."""
-    monkeypatch.setenv("RAFTORAL_BACKUPS", str(tmp_path / "backups"))
+    """Return a missing folder."""
     monkeypatch.setattr(regular, "RETRY_S", 0.02)
     return tmp_path / "backups"
+
+
+@pytest.fixture
+def founder(tmp_path, backups):
+    """Return a function that makes a node with `join`, which cannot know at its start that it will found a cluster."""
+    address = f"127.0.0.1:{next_port()}"
+    options = {"listen": address, "join": address, "expect": 1, "groups": 1, "backups": backups}
+    return lambda: BlockingNode(data=tmp_path / "data", **options)
 
 
 def notes(node):
@@ -45,15 +52,17 @@ def notes(node):
 
 @pytest.mark.long
 @pytest.mark.parametrize("restarts", [0, 1])
-def test_the_check_is_repeated_until_it_gets_a_listing(backups, tmp_path, caplog, restarts):
+def test_the_check_is_repeated_until_it_gets_a_listing(
+    backups, founder, tmp_path, caplog, restarts
+):
     """A restart before that does not end it, and one afterwards does not repeat it."""
     data, volume = tmp_path / "data", tmp_path / "volume"
     volume.mkdir()
     (earlier,) = old_files(volume, 1, "lost")
     for _ in range(restarts):
-        node_of(data, **settings()).start().stop()
+        founder().start().stop()
     caplog.clear()
-    with node_of(data, **settings()) as node:
+    with founder() as node:
         until(lambda: "cannot write a backup" in caplog.text)
         volume.rename(backups)
         (note,) = until(lambda: notes(node))
@@ -63,11 +72,11 @@ def test_the_check_is_repeated_until_it_gets_a_listing(backups, tmp_path, caplog
 
 @pytest.mark.long
 @pytest.mark.parametrize(("content", "count"), [(b"PGDMP", 0), (header("lost")[:-1], 1)])
-def test_a_file_of_unknown_origin_is_no_earlier_cluster(backups, tmp_path, content, count):
+def test_a_file_of_unknown_origin_is_no_earlier_cluster(backups, founder, tmp_path, content, count):
     """Another program's file gets no note, and a damaged one is named as that."""
     backups.mkdir()
     (backups / "x.backup").write_bytes(content)
-    with node_of(tmp_path / "data", **settings()) as node:
+    with founder() as node:
         until(lambda: not (tmp_path / "data" / empty_start.UNCHECKED).exists())
         named = ["x.backup cannot be read (its header" in each.hint for each in notes(node)]
     assert named == [True] * count
@@ -89,13 +98,13 @@ def test_a_refusal_tells_backups_from_other_files(tmp_path):
 
 
 def test_the_names_refuse_a_start_even_if_a_file_hangs(backups, tmp_path, monkeypatch):
-    """Only the variable names the folder, so a failure to look would let the node start."""
+    """That file is named too."""
     backups.mkdir()
     (regular_backup,) = old_files(backups, 1)
     (backups / "slow.backup").touch()
     monkeypatch.setattr(Survey, "read_headers", Mock(side_effect=TimeoutError))
     with pytest.raises(UsageError, match=f"restore {regular_backup} .*slow.backup cannot be read"):
-        node_of(tmp_path / "data", **settings()).start()
+        node_of(tmp_path / "data", backups=backups).start()
 
 
 def test_each_header_counts_as_progress(tmp_path, monkeypatch):
@@ -106,6 +115,6 @@ def test_each_header_counts_as_progress(tmp_path, monkeypatch):
     opened, progress, open_file = [], [], Path.open
     monkeypatch.setattr(Path, "open", lambda *args: opened.append(1) or open_file(*args))
     found = Survey(tmp_path)
-    assert (found.has_regular_backup(), opened) == (True, [])
+    assert (len(found.files), opened) == (42, [])
     found.read_headers(lambda: progress.append(1))
     assert len(opened) == len(progress) == 40

@@ -203,17 +203,15 @@ def test_a_lost_disk_is_restored_from_the_folder(backups, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("value", ["gs://shop/backups", "7", "own"])
-def test_a_programs_own_variable_only_warns(tmp_path, monkeypatch, caplog, value):
-    """The same value as an argument refuses the start."""
+def test_the_variable_refuses_an_empty_start_like_the_argument(tmp_path, monkeypatch, value):
+    """The place cannot be listed, or has a file that may be a backup."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFTORAL_BACKUPS", value)
     (tmp_path / "own").mkdir()
     (tmp_path / "own" / "monday.backup").touch()
-    with pytest.raises(UsageError, match="has no data"):
-        node_of(tmp_path / "data", **settings(backups=value)).start()
-    with node_of(tmp_path / "data", **settings()) as node:
-        node.start(order, id="a")
-    assert "so a new cluster starts" in caplog.text
+    for options in (settings(backups=value), settings()):
+        with pytest.raises(UsageError, match="has no data"):
+            node_of(tmp_path / "data", **options).start()
 
 
 def test_the_variable_refuses_an_empty_start_beside_regular_backups(backups, tmp_path, monkeypatch):

@@ -1,13 +1,11 @@
 """A developer advances the clock of a single node."""
 
 import asyncio
-from functools import partial
 
 import pytest
 
 from raftoral import CallWorkflow, Flow, Node, Registry, Sleep, durable, errors
 from raftoral.cli import main as cli
-from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT
 from raftoral.machines import commands
 from raftoral.machines.cluster import dev_clock
@@ -146,19 +144,6 @@ def test_a_refused_advance_changes_nothing():
         second = commands.AddNode("nonce", "second", "127.0.0.1:7401", "").encode()
         await node.engine.services.routing.propose(MANAGEMENT, second)
         await refused("this cluster has 2", "1d")
-
-    on_node(check)
-
-
-def test_an_unfinished_upgrade_refuses_what_the_last_release_cannot_read(monkeypatch):
-    """An advance, and the new spellings of schedules."""
-
-    async def check(node):
-        monkeypatch.setattr(node.engine.services.routing, "supports", partial(supports, 4))
-        with pytest.raises(errors.UsageError, match="upgrade --finish"):
-            await node.advance_clock("1d")
-        with pytest.raises(errors.UsageError, match="upgrade --finish"):
-            await node.put_schedule("nightly", "daily", [0], when="@midnight")
 
     on_node(check)
 

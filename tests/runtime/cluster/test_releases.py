@@ -275,7 +275,7 @@ def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:
             assert (view.format, view.upgrade) == (NEWEST, "")
             engine = node._engine
             assert engine is not None
-            old = ["nonce", "old", "127.0.0.1:1", ""]
+            old = ["nonce", "old", "127.0.0.1:1", "", NEWEST - 1, False]
             with pytest.raises(UsageError, match=f"uses the format of release {RELEASES[NEWEST]}"):
                 await node._call(engine.transport.call(engine.node, "cluster.join", old, 5))
 

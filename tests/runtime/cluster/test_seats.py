@@ -2,7 +2,6 @@
 
 import pytest
 
-from raftoral.formats import NEWEST
 from raftoral.ids import MANAGEMENT, GroupId
 from raftoral.machines.cluster import management
 from raftoral.machines.commands import MoveMember, TakeOver
@@ -18,7 +17,7 @@ GROUP, SEAT = GroupId(1), 4
 @pytest.fixture
 def cluster():
     """Return three voters and a seat that owns runs."""
-    cluster = Topology(1, groups=1, data_format=NEWEST)
+    cluster = Topology(1, groups=1)
     cluster.grow(4)
     cluster.until(
         lambda: SEAT in runs.members_up(cluster.leader(GROUP).host.groups[GROUP].state), 9

@@ -18,9 +18,11 @@ from raftoral import (
 )
 from raftoral.cli.runs.lifecycle import _step_lines
 from raftoral.console.actions import recovery_action
+from raftoral.machines.commands import RetryRun
 from raftoral.replay import rules
 from raftoral.replay.history import decode
-from raftoral.runtime.control.retry import cuts
+from raftoral.runtime.control.retry import cuts, retry_and_fork
+from raftoral.runtime.control.starts import Starts
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 
@@ -129,7 +131,7 @@ async def test_a_replay_finds_the_cause_that_an_earlier_release_did_not_record(
     monkeypatch, release
 ):
     """The events alone do not say which of the equal failures was raised."""
-    monkeypatch.setattr(rules, "CURRENT", getattr(rules, release))
+    monkeypatch.setattr(Starts, "rules", lambda _self: getattr(rules, release))
     async with failed("saving") as (node, _):
         assert decode((await node.history("r")).events[-1]).causes is None
         with pytest.raises(UsageError, match=r"never goes back past work.*`road`"):
@@ -143,7 +145,7 @@ async def test_an_old_history_is_cut_safely_without_a_replay(monkeypatch):
     async def lacks_code(*_):
         raise UnknownDefinition("no member has it")
 
-    monkeypatch.setattr(rules, "CURRENT", rules.RELEASE_0_5)
+    monkeypatch.setattr(Starts, "rules", lambda _self: rules.RELEASE_0_5)
     monkeypatch.setattr(cuts, "inspect_run", lacks_code)
     async with failed("order") as (node, done):
         await completes(node)
@@ -152,16 +154,13 @@ async def test_an_old_history_is_cut_safely_without_a_replay(monkeypatch):
 
 @run
 async def test_a_command_without_a_cut_is_applied_as_release_0_5_does(monkeypatch):
-    """Replicas must agree, even on a wrong guess. The list shows it."""
-
-    async def no_plan(*_):
-        return b""
-
-    monkeypatch.setattr(cuts.Cuts, "plan", no_plan)
+    """Replicas must agree, even on a wrong guess."""
+    monkeypatch.setattr(
+        retry_and_fork, "RetryRun", lambda *fields, cut, **named: RetryRun(*fields, **named)
+    )
     async with failed("packed") as (node, done):
-        listed = [each.path for each in (await node.show("r")).retry_steps]
         await completes(node)
-        assert done == listed == ["pack", "air", "bill"]
+        assert done == ["pack", "air", "bill"]
 
 
 RWF = """
@@ -214,7 +213,7 @@ workflow refunds version 1 () -> int {
 @run
 async def test_a_failed_compensation_with_a_fallback_stays(monkeypatch, release, unpack):
     """If an outer compensation has failed too, a retry attempts only that."""
-    monkeypatch.setattr(rules, "CURRENT", getattr(rules, release))
+    monkeypatch.setattr(Starts, "rules", lambda _self: getattr(rules, release))
     async with failed("refunds", REFUNDS % unpack) as (node, done):
         if unpack:
             assert recovery_action(await node.show("r")).steps == ("undo/pack (failed)",)

@@ -142,7 +142,7 @@ def test_a_family_goes_from_all_groups_and_after_a_compaction_from_all_disks():
 
 @pytest.mark.long
 def test_refusals_say_what_to_do_and_delete_nothing():
-    """A live run, a live descendant, a child, another generation and an unfinished upgrade."""
+    """A live run, a live descendant, a child and another generation."""
 
     async def test(_stage, node):
         await node.start(waits, id="live")
@@ -159,10 +159,6 @@ def test_refusals_say_what_to_do_and_delete_nothing():
         await node.terminate(child)
         with pytest.raises(RunConflict, match="generation 0, not 1"):
             await node.delete("r", generation=1)
-        with patch.object(Routing, "supports", lambda _, feature: feature != "delete"):
-            for call in (node.delete("r"), node.compact()):
-                with pytest.raises(UsageError, match="upgrade --finish"):
-                    await call
         assert await ids(node) == ["live", "r", child]
         assert await node.delete("r", generation=0) == 2
 

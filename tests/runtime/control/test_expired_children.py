@@ -17,7 +17,6 @@ from raftoral import (
     activity,
     durable,
 )
-from raftoral.runtime.base.routing import Routing
 from tests.runtime.control.ask_flows import delayed_deliveries
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
@@ -90,22 +89,11 @@ async def expire(node, child):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("name", "child", "upgraded"),
-    [
-        ("charge", "r/0/c", True),
-        ("middle", "r/0/c/0/c", True),
-        ("middle", "r/0/c/0/c", False),
-        ("charge_and_call", "r/0/c", True),
-    ],
+    ("name", "child"),
+    [("charge", "r/0/c"), ("middle", "r/0/c/0/c"), ("charge_and_call", "r/0/c")],
 )
-def test_a_retry_that_needs_an_expired_descendant_is_refused(name, child, upgraded, monkeypatch):
+def test_a_retry_that_needs_an_expired_descendant_is_refused(name, child):
     """`show` gives the same reason, and the fork that it names is accepted."""
-    supports = Routing.supports
-    monkeypatch.setattr(
-        Routing,
-        "supports",
-        lambda self, what: supports(self, what) and (upgraded or what != "start.must_exist"),
-    )
 
     async def main():
         async with started("file") as node:

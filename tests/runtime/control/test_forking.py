@@ -16,7 +16,6 @@ from raftoral import (
     durable,
 )
 from raftoral.errors import UnknownDefinition, UnknownRun
-from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.control.retry.fork_versions import ForkVersions
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
@@ -62,18 +61,6 @@ async def test_a_retried_fork_starts_a_child_of_its_own():
             with pytest.raises(UnknownRun):
                 await node.show(f"{fork}/{generation}/aside")
         assert [await node.history(f"r/0/{path}") for path in ("aside", "work")] == before
-
-
-@run
-async def test_an_unfinished_upgrade_offers_a_fork_instead(monkeypatch):
-    """Nodes of earlier releases would refuse the retry."""
-    async with virtual_node(Registry(workflows=[parent, child])) as node:
-        await node.start("parent", id="r")
-        monkeypatch.setattr(Routing, "supports", lambda _, name: name != "retry.keeps_refusals")
-        view = await fork_at_end(node, "r", "f", "failed")
-        assert "`raftoral fork f --at 2`" in view.retry_refusal
-        with pytest.raises(UsageError, match="upgrade --finish"):
-            await node.retry("f")
 
 
 def source(version, step):

@@ -19,10 +19,9 @@ from raftoral import (
     durable,
     remember,
 )
-from raftoral.formats import first_format
+from raftoral.formats import FEATURES, NEWEST
 from raftoral.ids import RunId
 from raftoral.machines import commands
-from raftoral.runtime.cluster import registration
 from raftoral.testing import World
 from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, keyed, reset, state, step, work
 from tests.runtime.control.test_asks import virtual
@@ -196,14 +195,13 @@ async def test_a_verdict_in_a_child_lets_its_parent_be_retried():
 @pytest.mark.parametrize("obstacle", ["done", "parts", "format"])
 @virtual
 async def test_a_verdict_that_cannot_help_is_not_advised(obstacle, monkeypatch):
-    """The step was done, or a part of it was, or a node of the last release may apply the verdict."""
-    if obstacle == "format":
-        monkeypatch.setattr(registration, "NEWEST", first_format("retry.not_done") - 1)
+    """The step was done, or a part of it was, or the verdict was applied under format 6."""
     async with cancelled("parts" if obstacle == "parts" else "") as node:
-        assert ("--fail" in await refusal(node)) == (obstacle == "done")
-        await node.resolve("r", "card", "done" if obstacle == "done" else "fail")
-        if obstacle == "format":
-            await node.finish_upgrade()
+        assert ("--fail" in await refusal(node)) == (obstacle != "parts")
+        with monkeypatch.context() as patched:
+            if obstacle == "format":
+                patched.setitem(FEATURES, "retry.not_done", NEWEST + 1)
+            await node.resolve("r", "card", "done" if obstacle == "done" else "fail")
         assert "--fail" not in await refusal(node)
 
 

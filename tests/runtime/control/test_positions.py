@@ -8,7 +8,6 @@ from raftoral import BlockingNode, Client, DefinitionRefused, InvalidInput, Regi
 from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.registry.positions import bind_by_name
-from raftoral.runtime.cluster import registration
 from tests.runtime.remote.rig import Site, in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -64,16 +63,14 @@ async def test_a_newer_callers_value_reaches_no_other_parameter():
         assert await node.run(new.task, "cat") == [0, 1]
 
 
-@pytest.mark.parametrize("cluster_format", [7, 8])
 @in_virtual_time
-async def test_names_alone_do_not_replace_a_schedule(cluster_format, monkeypatch):
-    """That would skip its missed times. They are stored only once every node reads them."""
-    monkeypatch.setattr(registration, "NEWEST", cluster_format)
+async def test_names_alone_do_not_replace_a_schedule():
+    """That would skip its missed times."""
     async with virtual_node(Registry(activities=[new])) as node:
         first = await node.put_schedule("s", "resize", ["cat", 9], when="every 10s")
         second = await node.put_schedule("s", new.task, ["cat", 9], when="every 10s")
         assert (second.revision, second.next_at) == (first.revision, first.next_at)
-        assert bool(second.spec.parameters) == (cluster_format == 8)
+        assert second.spec.parameters
         await node.put_schedule("s", old.task, ["cat", 9], when="every 10s")
         await asyncio.sleep(12)
         assert [each.result for each in await node.list()] == [[0, 9]]

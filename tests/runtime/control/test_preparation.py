@@ -40,10 +40,6 @@ class Failing(Refusing):
         self.leaders[1].poll(1)
         return number
 
-    def supports(self, feature):
-        """These starts have no parent to inherit from."""
-        return feature != "start.lineage"
-
     async def command(self, run_id, *args, **options):
         """Resolve a start."""
         self.attempts[run_id] += 1

@@ -15,11 +15,10 @@ from raftoral import (
     current_attempt,
     durable,
 )
-from raftoral.errors import Unavailable, UnknownDefinition
+from raftoral.errors import UnknownDefinition
 from raftoral.ids import RunId
 from raftoral.machines.commands import RetryRun
 from raftoral.replay.history import decode
-from raftoral.runtime.base.routing import Routing
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 
@@ -183,8 +182,8 @@ async def test_a_repeated_request_succeeds_after_the_run_has_moved_to_another_ve
 
 
 @run
-async def test_requests_that_cannot_apply_say_why(monkeypatch):
-    """An unknown version, a live run, and a cluster whose upgrade is not finished."""
+async def test_requests_that_cannot_apply_say_why():
+    """An unknown version, and a live run."""
     async with failed(STEPS, STEPS_FIX) as node:
         with pytest.raises(UnknownDefinition):
             await node.retry("r", version=9)
@@ -192,10 +191,6 @@ async def test_requests_that_cannot_apply_say_why(monkeypatch):
         for options in ({"version": 2}, {"dry_run": True}):
             with pytest.raises(RunConflict, match="live is running"):
                 await node.retry("live", **options)
-        monkeypatch.setattr(Routing, "supports", lambda _, feature: feature != "retry.version")
-        with pytest.raises(Unavailable, match="upgrade --finish"):
-            await node.retry("r", version=2)
-        assert (await node.show("r")).retry_version == 0
 
 
 AFTER_A_SAGA = """try { saga { compute note("hold") compensate note("release")

@@ -16,7 +16,6 @@ from raftoral import (
     RunConflict,
     RunEnded,
     Sleep,
-    Unavailable,
     UnknownDefinition,
     UnknownRun,
     WorkflowFailed,
@@ -25,7 +24,6 @@ from raftoral import (
     emit,
 )
 from raftoral.errors import DiskFull
-from raftoral.machines.cluster import management
 from raftoral.replay import history as h
 from raftoral.replay.display.rewording import reword
 from raftoral.values.limits import LARGE_BYTES_MAX
@@ -250,7 +248,7 @@ async def test_a_paused_run_keeps_its_signals(node):
 
 
 @on_node
-async def test_it_needs_room_and_a_finished_upgrade(node):
+async def test_it_needs_room(node):
     """Nothing is started otherwise."""
 
     def refuse(_group):
@@ -259,10 +257,6 @@ async def test_it_needs_room_and_a_finished_upgrade(node):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node.engine.services.routing, "check_room", refuse)
         with pytest.raises(DiskFull):
-            await node.signal("r", "item", 1, start=take)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(management, "cluster_format", lambda _reader: 3)
-        with pytest.raises(Unavailable, match="upgrade --finish"):
             await node.signal("r", "item", 1, start=take)
     assert await node.list() == []
 

@@ -23,10 +23,8 @@ from raftoral import (
     activity,
     durable,
 )
-from raftoral.formats import first_format
 from raftoral.interface.explanations import cause_line, time_limit_text, why
 from raftoral.machines.starts import starting
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.schedules.alarms import AlarmRunner
 from raftoral.testing import World
 from raftoral.values import instant_of
@@ -182,19 +180,6 @@ async def test_delayed_starts_leave_half_of_a_group_to_others(monkeypatch):
             await node.start_run(note.task, ["late"], delay="1d")
         with pytest.raises(Unavailable, match="no further delayed start"):
             await node.start_run(note.task, ["late"], delay="1d")
-        await node.run(note.task, "now")
-
-
-@in_virtual_time
-async def test_the_options_need_the_upgrade(monkeypatch):
-    """A task does not."""
-    monkeypatch.setattr(registration, "NEWEST", first_format("ring") - 1)
-    async with virtual_node(registry()) as node:
-        for option in ("delay", "cancel_after"):
-            with pytest.raises(Unavailable, match=f"{option}: this needs release 0.8"):
-                await node.start_run(note.task, ["a"], **{option: "1h"})
-        with pytest.raises(Unavailable, match="cancel_after"):
-            await node.put_schedule("s", loop, [0], when="@daily", cancel_after="1h")
         await node.run(note.task, "now")
 
 

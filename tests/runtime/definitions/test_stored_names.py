@@ -3,12 +3,14 @@
 import itertools
 import re
 from textwrap import indent
+from unittest.mock import AsyncMock
 
 import pytest
 
-from raftoral import UsageError, formats
+from raftoral import UsageError
 from raftoral.convert import fast, names, tagged_encode
 from raftoral.registry.apps import load_app
+from raftoral.runtime.definitions.names import NameRecorder
 from tests.runtime.definitions.rollouts import Shop
 from tests.runtime.executors import run
 
@@ -151,11 +153,11 @@ async def test_members_of_an_earlier_release(tmp_path, monkeypatch, caplog, is_r
         with monkeypatch.context() as patched:
             patched.setattr(tagged_encode, "stored_name", lambda _: None)
             patched.setattr(fast, "pack_as", lambda *_: None)
-            patched.setitem(formats.NEEDS, "recordnames", formats.NEWEST + 1)
+            patched.setattr(NameRecorder, "record", AsyncMock())
             await shop.roll_out(old)
             await start(shop, {"item": 2})
         if is_recorded:
-            shop.engines[0].services.names.refresh()  # As at the end of the upgrade.
+            await shop.engines[0].services.names.record()
             await shop.view()
         assert ("stands for `Plan.PRO`" in await shop.restart(new)) is is_recorded
         assert ("`Plan.PRO` has a different value" in caplog.text) is not is_recorded

@@ -19,7 +19,6 @@ from raftoral import (
     testing,
 )
 from raftoral.errors import CallbackOver
-from raftoral.runtime.group_port import GroupPort
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run as run_virtually
@@ -195,20 +194,6 @@ async def test_a_timeout_is_not_reported_as_a_completion():
         token = await started(node, "opened outside")
         await asyncio.sleep(5)
         await check_refused(node, token, "has timed out: it did not receive a result")
-
-
-def test_nothing_is_marked_before_the_upgrade_is_finished(monkeypatch):
-    """Older nodes cannot read the command, so the callback stays open until it times out."""
-    monkeypatch.setattr(GroupPort, "supports", lambda _, feature: feature != "abandon")
-
-    async def main():
-        async with virtual_node(REGISTRY) as node:
-            token = await started(node, "loser")
-            await node.beat_callback(token)
-            await asyncio.sleep(5)
-            await check_refused(node, token, "has timed out")
-
-    run_virtually(main())
 
 
 def test_a_test_may_script_a_result_for_a_callback_that_loses():

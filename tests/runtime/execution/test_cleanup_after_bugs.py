@@ -5,13 +5,13 @@ from textwrap import dedent, indent
 
 import pytest
 
-from raftoral import DefinitionRefused, formats
+from raftoral import DefinitionRefused
 from raftoral.ids import Epoch, Position, RunId
 from raftoral.interface.explanations import why
-from raftoral.machines.commands import Cancel
+from raftoral.machines.commands import Cancel, Park
 from raftoral.replay import history as h
 from raftoral.replay.bytecode import escapes
-from raftoral.runtime.group_port import GroupPort
+from raftoral.runtime.execution.driver import driver
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.runtime.definitions.releases import Project
 from tests.runtime.virtual_node import compiled
@@ -89,16 +89,10 @@ def test_the_fix_continues_the_run(cleanup, tmp_path):
         assert [each for each in project.calls if each != "undo car"] == DAMAGED
 
 
-@pytest.mark.parametrize(
-    ("cleanup", "is_fenced"), [("step", False), *((each, True) for each in CLEANUPS)]
-)
-def test_one_cancellation_cleans_up_and_compensates(
-    cleanup, is_fenced, tmp_path, monkeypatch, caplog
-):
-    """Before the upgrade is finished, the run parks for a moment between the two."""
+@pytest.mark.parametrize("cleanup", CLEANUPS)
+def test_one_cancellation_cleans_up_and_compensates(cleanup, tmp_path, caplog):
+    """The run does not park between the two."""
     project = Project(tmp_path)
-    if not is_fenced:
-        monkeypatch.setattr(GroupPort, "supports", lambda _, feature: formats.supports(6, feature))
 
     @project.play
     async def _():
@@ -112,7 +106,7 @@ def test_one_cancellation_cleans_up_and_compensates(
         rest = ["send release", "undo car"]
         assert project.calls == ["book car", *(rest[::-1] if cleanup == "undo_now" else rest)]
         assert {each.attempts for each in await events(project, h.ActivityEnded)} == {1}
-        assert ("is parked" in caplog.text) is not is_fenced
+        assert "is parked" not in caplog.text
 
 
 def test_clean_up_without_a_step_is_withheld_too(tmp_path):
@@ -240,7 +234,7 @@ def test_an_encrypted_run_that_has_cleaned_up_blocks_no_release(parked_in, tmp_p
     async def _():
         with monkeypatch.context() as patched:
             if parked_in == 7:
-                patched.setitem(formats.NEEDS, "park.kind", formats.NEWEST + 1)
+                patched.setattr(driver, "Park", lambda *fields: Park(*fields[:3]))
             await park(project, rental(BUG, cleanup, handler))
         await project.release(project.running)
         assert (await project.view()).park_code == "bug_after_cleanup"

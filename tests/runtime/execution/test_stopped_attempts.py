@@ -20,7 +20,7 @@ from raftoral.replay.display.notation import PYTHON
 from raftoral.replay.effects import Activity
 from raftoral.replay.errors.failures import outcome_unknown
 from raftoral.replay.history import ActivityEnded, AttemptFailed
-from raftoral.replay.rules import CURRENT, RELEASE_0_4
+from raftoral.replay.rules import CURRENT
 from raftoral.runtime.execution.driver import live_runs
 from tests.runtime.execution import spawning
 from tests.runtime.executors import cluster, end, events, registry
@@ -36,9 +36,9 @@ def on_real_loop(story):
     return asyncio.run(asyncio.wait_for(story(), 120))
 
 
-def start(made, run_id, rules=CURRENT, **given):
+def start(made, run_id, **given):
     """Start a run of the workflow `w`."""
-    made.do(StartRun(run_id, "w", 1, "m", pack(given), 0, rules=rules.number))
+    made.do(StartRun(run_id, "w", 1, "m", pack(given), 0, rules=CURRENT.number))
 
 
 async def ended(made):
@@ -253,7 +253,7 @@ async def swallow_cancellation(file, then):
 
 
 @asynccontextmanager
-async def running_step(folder, where, then, *, undo=False, rules=CURRENT):
+async def running_step(folder, where, then, *, undo=False):
     """Yield a cluster, and the results that the code of run `r` receives, once its only step is running."""
     function = swallow_cancellation if where == "task" else spawning.work_until_cancelled
     work, received = Activity("work", function, process=where == "process"), []
@@ -268,7 +268,7 @@ async def running_step(folder, where, then, *, undo=False, rules=CURRENT):
         return (yield from Saga(body()))
 
     async with cluster(registry(w)) as made:
-        start(made, "r", rules)
+        start(made, "r")
         await until_async((folder / "r").exists)
         yield made, received
 
@@ -304,20 +304,6 @@ def test_a_task_that_suppresses_its_cancellation_has_finished(tmp_path, monkeypa
         async with running_step(tmp_path, "task", "return") as (made, _):
             made.do(Cancel("r", ""))
             assert (await ended(made)).status == "completed"
-
-    on_real_loop(story)
-
-
-@pytest.mark.long
-def test_a_run_of_the_last_release_records_no_partial_result(tmp_path, monkeypatch):
-    """A node of that release could not read the mark."""
-    monkeypatch.setattr("raftoral.runtime.execution.activities.attempts.GRACE_S", 3_600)
-
-    async def story():
-        async with running_step(tmp_path, "thread", "return", rules=RELEASE_0_4) as (made, _):
-            made.do(Cancel("r", ""))
-            await ended(made)
-            assert [(each.ok, each.partial) for each in results(made)] == [(True, False)]
 
     on_real_loop(story)
 

@@ -8,7 +8,6 @@ import pytest
 from raftoral.ids import NO_NODE
 from raftoral.machines.records import runs
 from raftoral.owner.obstacles import Handling
-from raftoral.owner.protocol import SettlementRefused
 from raftoral.runtime.execution.driver.driver import Driver
 from raftoral.runtime.execution.driver.executor import Executor
 
@@ -51,18 +50,6 @@ def test_a_pause_recalls_the_attempts_that_it_cannot_withdraw(is_withdrawn):
     cached.core.run.status = runs.PAUSED
     Driver._review(driver, cached)
     assert driver._attempts.recall.called != is_withdrawn
-
-
-@pytest.mark.parametrize("why", ["", "it needs a later format"])
-def test_a_settlement_that_needs_an_upgrade_stays_out_of_the_batch(why):
-    """The group would refuse the whole entry."""
-    driver = MagicMock(_settlements=[], **{"needed_upgrade.return_value": why})
-    driver._streams.outgoing = {}
-    cached = new_run(replay=MagicMock(queues_children=True))
-    cached.core.run.encrypted = False
-    Driver._add_settlement(driver, cached, MagicMock(), 1)
-    inputs = [type(call.args[0]) for call in cached.core.step.call_args_list]
-    assert (len(driver._settlements), inputs) == ((0, [SettlementRefused]) if why else (1, []))
 
 
 @pytest.mark.parametrize(("chosen", "keeps_refusals"), [(NO_NODE, False), (2, True)])

@@ -103,8 +103,8 @@ def test_cancel_compensates_and_ends_a_run_parked_on_its_way_out(rest, cancelled
     virtual.run(test())
 
 
-def test_a_run_of_the_last_release_records_one_cancellation_only():
-    """Nodes of that release must apply the command alike."""
+def test_a_run_of_release_0_4_records_one_cancellation_only():
+    """Every replica must apply the command as that release did."""
 
     async def test():
         async with cluster(booking(buggy)) as made:

@@ -14,6 +14,7 @@ from raftoral.interface.operations.cluster import AddToken
 from raftoral.registry.offers import Offer
 from raftoral.runtime.execution.remote import protocol
 from raftoral.runtime.execution.remote.protocol import (
+    NONCE_END,
     Announcement,
     Beat,
     Convert,
@@ -48,7 +49,7 @@ class ByHand:
         """Start a run, and take its step in the first exchange."""
         await self.send("offer", Announcement([self.offer], [], True))
         self.session = protocol.read(
-            Opened, await self.send("open", Open(run_id, "w", [self.offer], (1, 1)))
+            Opened, await self.send("open", Open(run_id + NONCE_END, "w", [self.offer], (1, 1)))
         ).session
         await self.site.client.start("one", "work", [], id=run_id)
         await asyncio.sleep(0.2)
@@ -170,8 +171,11 @@ async def test_invalid_offers_and_sessions_are_refused(tmp_path):
         ]
         lists = [[hand.offer] * 2, *([hand.offer._replace(**each)] for each in changes)]
         requests = [("offer", Announcement(each, [("q", "1,1,1,1")], True)) for each in lists]
-        requests += [("open", Open("n", "w", each, (1, 1))) for each in lists]
-        requests += [("open", Open("n", "\x1b", [], (1, 1))), ("open", Open("n", "w", [], (0, 1)))]
+        requests += [("open", Open(NONCE_END, "w", each, (1, 1))) for each in lists]
+        requests += [
+            ("open", Open(NONCE_END, "\x1b", [], (1, 1))),
+            ("open", Open(NONCE_END, "w", [], (0, 1))),
+        ]
         requests += [
             ("offer", Announcement([hand.offer], [("q", "many")], True)),
             ("wait", b""),
@@ -228,8 +232,8 @@ def test_the_waits_of_workers_have_their_own_share():
         ] == expected
 
 
-def test_a_token_with_all_scopes_can_be_created_on_an_earlier_release():
-    """That would refuse the name `work`."""
+def test_all_scopes_of_a_token_are_sent_as_one_word():
+    """It also means the scopes that only the node knows."""
     request = AddToken("ab" * 32, "all").to_request()
     assert request.body["scopes"] == ["all"]
     assert "work" in AddToken.from_request(request).scopes

@@ -143,7 +143,6 @@ class _Routing:
         self.state = world.state_of
         self.propose = world.propose
         self.check_room = world.check_room
-        self.supports = lambda _feature: True
 
 
 @pytest.fixture(autouse=True)

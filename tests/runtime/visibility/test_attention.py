@@ -7,7 +7,7 @@ import pytest
 from raftoral import Race, ReceiveSignal, Registry, durable
 from raftoral.interface.explanations import headline, waiting_line
 from raftoral.lang.differences import differences
-from raftoral.lang.verify import decode, new_forms
+from raftoral.lang.verify import decode
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 
@@ -76,11 +76,10 @@ async def test_an_unattended_signal_in_python_is_not_listed(kind, listed):
         assert await listed_signals(node) == listed
 
 
-def test_the_option_needs_the_upgrade_and_breaks_no_caller():
+def test_the_option_breaks_no_caller():
     """The word stays free as a name, even right after a declaration."""
     [old], [new] = compiled(source("await stop", option="")), compiled(source("await stop"))
-    assert {*new_forms(new.ir, 3)} - {*new_forms(new.ir, 4)} == {"signal ... unattended"}
     assert differences(decode(old.ir), decode(new.ir)) == []
     body = "var unattended = 1\nsignal go()\nunattended = 2\nawait go\nreturn unattended"
     [named] = compiled(f"workflow w version 1 () -> int {{\n{body}\n}}")
-    assert "signal ... unattended" not in new_forms(named.ir)
+    assert decode(named.ir).signals == [["go", []]]

@@ -21,8 +21,6 @@ from raftoral.interface.explanations import literal
 from raftoral.interface.operations.runs import Start
 from raftoral.machines import keyspace
 from raftoral.machines.records import runs
-from raftoral.runtime.execution.remote import protocol
-from raftoral.runtime.execution.remote.taker import Taker
 from raftoral.runtime.visibility import listing
 from raftoral.runtime.visibility.filters import where_of
 from raftoral.testing import World
@@ -145,15 +143,10 @@ def test_the_world_has_labels():
     assert world.result("r") == {"tenant": str(tenant)}
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @in_virtual_time
-async def test_only_a_worker_that_knows_labels_is_sent_them(tmp_path, monkeypatch, is_old):
-    """One of release 0.6 would reject the order."""
-    if is_old:
-        monkeypatch.setattr(
-            Taker, "opening", lambda self: protocol.Open("n", self.name, self.offers, self.slots)
-        )
+async def test_a_worker_is_sent_the_labels(tmp_path):
+    """Its activity reads them."""
     async with cluster(tmp_path) as site:
         await site.worker(read)
         run = await site.client.start_run("one", ["read", []], labels=ACME)
-        assert await run.result() == ({} if is_old else ACME)
+        assert await run.result() == ACME

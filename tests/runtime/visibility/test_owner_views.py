@@ -2,14 +2,13 @@
 
 import pytest
 
-from raftoral import formats
 from raftoral.machines.runs.listing import Filter
 from raftoral.runtime.visibility import listing
 from tests.harness.sim.stack.service import Service
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("owner_is", ["current", "of release 0.5", "frozen"])
+@pytest.mark.parametrize("owner_is", ["current", "frozen"])
 def test_views_come_from_the_owner_unless_it_does_not_respond(owner_is, monkeypatch):
     """`show`, short lists, long lists and filters by step agree."""
 
@@ -22,9 +21,7 @@ def test_views_come_from_the_owner_unless_it_does_not_respond(owner_is, monkeypa
     cluster.events.run(cluster.events.now + 6)
     owner = cluster.find("r").owner
     number = min({1, 2, 3} - {owner})
-    if owner_is == "of release 0.5":
-        monkeypatch.setitem(formats.FEATURES, "owner_steps", formats.NEWEST + 1)
-    elif owner_is == "frozen":
+    if owner_is == "frozen":
         cluster.lead_elsewhere(owner)
         cluster.nodes[owner].stand_still(100, asleep=False)
 
