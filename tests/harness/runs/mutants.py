@@ -497,7 +497,7 @@ MUTANTS = (
     _handling("accounting/a recorded step is done again", "retry from the start",
               runs.Retry, _start_over, "work retry"),
     _handling("accounting/a retry decides a wait differently", "retry: go back, and forget how the waits ended",
-              runs.Retry, _past_work(outcomes, "record", lambda *arguments: arguments[-1]), "book work0 signal"),
+              runs.Retry, _past_work(outcomes, "record", lambda *arguments: arguments[-1]), '["book" ["nap" work0'),
     _bug("liveness/a retry does not revive its child", "retry: leave failed children as they are",
          deferred, "is_overruled", _returning(True), '"call", retry'),
     _bug("liveness/a retry does not attempt its cause", "retry: reuse the failures of the causes",

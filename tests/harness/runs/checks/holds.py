@@ -57,6 +57,13 @@ def _precedes(record, at, call, *, is_retried):
     )
 
 
+def _given_up_keys(record, step):
+    """Return the keys of a step that a retry with new keys has left behind."""
+    retries = record.inherited(step.calls[0].run, "retry")
+    last = max((each.calls_before for each in retries if "new_keys" in each.action), default=0)
+    return {each.key for each in step.calls} - {e.key for e in step.calls if e.index >= last}
+
+
 def lasting_work_is_known(record):
     """Work that nobody compensated is its step's result, and has one key. The reference names each exemption."""
     for step in steps_of(record):
@@ -64,6 +71,7 @@ def lasting_work_is_known(record):
         if first.service not in ("work", "book", "open") or not worked:
             continue
         lasting = {call.key for call in worked} - record.services.released.keys()
+        current = lasting - _given_up_keys(record, step)
         ends = [each for each in step.of(h.ActivityEnded) if each.path == first.path]
         is_known = any(each.ok for each in step.of(h.ActivityEnded))
         # A failure before a retry of the run hides none of the work that followed.
@@ -84,11 +92,9 @@ def lasting_work_is_known(record):
             listed_until_purged=len(lasting) == 1
             and not is_raised
             and _is_purged_hold(record, step),
-            new_keys=len(lasting) > 1
-            and any(
-                "new_keys" in each.action and each.calls_before <= worked[-1].index
-                for each in record.inherited(first.run, "retry")
-            ),
+            new_keys=current != lasting
+            and not is_raised
+            and len(current) <= (is_known or _is_listed(record, step)),
             terminated_while_attempted=_is_terminated_unheld(step),
             compensation_skipped=any(
                 each.name.removesuffix("#outcome") == f"undo/{first.path}"

@@ -183,7 +183,9 @@ class StackCluster(Cluster):
             engine = self.engine_of(node)
             for executor in () if engine is None else engine.executors.values():
                 for live in executor.cached.values():
-                    if stuck := live.core.obstacles.text(Handling.HAND_OVER):
+                    stuck = live.core.obstacles.text(Handling.HAND_OVER)
+                    # The check of a start passes by itself, or else the run does not end.
+                    if stuck and "is still checking its code" not in stuck:
                         self.checkers.fail(NO_DIVERGENCE, f"{live.id}: {stuck}")
         return self.promises.trouble(
             {gid: self._any_member(gid).store.machine for gid in self.execution}

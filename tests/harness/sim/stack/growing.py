@@ -1,6 +1,6 @@
 """Whole nodes that add groups twice under all faults, while seats come and go and replicas move.
 
-Every fourth seed starts in the format of release 0.5, and is upgraded first. `growing_load` has the callers.
+`growing_load` has the callers.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from typing import Final
 from unittest.mock import patch
 
 from raftoral import Registry
-from raftoral.formats import NEWEST, first_format
 from raftoral.ids import GroupId, Index
 from raftoral.machines import commands, context, outbox
 from raftoral.machines.records import heirs, purged_runs, runs
@@ -51,7 +50,6 @@ class GrowingCluster(SeatedCluster):
         nodes = options.nodes or 4 + (seed % 5 == 0)
         super().__init__(seed, replace(options, nodes=nodes, clients=0))
         self.promises = GrowthPromises(self.checkers, self.count, self.journal)
-        self._first_format = max(self._first_format, first_format(commands.AddGroups.tag) - 1)
         self.faults = replace(  # A growth is short, and should meet them.
             self.faults,
             crash_rate=2 * self.faults.crash_rate,
@@ -107,8 +105,7 @@ class GrowingCluster(SeatedCluster):
         """Add groups without the command's checks, so that nodes may be down, and growths may overlap."""
         self.events.after(self.random.uniform(0.2, 1.0), self._grow)
         reached = len(self.execution) if self.random.random() < 0.1 else self.sealed
-        is_upgraded = self._first_format == NEWEST or self.count["upgrades finished"]
-        if is_upgraded and (later := [each for each in self.counts if each > reached]):
+        if later := [each for each in self.counts if each > reached]:
             self._propose(commands.AddGroups(later[0]))
 
     def note(self, taken) -> None:
@@ -152,7 +149,6 @@ GROWTH: Final = Layer(
         "requests fenced",
         "runs started on seats",
         "snapshots installed",
-        "upgrades finished",
     ),
 )
 

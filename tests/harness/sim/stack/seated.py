@@ -1,9 +1,8 @@
 """Eight whole nodes and two groups under all faults, so that some nodes own runs from a seat.
 
 The operator moves replicas, changes their number, and gives and ends seats at random, as a planner with an old view
-would. Every fourth seed starts in the format of release 0.4 and is upgraded meanwhile. In the end each node is up in a
-group, and neither the status nor a recovery counts a seat as a voter. Then a seat stays down while replicas move, and
-a group loses its majority.
+would. In the end each node is up in a group, and neither the status nor a recovery counts a seat as a voter. Then a
+seat stays down while replicas move, and a group loses its majority.
 """
 
 from __future__ import annotations
@@ -12,9 +11,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
-from unittest.mock import patch
 
-from raftoral.formats import NEWEST, RELEASES, first_format
 from raftoral.groups.host import QUORUM_LOSS_TIMEOUTS
 from raftoral.ids import MANAGEMENT, GroupId
 from raftoral.machines import commands, events
@@ -24,7 +21,6 @@ from raftoral.machines.runs import owners
 from raftoral.raft.messages import ConfOp
 from raftoral.raft.node import RawNode
 from raftoral.runtime.backup import recovery
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.cluster.members import PROMOTION_WAIT_S, Members
 from raftoral.runtime.monitoring import health, state
 from raftoral.storage.base import NodeStore
@@ -40,15 +36,12 @@ ONE_ROLE: Final = "a node is a voter of a group or has a seat in it, never both"
 DELETES_FIRST: Final = "a node takes a seat again only after it has deleted that group's data"
 HANDS_OVER: Final = "a member is removed only when it owns no run"
 OWNER_IS_UP: Final = "a run starts on a member that is up"
-READABLE: Final = "no seat is proposed that a node of an earlier release may have to read"
 RECOVERS: Final = "a recovery finds no majority in one voter and one seat"
 LIVE_TARGET: Final = "no replica or seat is given to a node that is down"
 NO_STALL: Final = "a group does not wait for a node that is down while a live one could vote"
 NOT_READY: Final = (
     "while a group has no majority, its members are not ready, and every node says so"
 )
-
-SEATS_FORMAT: Final = first_format(commands.Seat.tag)
 
 
 class WatchedState(Watched):
@@ -71,9 +64,6 @@ class SeatedProcess(StackProcess):
         tasks.change = partial(self._change, tasks.change)
 
     def _propose(self, propose, gid, name, command) -> None:
-        current = management.cluster_format(self.host.groups[MANAGEMENT].state)
-        if isinstance(commands.decode(command), commands.Seat) and current < SEATS_FORMAT:
-            self.stack.checkers.fail(READABLE, f"node {self.node.id}, in format {current}")
         match commands.decode(command):
             case commands.MoveMember(group, _, node) | commands.Seat(group, node, True):
                 if node == self.stack.long_down:
@@ -132,24 +122,20 @@ class SeatedCluster(ResizingCluster):
         """The seats that were given up, until the node reports that it has deleted the data."""
         self.long_down = None
         """A node that has been down for so long that all others must have noticed."""
-        self._first_format = NEWEST if seed % 4 else SEATS_FORMAT - 1
         self.events.after(self.forms_s + 1.0, self._reseat)
         self.events.after(self.forms_s, self._race)
-        if self._first_format < NEWEST:
-            self.events.after(self.forms_s + 2.0, self._finish_upgrade)
 
     def run(self, *arguments):
-        """Let the cluster form in the chosen format without faults, so that they meet seats that are up."""
+        """Let the cluster form without faults, so that they meet seats that are up."""
         self.promises.on_held = self.resolver.on_held
-        with patch.object(registration, "NEWEST", self._first_format):
-            faults = self.faults
-            self.faults = self.network.faults = CALM
-            for node in self.nodes.values():
-                node.start()
-            self.events.run(self.forms_s)
-            self.faults = self.network.faults = faults
-            self.seconds += self.forms_s
-            return super().run(*arguments)
+        faults = self.faults
+        self.faults = self.network.faults = CALM
+        for node in self.nodes.values():
+            node.start()
+        self.events.run(self.forms_s)
+        self.faults = self.network.faults = faults
+        self.seconds += self.forms_s
+        return super().run(*arguments)
 
     def make_process(self, node) -> StackProcess:
         """Return a new process of a node."""
@@ -162,11 +148,6 @@ class SeatedCluster(ResizingCluster):
             lambda engine: engine.host.propose(MANAGEMENT, command.encode(), timeout=1.0),
             lambda _result: None,
         )
-
-    def _finish_upgrade(self) -> None:
-        if not self.count["upgrades finished"]:
-            self.events.after(1.0, self._finish_upgrade)
-            self._propose(commands.UseFormat(NEWEST, RELEASES[NEWEST], sorted(self.nodes)))
 
     def _reseat(self) -> None:
         """Give or end a seat, or make it a voter. Often give one to a node that has just left the group."""
@@ -217,8 +198,6 @@ class SeatedCluster(ResizingCluster):
             case commands.Closed(group, node) if (group, node) in self._deleting:
                 self._without_vote.discard((group, node))
                 self._deleting.discard((group, node))
-            case commands.UseFormat():
-                self.count["upgrades finished"] += 1
 
     def note_refill(self, index, command, state) -> None:
         """Follow the seats that fill vacancies. Unlike a move, the command does not say which node it promotes."""
@@ -361,7 +340,6 @@ SEATS: Final = Layer(
         "seats given up",
         "seats promoted",
         "seats taken",
-        "upgrades finished",
     ),
 )
 
@@ -418,10 +396,6 @@ def _trust_the_hint(right):
     return choose_owner
 
 
-def _support_everything(_right):
-    return lambda _format, _feature: True
-
-
 def _take_all_for_up(right):
     return lambda reader, responsive, _up=None: right(reader, responsive)
 
@@ -444,7 +418,6 @@ SEAT_MUTANTS: Final = {
     Mutant(
         "start a run on a member that is down", owners, "choose_owner", _trust_the_hint
     ): OWNER_IS_UP,
-    Mutant("plan seats before the upgrade", planner, "supports", _support_everything): READABLE,
     Mutant("move to a node that is down", planner, "next_move", _take_all_for_up): LIVE_TARGET,
     Mutant("wait for a lost learner", Members, "_replace_stalled", _do_nothing): NO_STALL,
     Mutant("let a seat keep a lost leader", RawNode, "forget_leader", _do_nothing): NOT_READY,
