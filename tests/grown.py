@@ -14,7 +14,6 @@ from unittest.mock import patch
 
 import pytest
 
-from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.commands import AddGroups
 from raftoral.runtime.base.locating import Unlocated
@@ -51,8 +50,6 @@ def growing_new_clusters():
     bootstrap, register, founded = joining.bootstrap_cluster, Engine._register, set()
 
     def with_one_group(store, config):
-        if not supports(registration.NEWEST, AddGroups.tag):
-            return bootstrap(store, config)
         membership = bootstrap(store, replace(config, groups=1))
         founded.add(membership.identity)
         return membership

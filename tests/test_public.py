@@ -29,9 +29,8 @@ def test_every_public_name_is_what_type_checkers_are_told() -> None:
 
 def test_a_command_does_not_wait_for_the_engine() -> None:
     """Importing the package imports none of its parts."""
-    code = (
-        "import raftoral, sys; print(sorted(n for n in sys.modules if n.startswith('raftoral.')))"
-    )
+    loaded = "n for n, m in sys.modules.items() if n.startswith('raftoral.') and m.__spec__"
+    code = f"import raftoral, sys; print(sorted({loaded}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
 

@@ -51,7 +51,7 @@ def test_the_map_opens_every_package_of_the_runtime() -> None:
     opened, api = ARCHITECTURE.split("\nraftoral/runtime/\n")[1].split("\nraftoral/api/\n")
     runtime = PACKAGE / "runtime"
     packages = [*runtime.glob("*/__init__.py"), *runtime.glob("execution/*/__init__.py")]
-    listed = {*re.findall(r"^ +(\w+)/", opened, re.MULTILINE), "services"}  # Only earlier paths.
+    listed = {*re.findall(r"^ +(\w+)/", opened, re.MULTILINE)}
     assert listed == {path.parent.name for path in packages}
     first = re.findall(r"^\| \d+\. `(.+?)`", ARCHITECTURE, re.MULTILINE)
     files = [PACKAGE / each for each in first]

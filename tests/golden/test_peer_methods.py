@@ -1,4 +1,4 @@
-"""The peer methods are a permanent protocol: a node calls them on nodes of every earlier release."""
+"""The peer methods are a protocol between releases: nodes of 1.2 call them too."""
 
 import asyncio
 import re

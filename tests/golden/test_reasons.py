@@ -1,17 +1,14 @@
-"""The sentences that code still reads. Stored runs and nodes of earlier releases have them, so they never change."""
+"""The sentences that code still reads. Stored runs and nodes of 1.2 have them, so they never change."""
 
 import re
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from raftoral import codec
-from raftoral.formats import upgrade_required_message
 from raftoral.interface import park_codes
 from raftoral.interface.operations import lanes
-from raftoral.interface.views import RunView, run_of
 from raftoral.machines import deduplication, outbox
 from raftoral.machines.asks import asks
 from raftoral.machines.legacy import state
@@ -24,7 +21,6 @@ from raftoral.registry import calls, loader
 from raftoral.replay.errors import failures
 from raftoral.runtime.base import long_requests
 from raftoral.runtime.execution.replays import replay_errors
-from raftoral.runtime.redaction import redact
 from raftoral.security import tls
 from raftoral.transport import base, handshake
 
@@ -112,10 +108,6 @@ SENT = [
     (base.REMOVED, "it was removed from the cluster"),
     (handshake.STARTING, "the called node is still starting"),
     (codec.TAGS_REJECTED_TEXT, "extension 6"),
-    (
-        upgrade_required_message(6).partition(" on ")[2],
-        "every node, followed by `raftoral upgrade --finish`; `raftoral upgrade` shows what is missing",
-    ),
 ]
 """Nodes, workers and clients of earlier releases match these in what they receive, and send them."""
 
@@ -194,11 +186,8 @@ def test_a_step_that_keeps_being_interrupted_has_its_code(monkeypatch):
 
 @pytest.mark.parametrize(("code", "owner", "reason"), PARKS)
 def test_a_stored_reason_has_a_public_code(code, owner, reason):
-    """Redaction keeps it, and a node of an earlier release need not send it."""
-    view = run_of(["a", "w", 1, "parked", 1, owner, 1, 1, 0, None, None, None, reason])
-    assert view.park_code == redact(view).park_code == code
-    assert replace(view, park_code="later").park_code == "later"
-    assert not RunView("a", "w", 1, "paused", 1, owner, 1, 1, 0, reason=reason).park_code
+    """An earlier release has stored no code with it."""
+    assert park_codes.park_code(reason, is_refused=not owner) == code
 
 
 def test_the_manual_lists_every_code():

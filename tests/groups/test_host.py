@@ -27,6 +27,7 @@ from raftoral.errors import (
 )
 from raftoral.groups.clock import SystemClock
 from raftoral.groups.host import QUORUM_LOSS_TIMEOUTS, Host
+from raftoral.groups.large_commands import PIECE_BYTES, PIECES_MAX
 from raftoral.groups.proposals import Proposal
 from raftoral.groups.router import Router
 from raftoral.ids import GroupId, Index, NodeId, Term
@@ -363,12 +364,12 @@ def test_a_lost_answer_runs_into_the_time_limit() -> None:
 
 
 def test_too_large_commands_are_refused() -> None:
-    """A command above the bound is the caller's mistake; one at the bound is replicated."""
+    """A command above the bound is the caller's mistake; one that fills an entry is replicated."""
 
     async def test(cluster: ToyCluster) -> None:
         _leader, one, _two = await cluster.three()
         with pytest.raises(LimitExceeded):
-            await one.host.propose(G1, b"x" * (512 * 1024 + 1), 1)
+            await one.host.propose(G1, b"x" * (PIECES_MAX * PIECE_BYTES + 1), 1)
         await one.host.propose(G1, b"x" * 512 * 1024, 5)
         await until_async(lambda: all(len(n.commands()) == 1 for n in cluster.nodes.values()))
 

@@ -23,17 +23,15 @@ async def stay_busy(nodes, between_pauses):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("sleeps", [True, False])
 @pytest.mark.parametrize("keeps_alive", [True, False])
-def test_a_busy_leader_keeps_its_term(sleeps, keeps_alive):
+def test_a_busy_leader_keeps_its_term(keeps_alive):
     """One that makes no progress is still replaced."""
 
     async def test(cluster):
         leader, follower, _ = await asleep(cluster, G1)
-        leader.host.sleep.with_peers = sleeps
         await leader.host.propose(G1, b"before", 1)
         await asyncio.sleep(10 * BEAT_S)
-        assert (G1 not in leader.host._awake) == sleeps
+        assert G1 not in leader.host._awake
         term = follower.host.view(G1).term
         await stay_busy([leader], lambda host: keeps_alive and host.keep_alive())
         await asyncio.sleep(2 * QUICK.election_seconds)
@@ -58,14 +56,12 @@ def test_a_stopped_host_sends_nothing():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("sleeps", [True, False])
 @pytest.mark.parametrize("keeps_alive", [True, False])
-def test_a_leader_of_busy_followers_keeps_its_term(sleeps, keeps_alive):
+def test_a_leader_of_busy_followers_keeps_its_term(keeps_alive):
     """They apply a large entry after it has, and read no heartbeat meanwhile."""
 
     async def test(cluster):
         leader, *followers = await asleep(cluster, G1)
-        leader.host.sleep.with_peers = sleeps
         await leader.host.propose(G1, b"before", 1)
         await asyncio.sleep(10 * BEAT_S)
         term = leader.host.view(G1).term

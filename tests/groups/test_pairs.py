@@ -46,7 +46,6 @@ class Upload:
         async def main():
             pacer = Pacer(lambda: False, asyncio.get_running_loop().time)
             large = LargeCommands(1, pacer, self.propose, lambda _: 0, lambda _: False)
-            large.has_pieces = lambda: True
             results.append(await large.propose(1, LargeCommand.of(self.data), 5))
 
         results = []

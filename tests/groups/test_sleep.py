@@ -46,22 +46,6 @@ def test_sleeping_groups_exchange_no_messages_and_keep_their_leaders():
     run(test)
 
 
-@pytest.mark.long
-def test_no_list_is_sent_while_a_peer_may_not_read_it():
-    """During an upgrade the groups keep their heartbeats."""
-
-    async def test(cluster):
-        for number in (1, 2, 3):
-            node = cluster.node(number)
-            node.host.sleep.with_peers = False
-            node.add(G1)
-        await cluster.roles()
-        sent = await frames_in_a_second(cluster)
-        assert sent[Kind.IDLE] == 0 < sent[Kind.RAFT]
-
-    run(test)
-
-
 def test_a_sleeping_group_takes_proposals_and_reads_and_sleeps_again():
     """From any member, and the other groups sleep on."""
 
@@ -211,7 +195,6 @@ def test_reads_reach_only_the_voters_and_the_learner_that_reads():
     async def test(cluster):
         nodes = [cluster.node(number) for number in range(1, 6)]
         for node in nodes:
-            node.host.sleep.with_peers = True
             node.add(G1, learners=(4, 5))
         await until_async(lambda: any(G1 in node.host.led_groups for node in nodes))
         leader, learner = next(node for node in nodes if node.host.led_groups), nodes[3]

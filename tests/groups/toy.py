@@ -110,7 +110,6 @@ class Node:
         self.host.on_snapshot = lambda gid, index: self.snapshots.append((gid, index))
         self.host.on_failure = self.failures.append
         self.host.members_of = lambda _gid: [NodeId(1), NodeId(2), NodeId(3)]
-        self.host.sleep.with_peers = True
         write = self.store.write
 
         def counted(batch, *, sync: bool) -> None:

@@ -55,7 +55,7 @@ def test_a_refused_retry_names_a_value_that_no_node_has_checked():
     made, token = waiting()
     made.propose(CompleteCallback(token, True, pack("four")))
     made.run()
-    reason = explain_own_failure("run", made.events(), is_upgraded=True)
+    reason = explain_own_failure("run", made.events())
     assert "a value of another type" in reason
     assert "`raftoral fork run --at 1`" in reason
 

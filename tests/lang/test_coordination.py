@@ -21,7 +21,7 @@ from raftoral.machines import commands
 from raftoral.registry.definition import rwf_definition
 from raftoral.testing import World, crash_trial, run_trial
 from tests.lang.corpus import formatted
-from tests.lang.worlds import needed_forms, world
+from tests.lang.worlds import world
 
 TEXT = Path(__file__).with_name("coordination.rwf").read_text()
 DESK = "workflow desk version 1 (size: int) -> int takes { update book(who: string) -> int }\n"
@@ -76,26 +76,10 @@ def test_a_block_fails_on_another_response_or_a_missing_mock(expected, report):
 
 
 def test_the_new_words_and_errors_are_still_names():
-    """They are no new forms, and the hash is that of release 1.2.0."""
+    """The hash is that of release 1.2.0."""
     text = Path(__file__).with_name("coordination_names.rwf").read_text()
     (unit,) = program(text).units
     assert unit.meaning_hash[:16] == "aa6e40997f3c55d7"
-    assert needed_forms(unit.ir, 4) == []
-
-
-@pytest.mark.parametrize(
-    ("body", "form"),
-    [
-        ("await u as x # at once\n answer # to\n x with 1", "answer ... with"),
-        ('send desk(id).book("a")', "send"),
-        ("cancel id", "cancel"),
-        ("await desk(id)", "await workflow(id)"),
-    ],
-)
-def test_each_form_needs_a_finished_upgrade(body, form):
-    """A deploy refuses what `new_forms` lists."""
-    ir = program(around(body)).units[0].ir
-    assert (needed_forms(ir, 4), needed_forms(ir, 5)) == ([form], [])
 
 
 @pytest.mark.parametrize("position", range(7))

@@ -5,7 +5,6 @@ import pytest
 from raftoral.lang.compile import Source, compile_source
 from raftoral.testing import run_trial
 from tests.lang import documents
-from tests.lang.worlds import needed_forms
 
 
 def compiled(body, before=""):
@@ -18,24 +17,6 @@ def compiled(body, before=""):
 def test_parse_json_differs_from_python_only_by_its_limits():
     """Accepted and refused documents are both common."""
     assert 500 < sum(map(documents.check, range(3000))) < 2500
-
-
-@pytest.mark.parametrize(
-    ("before", "value"),
-    [
-        ("", "j[0]"),
-        ("", 'parse_json("1")'),
-        ("", "format_json(j)"),
-        ("", "range(0, 4, 2)"),
-        ("", 'url_encode("a")'),
-        ("record R { Id: int }", "decode(R, j)"),
-        ("fn f() -> int { try { return 1 } catch { return 2 } }", "f()"),
-    ],
-)
-def test_a_new_form_needs_format_6(before, value):
-    """A node of the release before could not load it."""
-    (unit,) = compiled(f"log {value}", before).units
-    assert (len(needed_forms(unit.ir, 5)), needed_forms(unit.ir, 6)) == (1, [])
 
 
 @pytest.mark.parametrize("name", ["parse_json", "format_json", "url_encode", "real"])

@@ -11,7 +11,6 @@ from raftoral.lang.format import format_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.testing import run_trial
-from tests.lang.worlds import needed_forms
 
 HEAD = """enum Size { Small Medium Large }
 enum Load { Boxes(n: int) Loose }
@@ -51,42 +50,39 @@ def passes(program):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(
-    ("body", "test", "is_new"),
+    ("body", "test"),
     [
-        ("return [xs[-1], xs[-len(xs)]]", "expect result == [3, 1]", False),
-        ("return xs[-4]", "expect failure OutOfRange", False),
-        ("return xs[0 - 1]", "expect failure OutOfRange", False),
-        ("return [xs[1:], xs[:-2], xs[1:9], xs[2:1]]", "expect result == [[2, 3], [1], [2, 3], []]", True),
-        ('return "{"abcdef"[-2:]}"', 'expect result == "ef"', True),
-        ("return Size.Small < Size.Large and Size.Large > Size.Medium", "expect result == true", False),
-        ("compute van.load(1) retry 5 never Full  return 0", f"{FULL}  expect failure Full  expect calls(van.load) == 1", True),
-        ("compute van.load(1) retry 3 never Timeout  return 0", f"{FULL}  expect failure Full  expect calls(van.load) == 3", True),
-        ("call n = trip(1) timeout 2h best_effort  return n", "expect result == 1  expect elapsed == 1h", True),
-        ("call n = trip(3) timeout 2h best_effort  return n", "expect failure Timeout  expect elapsed == 2h", True),
-        ("call n = trip(3) timeout 2h best_effort  return n", f"{FULL.replace('van.load', 'trip')}  expect failure Full", True),
-        ("sleep 2h  compute t = now()  return t - self.started", "expect result == 2h", True),
-        ("query size -> int = len(xs)  return 0", "expect size == 3", True),
-        (f"{GO}  await go as v where v.n > 1  return v.n", f"{SENT}  expect result == 5", True),
-        (f"{GO}  await go as v where v.n > 1 timeout 1h  return v.n", f"{SENT}  expect result == 5", True),
-        (f"{GO}  await go as v where v.n > 9 timeout 1h else {{}}  return v is none", f"{SENT}  expect result == true  expect elapsed == 1h", True),
-        (f"{GO}  sleep 1h  await go as v where v.n > 1 timeout 0s  return v.n", f"{SENT}  expect result == 5", True),
-        (f"{GO}  race {{ on go as v where v.n > 1 {{ return v.n }} after 1h {{ return 0 }} }}", f"{SENT}  expect result == 5", True),
+        ("return [xs[-1], xs[-len(xs)]]", "expect result == [3, 1]"),
+        ("return xs[-4]", "expect failure OutOfRange"),
+        ("return xs[0 - 1]", "expect failure OutOfRange"),
+        ("return [xs[1:], xs[:-2], xs[1:9], xs[2:1]]", "expect result == [[2, 3], [1], [2, 3], []]"),
+        ('return "{"abcdef"[-2:]}"', 'expect result == "ef"'),
+        ("return Size.Small < Size.Large and Size.Large > Size.Medium", "expect result == true"),
+        ("compute van.load(1) retry 5 never Full  return 0", f"{FULL}  expect failure Full  expect calls(van.load) == 1"),
+        ("compute van.load(1) retry 3 never Timeout  return 0", f"{FULL}  expect failure Full  expect calls(van.load) == 3"),
+        ("call n = trip(1) timeout 2h best_effort  return n", "expect result == 1  expect elapsed == 1h"),
+        ("call n = trip(3) timeout 2h best_effort  return n", "expect failure Timeout  expect elapsed == 2h"),
+        ("call n = trip(3) timeout 2h best_effort  return n", f"{FULL.replace('van.load', 'trip')}  expect failure Full"),
+        ("sleep 2h  compute t = now()  return t - self.started", "expect result == 2h"),
+        ("query size -> int = len(xs)  return 0", "expect size == 3"),
+        (f"{GO}  await go as v where v.n > 1  return v.n", f"{SENT}  expect result == 5"),
+        (f"{GO}  await go as v where v.n > 1 timeout 1h  return v.n", f"{SENT}  expect result == 5"),
+        (f"{GO}  await go as v where v.n > 9 timeout 1h else {{}}  return v is none", f"{SENT}  expect result == true  expect elapsed == 1h"),
+        (f"{GO}  sleep 1h  await go as v where v.n > 1 timeout 0s  return v.n", f"{SENT}  expect result == 5"),
+        (f"{GO}  race {{ on go as v where v.n > 1 {{ return v.n }} after 1h {{ return 0 }} }}", f"{SENT}  expect result == 5"),
         (
             f'{ENDS}  checkpoint kept = ends  match kept[0] {{ case outcome.Failed(name: "Full", room: 0) {{ return 0 }} '
             'case outcome.Failed(name: "Full", fee) { return fee * 2 } case _ { return 1 } }',
             f"{FULL}  expect result == 6EUR",
-            True,
         ),
-        ('var m = maybe  if m is none { fail "no" }  for x in xs { m = m + x }  return abs(m)', "expect result == 10", False),
-        (f"{GO}  var never = 1  var where = 1  compute van.load(1) retry 2  never = 2  await go  where = 3  return never + where", f"{SENT}  mock van.load returns 1  expect result == 5", False),
+        ('var m = maybe  if m is none { fail "no" }  for x in xs { m = m + x }  return abs(m)', "expect result == 10"),
+        (f"{GO}  var never = 1  var where = 1  compute van.load(1) retry 2  never = 2  await go  where = 3  return never + where", f"{SENT}  mock van.load returns 1  expect result == 5"),
     ],
 )  # fmt: skip
-def test_it_works_as_written(body, test, is_new):
-    """A form that nodes of format 2 cannot read is known as such; the layout changes no meaning."""
+def test_it_works_as_written(body, test):
+    """The layout changes no meaning."""
     program = compiled(body, test)
     passes(program)
-    assert bool(needed_forms(program.units[1].ir, 2)) == is_new
-    assert not needed_forms(program.units[1].ir, 3)
     laid = compile_source(Source("w.rwf", format_source(program.source, Diagnostics())))
     assert laid.units[1].meaning_hash == program.units[1].meaning_hash
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftoral.codec import unpack_record
 from raftoral.errors import WorkflowFailed
 from raftoral.lang.compile import compile_source
 from raftoral.lang.diagnostics import Diagnostics
@@ -66,10 +65,3 @@ def test_the_text_is_stored_as_written_and_its_layout_changes_no_hash():
     written, laid = defined(), defined(format_source(Source("w.rwf", TEXT), Diagnostics()))
     assert written.source == f'{TEXT}#~ file "lib.rwf"\n{LIBRARY}' != laid.source
     assert (written.meaning_hash, written.text_hash) == (laid.meaning_hash, laid.text_hash)
-
-
-def test_an_earlier_format_has_no_lines_of_functions():
-    """Its nodes read a side table of four parts, and the failure is placed at the call."""
-    earlier = defined().in_format(2)
-    assert len(unpack_record(earlier.ir)[1]) == 4
-    assert (earlier.meaning_hash, where(earlier, 0)) == (defined().meaning_hash, "w.rwf:5")

@@ -10,7 +10,6 @@ from raftoral.lang.editor.semantic_tokens import classify_tokens
 from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.testing.world import World
-from tests.lang.worlds import needed_forms
 
 CHECK = "compute long = history_is_long()"
 
@@ -75,13 +74,12 @@ def test_a_wrong_use_is_reported(body, code):
     assert codes(f"{body}\nreturn 0") == [code]
 
 
-def test_it_needs_format_4_and_yields_to_an_activity_of_that_name():
+def test_it_yields_to_an_activity_of_that_name():
     """A program that already has such an activity keeps its meaning."""
     body = f"{CHECK}\nreturn if long then 1 else 0"
     (builtin,) = compiled(body).units
     (own,) = compiled(body, "activity history_is_long() -> bool timeout 1s idempotent").units
-    assert needed_forms(builtin.ir, 3) == ["history_is_long()"]
-    assert needed_forms(builtin.ir, 4) == needed_forms(own.ir) == []
+    assert (builtin.activities, len(own.activities)) == ((), 1)
 
 
 def test_an_editor_offers_and_highlights_it():

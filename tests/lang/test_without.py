@@ -6,7 +6,6 @@ from raftoral.lang.editor.completion import Document
 from raftoral.lang.render import render_all
 from raftoral.testing.blocks import run_trial
 from tests.lang.test_long_history import compiled
-from tests.lang.worlds import needed_forms
 
 
 def passes(body, result, head=""):
@@ -20,14 +19,6 @@ def test_the_original_map_keeps_its_key():
     assert passes('let m = {a: 1, b: 2}\nreturn 10 * len(without(m, "a")) + len(m)', 12)
 
 
-def test_it_waits_for_the_end_of_an_upgrade():
-    """Also inside a function."""
-    head = 'fn rest(m: map<string, int>) -> int { return len(without(m, "a")) }'
-    (unit,) = compiled("return rest({a: done})", head).units
-    assert needed_forms(unit.ir, 4) == ["without(m, key)"]
-    assert needed_forms(unit.ir, 5) == []
-
-
 @pytest.mark.parametrize(
     ("head", "body"),
     [
@@ -37,9 +28,8 @@ def test_it_waits_for_the_end_of_an_upgrade():
     ],
 )
 def test_a_program_keeps_its_own_meaning_of_the_name(head, body):
-    """It needs no newer format either."""
+    """The built-in yields."""
     assert passes(body, 7, head)
-    assert needed_forms(compiled(body, head).units[0].ir) == []
 
 
 @pytest.mark.sampled

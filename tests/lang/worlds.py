@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.render import render_all
-from raftoral.lang.verify import new_forms
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.display.describe import describe
 from raftoral.testing import World
@@ -48,13 +47,6 @@ def history(text: str, given: object = (), **options: Any) -> list[str]:
         return told(made)
     finally:
         made.close()
-
-
-def needed_forms(ir: bytes, cluster_format: int = 1) -> list[str]:
-    """Return the constructs of a program that a format lacks, besides those that every program has."""
-    (empty,) = compile_source(Source("test.rwf", "workflow w version 1 () {}")).units
-    common = new_forms(empty.ir, cluster_format)
-    return [form for form in new_forms(ir, cluster_format) if form not in common]
 
 
 def counted() -> tuple[Callable[[int], None], list[int]]:

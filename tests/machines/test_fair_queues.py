@@ -7,13 +7,13 @@ import pytest
 
 from raftoral.codec import pack_record
 from raftoral.ids import Index, Millis
-from raftoral.machines.commands import OutboxDone, PutQueue, Settle, TendQueues, needed_format
+from raftoral.machines.commands import OutboxDone, TendQueues
 from raftoral.machines.context import CommandContext
 from raftoral.machines.events import Permitted
 from raftoral.machines.queues import queues
 from raftoral.machines.rebootstrap import reconcile
 from raftoral.replay.effects.queues import NO_LIMIT
-from raftoral.replay.history import ChildRequested, encode
+from raftoral.replay.history import ChildRequested
 from tests.machines.group import Group
 from tests.machines.queued import Queues
 
@@ -174,9 +174,3 @@ def test_a_child_with_an_invalid_place_is_refused(wrong):
     group.start()
     assert group.settle(CHILD._replace(**wrong))[:2] == ["refused", "usage"]
     assert not group.waiting()
-
-
-def test_both_need_format_4():
-    """So no node proposes them while one of release 0.4 may have to apply them."""
-    assert needed_format(PutQueue("q", 1, 1, 1, 1, fair=True).encode()) == 4
-    assert needed_format(Settle("r", 1, 1, b"", [encode(CHILD)]).encode()) == 4

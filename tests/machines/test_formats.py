@@ -1,4 +1,4 @@
-"""What may be written while nodes of the release before are in the cluster."""
+"""The formats, and how a cluster raises its own."""
 
 from __future__ import annotations
 
@@ -11,17 +11,16 @@ import pytest
 import raftoral
 from raftoral.codec import pack
 from raftoral.errors import ReleaseTooOld
-from raftoral.formats import FEATURES, NEEDS, NEWEST, OLDEST, RELEASES, supports
-from raftoral.ids import Epoch, NodeId, RunId
-from raftoral.lang import verify
+from raftoral.formats import FEATURES, NEWEST, OLDEST, RELEASES
+from raftoral.ids import NodeId
 from raftoral.machines import commands
 from raftoral.machines.base import Unreadable
 from raftoral.machines.cluster import management
 from raftoral.replay import history
 from tests.machines.group_zero import Zero
 
-FIRST = Path(__file__).with_name("format-1.txt")
-"""Every command and event of the first format, with its fields. It never changes."""
+WRITTEN = [Path(__file__).with_name(f"format-{number}.txt") for number in (1, 8)]
+"""Every command and event of a format, with its fields. They never change."""
 
 
 def _known() -> set[str]:
@@ -31,49 +30,26 @@ def _known() -> set[str]:
     return {*found} | {f"{tag}.{name}" for tag, names in found.items() for name in names}
 
 
-def test_whatever_is_new_is_in_the_table() -> None:
-    """A command, an event or a field that the first format lacks has the format that it needs."""
-    first: set[str] = set()
-    for line in FIRST.read_text().splitlines():
-        tag, *names = line.split()
-        first |= {tag, *(f"{tag}.{name}" for name in names)}
-    new = _known() - first
-    assert {
-        name for name in new if name not in NEEDS and name.partition(".")[0] not in NEEDS
-    } == set()
-    assert NEEDS.keys() <= new
-    assert first <= _known(), "nothing that was ever written is forgotten"
+def _listed(file: Path) -> set[str]:
+    rows = [line.split() for line in file.read_text().splitlines()]
+    return {tag for tag, *_ in rows} | {f"{tag}.{name}" for tag, *names in rows for name in names}
+
+
+def test_nothing_is_written_that_the_format_lacks() -> None:
+    """A new command, event or field needs a new format."""
+    first, newest = map(_listed, WRITTEN)
+    assert first <= newest == _known()
     assert [*RELEASES] == [*range(OLDEST, NEWEST + 1)]
 
 
 @pytest.mark.long
 def test_every_feature_that_the_source_asks_for_is_in_a_table() -> None:
-    """A misspelt name would otherwise raise only during an upgrade, and an unused one would rot."""
+    """A misspelt name would otherwise raise only in `apply`, and an unused one would rot."""
     source = "\n".join(path.read_text() for path in Path(raftoral.__file__).parent.rglob("*.py"))
     asked = {*re.findall(r'\bsupports\(\s*(?:[^"\n]+, )?"([^"]+)"\s*\)', source)}
-    asked |= {*re.findall(r'\breleases\.require\("([^"]+)"', source)}
-    asked |= {f"rwf:{form}" for form in re.findall(r'new_forms\.add\("([^"]+)"', source)}
-    asked |= {
-        f"rwf:{form}" for form in (*verify._NEW_STATEMENTS.values(), *verify._REQUESTS.values())
-    }
-    asked |= {f"rwf:{form}" for form in verify._NEW_PRIMITIVES.values()}
-    assert FEATURES.keys() <= asked <= FEATURES.keys() | NEEDS.keys()
-    assert not FEATURES.keys() & NEEDS.keys()
-    assert [supports(number, "idle_frames") for number in (2, 3, NEWEST)] == [False, True, True]
-
-
-def test_the_newest_part_of_a_command_says_what_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fields count if they are in use, and so does what is inside of others."""
-    add = commands.AddNode("x", "n", "a:1", "")
-    assert commands.needed_format(add.encode()) == OLDEST
-    again = commands.AddNode("x", "n", "a:1", "", NodeId(3)).encode()
-    assert commands.needed_format(again) == 2
-    assert commands.needed_format(commands.Many([add.encode(), again]).encode()) == 2
-    ended = history.encode(history.TimerFired("nap"))
-    settle = commands.Settle(RunId("r"), Epoch(1), 0, b"", [ended]).encode()
-    assert commands.needed_format(settle) == OLDEST
-    monkeypatch.setitem(NEEDS, "event:fired", 7)
-    assert commands.needed_format(settle) == 7
+    tags = {kind.__name__: kind.tag for kind in commands.ALL}
+    asked |= {tags[name] for name in re.findall(r"\bsupports\(.*?(\w+)\.tag\)", source)}
+    assert FEATURES.keys() == asked
 
 
 def test_the_format_goes_up_only_with_all_nodes() -> None:

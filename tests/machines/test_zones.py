@@ -103,13 +103,12 @@ def test_a_vacancy_is_filled_from_the_zone_that_lacks_a_voter():
 
 
 def test_placement_changes_only_once_the_upgrade_is_finished():
-    """Until then doctor says so."""
+    """Until then the entries of an old log keep their results."""
     zero = Zoned("aaaaaabbcc", replicas=5, number=first_format("zone_majorities") - 1)
     assert zero.layout()[0] == "aaaaa"
     assert "aaabc" in zero.layout()
     (warning,) = zero.warnings()
     assert (warning.code, warning.severity) == ("zone_critical", "warning")
-    assert "raftoral upgrade" in warning.hint
     zero.apply(commands.UseFormat(NEWEST, RELEASES[NEWEST], zero.ids()))
     zero.settle()
     check(zero, 5)

@@ -152,17 +152,16 @@ def test_the_changes_of_a_handler_stay():
 
 @executors.run
 async def test_a_run_is_replayed_after_a_change_that_cannot_be_reverted():
-    """Beside nodes of 0.5 the update is refused, and the code does not see that its generator was advanced."""
+    """The read-only update is refused, and the code does not see that its generator was advanced."""
 
     @durable
     def numbered():
         numbers = (each for each in range(3))
-        yield from Race(None, u=Update("u", int, lambda _: next(numbers)), end=ReceiveSignal("end"))
+        update = Update("u", int, lambda _: next(numbers), read_only=True)
+        yield from Race(None, u=update, end=ReceiveSignal("end"))
         return next(numbers)
 
     async with executors.cluster(executors.registry(numbered)) as cluster:
-        for member in cluster.members:
-            member.port.supports = lambda feature: feature != "event:update.replayed"
         start(cluster, numbered)
         cluster.do(commands.Update(R, "u", "u", pack(1), sent=b"digest"))
         cluster.do(commands.Signal(R, "end", "end", pack(None), ordered=True))

@@ -166,7 +166,7 @@ async def test_refusals_fill_only_their_share_of_a_history(monkeypatch, limit, r
         assert executors.end(cluster, R).value == 7
         assert {mail.answer_of(cluster.leader, R, str(n))[1][0] for n in range(20)} == {"TooLow"}
         refusals = len(cluster.history(R)) - 3
-        assert 0 < refusals <= 3 if rules is CURRENT else refusals == 20
+        assert 0 < refusals <= 3
 
 
 @executors.run

@@ -52,8 +52,8 @@ def test_the_diff_has_only_the_changed_line(tmp_path, was, now):
 
 
 def test_a_helper_without_stored_source_is_named(tmp_path):
-    """It was deployed before the end of an upgrade, or is too long."""
-    old = stored(tmp_path / "old.py", SOURCE).in_format(4)
+    """It was deployed by release 0.5 or earlier, or is too long."""
+    old = replace(stored(tmp_path / "old.py", SOURCE), helpers=b"")
     assert len(unpack_record(old.encode())) <= 9
     new = stored(tmp_path / "new.py", SOURCE.replace("Dear", "x" * 70_000))
     assert [line.partition(":")[0] for line in changes(old, new)] == [

@@ -9,7 +9,6 @@ import pytest
 
 from raftoral import BlockingNode, DefinitionRefused
 from raftoral.lint.check import check_paths
-from raftoral.machines.cluster import management
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 
@@ -229,15 +228,13 @@ def test_indirect_code_adds_no_lint_errors(define, tmp_path):
 
 
 def test_a_version_of_release_0_3_keeps_running_and_gains_the_pieces_by_amend(define):
-    """Its form is also what a cluster stores until its upgrade is finished."""
+    """It has stored only what its function names directly."""
     expression = "shop.total(order.lines)"
     here, edited = define(expression), define(expression, "<cost>", "edited")
-    stored = here.in_format(2)
-    assert here.in_format(5) is here
-    assert here.in_format(3).encode() == replace(here, helpers=b"").encode()
+    stored = here.as_of_0_3()
     assert (stored.reach, stored.ir) == (b"", here.ir)
     assert "shop.Priced.cost" not in dict(Interface.of(stored).pieces)
-    assert stored.meaning_hash == edited.in_format(2).meaning_hash != here.meaning_hash
+    assert stored.meaning_hash == edited.as_of_0_3().meaning_hash != here.meaning_hash
     assert describe_changes(stored, here) == describe_changes(stored, edited) == ""
     assert (
         describe_changes(replace(here, amends=(stored.meaning_hash,)), edited)
@@ -245,16 +242,14 @@ def test_a_version_of_release_0_3_keeps_running_and_gains_the_pieces_by_amend(de
     )
 
 
-def test_a_cluster_stores_the_pieces_only_after_its_upgrade(define, monkeypatch):
-    """Until then an edit is not noticed, as in release 0.3. A removed version may come back."""
+def test_a_cluster_keeps_a_version_of_release_0_3(define):
+    """An edit of its helpers is not noticed until it is amended. A removed version may come back."""
     expression = "shop.total(order.lines)"
     here, edited = define(expression), define(expression, "<cost>", "edited")
     with BlockingNode(listen="127.0.0.1:0", groups=1) as node:
-        with monkeypatch.context() as earlier:
-            earlier.setattr(management, "cluster_format", lambda _reader: 2)
-            node.deploy_all([here])
+        node.deploy_all([here.as_of_0_3()])
         stored = node.definition("order", 1)
-        assert stored == here.in_format(2)
+        assert stored == here.as_of_0_3()
         node.set_version("order", 1, "removed")
         node.deploy_all([here])
         node.deploy_all([edited])

@@ -17,10 +17,9 @@ from raftoral.convert.fast import native
 from raftoral.errors import StorageFailed
 from raftoral.runtime.environment import open_folder
 from raftoral.storage import conversion
-from raftoral.storage.base import Identity
 from raftoral.storage.disk_space import DiskSpace
 from raftoral.storage.engine import stored_engine
-from raftoral.storage.opening import FolderStore, open_disk
+from raftoral.storage.opening import open_disk
 from tests.golden import folders
 from tests.golden.releases import RELEASES
 from tests.golden.test_folders import open_whole
@@ -174,16 +173,6 @@ def test_a_copy_that_differs_never_replaces_the_original(in_memory, monkeypatch,
     check_whole(data)
     assert start(data, new) == new
     check_whole(data)
-
-
-@pytest.mark.rocksdb
-@pytest.mark.parametrize("number", [5, 6])
-def test_a_conversion_warns_while_a_downgrade_is_possible(tmp_path, caplog, number):
-    """That is until the upgrade to format 6 is finished."""
-    with closing(FolderStore(tmp_path)) as store:
-        store.set_identity(Identity("cluster", 1, "one", number))
-    start(tmp_path, "sqlite")
-    assert ("convert it back" in caplog.text) == (number == 5)
 
 
 @pytest.mark.long

@@ -27,7 +27,7 @@ def test_a_day_passes_at_once_and_the_result_has_its_type() -> None:
     assert tested.result == flows.Receipt("o-1", Money(Decimal(5), "EUR"))
     assert tested.clock - began == timedelta(hours=24)
     assert tested.status == "completed"
-    assert tested.cells == {"status": "shipped"}
+    assert tested.checkpoints == {"status": "shipped"}
     assert tested.log == ["o-1 is shipped"]
     assert tested.calls == (
         ("shop.charge", ("o-1", Decimal(5))),
@@ -121,7 +121,7 @@ def test_signals_updates_callbacks_and_children() -> None:
 def test_a_run_is_cancelled_at_its_time() -> None:
     """Cancelling meets the run where it waits then."""
     tested = run(flows.order, "o", mocks=MOCKS, cancel_after="2h")
-    assert (tested.status, tested.cells) == ("cancelled", {"status": "paid"})
+    assert (tested.status, tested.checkpoints) == ("cancelled", {"status": "paid"})
     assert tested.clock == datetime(2026, 1, 1, 2, tzinfo=UTC)
 
 

@@ -6,8 +6,8 @@ from raftoral.ids import NodeId
 from raftoral.transport.addresses import split_address
 from raftoral.transport.base import Local
 from raftoral.transport.frame import Kind, encode, frame_of
-from raftoral.transport.handshake import hello_frame
-from tests.transport.sockets import WALL, tcp_transport
+from tests.transport.greetings import greeting
+from tests.transport.sockets import tcp_transport
 from tests.waiting import until_async
 
 
@@ -19,7 +19,7 @@ def test_only_incomplete_frames_are_reported():
         transport.on_partial_frame = lambda *report: partial.append(report)
         transport.on_frame = lambda _sender, frame: frames.append(frame)
         reader, writer = await asyncio.open_connection(*split_address(transport.address))
-        writer.write(encode(hello_frame(Local("c", NodeId(2), "n2"), WALL, is_bulk=is_bulk)))
+        writer.write(greeting(2, is_bulk=is_bulk))
         await reader.read(1)
         data = encode(frame_of(Kind.SNAPSHOT, b"x" * 100))
         writer.write(data[:50])

@@ -105,29 +105,6 @@ async def next_frame(reader, decoder):
     return frame
 
 
-def test_an_earlier_release_connects_without_a_proof():
-    """It offers none, as the dialling end or as the listening one, and is sent no frame that it does not know."""
-
-    async def test(cluster):
-        one, three, beat = await cluster.add(1), await cluster.add(3), frame_of(Kind.BEAT, 1)
-        earlier, accepted = encode(hello_frame(Local("c", TWO, "n2"), WALL)), asyncio.Queue()
-        server = await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 0)
-        three.transport.set_peers({TWO: f"127.0.0.1:{server.sockets[0].getsockname()[1]}"})
-        dialled = await asyncio.open_connection(*split_address(one.transport.address))
-        for seen, (reader, writer) in ((one, dialled), (three, await accepted.get())):
-            writer.write(earlier)
-            await until_async(lambda seen=seen: seen.ups == [TWO])
-            seen.transport.send(TWO, beat)
-            seen.transport.flush()
-            decoder = Decoder()
-            assert (await next_frame(reader, decoder)).kind is Kind.HELLO
-            assert await next_frame(reader, decoder) == beat
-            writer.close()
-        server.close()
-
-    on("tcp", test)
-
-
 @pytest.mark.parametrize("scheme", TUNNELS)
 def test_a_burst_may_arrive_together_with_the_end_of_the_proof(scheme):
     """The dialling end can open first. Its frames do not count towards a tunnel's limit for handshakes."""

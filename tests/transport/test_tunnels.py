@@ -16,8 +16,6 @@ from websockets.frames import Opcode
 
 from raftoral import Node
 from raftoral.errors import Unavailable, UsageError
-from raftoral.formats import first_format
-from raftoral.runtime.cluster import registration
 from raftoral.runtime.config import NodeConfig
 from raftoral.security.tls import TlsFiles
 from raftoral.transport import connection
@@ -27,6 +25,7 @@ from raftoral.transport.tunnels.tunnel import load_scheme
 from tests.harness.bench import app
 from tests.harness.bench.processes import free_port
 from tests.security.sites import whole
+from tests.transport.greetings import greeting
 from tests.transport.test_transport import ONE, THREE, TWO, on
 from tests.waiting import until_async
 
@@ -191,7 +190,7 @@ def test_grpcio_can_call_the_stream_but_not_with_an_origin():
             async with grpc.aio.insecure_channel(one.transport.address, options) as channel:
                 codec = BytesValue.SerializeToString, BytesValue.FromString
                 call = channel.stream_stream("/raftoral.Peer/Connect", *codec)(metadata=metadata)
-                await call.write(BytesValue(value=HELLO))
+                await call.write(BytesValue(value=greeting(3)))
                 return (await call.read()).value
 
         with pytest.raises((grpc.RpcError, asyncio.InvalidStateError)):
@@ -211,7 +210,7 @@ def test_the_ping_of_a_proxy_is_no_sign_of_life():
         one, signs = await cluster.add(1), []
         one.transport.on_partial_frame = lambda *sign: signs.append(sign)
         async with connect(f"ws://{one.transport.address}", proxy=None) as stream:
-            await stream.send(HELLO)
+            await stream.send(greeting(3))
             assert b"n1" in await stream.recv()
             await (await stream.ping())
         assert (one.ups, signs) == ([THREE], [])
@@ -301,26 +300,6 @@ def test_a_live_cluster_moves_to_urls_and_back(tmp_path):
             assert (await node.nodes())[n].address == scheme + site.listen[n]
         await node.signal("waits", "wake", "up")
         assert (await node.wait("waits")).result == "up"
-
-    Site(tmp_path).run(story)
-
-
-@pytest.mark.long
-def test_a_url_is_refused_until_the_upgrade_is_finished(tmp_path, monkeypatch):
-    """Neither a newcomer nor a member records an address that release 0.6 cannot dial."""
-    monkeypatch.setattr(registration, "NEWEST", first_format("peer_urls") - 1)
-
-    async def story(site):
-        await site.start(0)
-        for n in (1, 0):
-            with pytest.raises(UsageError, match="raftoral upgrade --finish"):
-                await site.start(n, "http://")
-        node = await site.start(0)
-        assert [each.address for each in await node.nodes()] == site.listen[:1]
-        await node.finish_upgrade()
-        for n in (0, 1):
-            node = await site.start(n, "http://")
-        assert [each.address[:7] for each in await node.nodes()] == ["http://"] * 2
 
     Site(tmp_path).run(story)
 

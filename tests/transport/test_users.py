@@ -15,10 +15,10 @@ from raftoral.ids import NodeId
 from raftoral.transport import users
 from raftoral.transport.addresses import split_address
 from raftoral.transport.base import Local
-from raftoral.transport.frame import Decoder, Kind, encode, fields_of
-from raftoral.transport.handshake import hello_frame
+from raftoral.transport.frame import Decoder, Kind, fields_of
 from raftoral.transport.tcp import TcpTransport
 from tests.api.fakes import FakeNode
+from tests.transport.greetings import greeting
 from tests.transport.sockets import WALL
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ def test_another_user_is_no_peer(insecure: bool) -> None:
         await transport.start()
         try:
             async with dialled(transport.address) as (reader, writer):
-                writer.write(encode(hello_frame(Local("c", NodeId(2), "n2"), WALL)))
+                writer.write(greeting(2))
                 decoder = Decoder()
                 decoder.receive(await reader.read(4_096))
                 frame = decoder.next_frame()

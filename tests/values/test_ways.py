@@ -24,9 +24,10 @@ from raftoral import (
 )
 from raftoral.cli import main
 from raftoral.codec import MEDIA_TYPE, is_tagged, unpack
-from raftoral.machines.cluster import management
 from raftoral.replay.activity.context import current
 from raftoral.replay.history import decode
+from raftoral.replay.rules import EARLIER
+from raftoral.runtime.control.starts import Starts
 from raftoral.security.keys import KeyRing
 from tests.values import models
 from tests.values.models import WAYS, Dog, Parcel, Price, Puppy, relay, same
@@ -130,14 +131,14 @@ def stages(order: dict[str, int], account: models.Account, rounds: int) -> Flow[
 
 @pytest.mark.long
 def test_a_run_keeps_the_rules_of_its_start_until_it_continues_as_new(monkeypatch):
-    """Before the upgrade is finished nothing has a tag, whoever sends it. A start from then is joined afterwards."""
+    """Under the rules of 0.3 nothing has a tag, whoever sends it. Such a start is joined afterwards."""
     order, account = {"b": 1, "a": 2}, models.Account(number="123456")
     with (
         BlockingNode(Registry(workflows=[stages]), **OPTIONS) as node,
         Client([node.node.url]) as client,
     ):
         with monkeypatch.context() as earlier:
-            earlier.setattr(management, "cluster_format", lambda _reader: 2)
+            earlier.setattr(Starts, "rules", lambda _self: EARLIER)
             client.start(stages, order, account, 0, id="kept")
             node.start(stages, order, account, 1, id="anew")
         for name in ("kept", "anew"):

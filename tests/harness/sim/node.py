@@ -86,7 +86,6 @@ class Process:
                 cluster.chance,
                 cluster.shape.host,
             )
-            host.sleep.with_peers = True
             host.on_failure = self._failed
             host.on_snapshot = self._installed
             host.members_of = cluster.members_of
