@@ -87,17 +87,14 @@ def test_a_backup_that_ends_early_is_an_error():
 
 
 class _Recording(httpx.HTTPTransport):
-    """Notes the requests; as ``old`` it drops the headers that release 0.3 does not know."""
+    """Notes the requests."""
 
-    def __init__(self, *, old=False):
+    def __init__(self):
         super().__init__()
-        self.old, self.seen = old, []
+        self.seen = []
 
     def handle_request(self, request):
         self.seen.append(request.method)
-        if self.old:
-            request.headers.pop("raftoral-result-ms", None)
-            request.headers.pop("raftoral-only-id", None)
         return super().handle_request(request)
 
 
@@ -121,15 +118,14 @@ def buggy() -> Flow[int]:
     return 1 // 0
 
 
-@pytest.mark.parametrize("old", [False, True])
-def test_a_start_asks_only_for_the_id(node, old, monkeypatch):
-    """A node of an earlier release responds with the whole view."""
+def test_a_start_asks_only_for_the_id(node, monkeypatch):
+    """The node builds no view of the run."""
     lookup, shown = node.node._engine.services.lookup, []
     show = lookup.show
     monkeypatch.setattr(lookup, "show", lambda id, **more: shown.append(id) or show(id, **more))
-    with Client(node.url, token=node.create_token("all"), transport=_Recording(old=old)) as client:
-        assert client.start(idle, id=f"only-{old}").id == f"only-{old}"
-    assert len(shown) == old
+    with Client(node.url, token=node.create_token("all")) as client:
+        assert client.start(idle, id="only").id == "only"
+    assert not shown
 
 
 @pytest.mark.long
@@ -142,18 +138,17 @@ def test_run_is_one_request(node):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("old", [False, True])
-def test_run_ends_in_the_same_ways_on_a_node_that_does_not_wait(node, monkeypatch, old):
+def test_the_ways_in_which_run_ends(node, monkeypatch):
     """With a result, parked, or at its timeout; and after the first request for a long run."""
-    with Client(node.url, token=node.create_token("all"), transport=_Recording(old=old)) as client:
+    with Client(node.url, token=node.create_token("all")) as client:
         assert client.run(mirror, 1) == 1
         with pytest.raises(RunParked):
             client.run(buggy)
         with pytest.raises(TimeoutError, match=r"within 0\.05 s"):
-            client.run(idle, id=f"idle-{old}", timeout=0.05)
+            client.run(idle, id="idle", timeout=0.05)
         monkeypatch.setattr(clients, "FIRST_WAIT_S", 0.001)
-        threading.Timer(0.1, node.signal, (f"idle-{old}", "go", 7)).start()
-        assert client.run(idle, id=f"idle-{old}") == 7
+        threading.Timer(0.1, node.signal, ("idle", "go", 7)).start()
+        assert client.run(idle, id="idle") == 7
 
 
 def test_run_needs_the_scope_to_read(node):

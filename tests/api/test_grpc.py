@@ -101,7 +101,7 @@ def test_wait_ms_ends_a_grpc_stream_without_ok(rpc, method):
 @pytest.mark.long
 @pytest.mark.parametrize(("path", "event"), [("stream", "timeout"), ("watch", "end")])
 def test_the_last_event_says_that_wait_ms_has_passed(web, path, event):
-    """Clients up to release 0.4 need `end` from a watch."""
+    """A stream and a watch name that event differently."""
     text = web.get(f"/v1/runs/d/{path}?wait_ms=50").text
     assert text.endswith(f'event: {event}\ndata: {{"reason":"timeout"}}\n\n')
 
@@ -153,7 +153,7 @@ def test_an_unknown_field_is_a_warning_or_is_rejected(rpc):
         "raftoral-unknown-fields",
         "traceparent",
         "tracestate",
-        "raftoral-tags, raftoral-result-ms, raftoral-code",
+        "raftoral-tags, raftoral-result-ms",
     ],
 )
 def test_a_listed_origin_may_send_the_documented_headers(web, header):

@@ -18,22 +18,22 @@ from tests.waiting import until
 
 SETTINGS = """
 import asyncio, signal, socket, subprocess, time
-from raftoral import BlockingNode, Compute, Registry
+from raftoral import BlockingNode, Compute, Registry, activity, durable
 
-registry = Registry()
-
-@registry.activity("in_worker", process=True)
+@activity("in_worker", process=True)
 def in_worker() -> list:
     time.sleep(0.1)
     return [subprocess.call("false"), len(signal.pthread_sigmask(signal.SIG_BLOCK, ()))]
 
-@registry.activity("on_loop")
+@activity("on_loop")
 async def on_loop() -> str:
     return type(asyncio.get_running_loop()).__module__
 
-@registry.workflow("both", version=1)
+@durable
 def both():
     return [(yield from Compute("a", in_worker)), (yield from Compute("b", on_loop))]
+
+registry = Registry.of(both)
 
 if __name__ == "__main__":
     import uvloop
@@ -49,26 +49,27 @@ if __name__ == "__main__":
 OUTLASTING = """
 import asyncio, multiprocessing, os, threading, time
 from pathlib import Path
-from raftoral import BlockingNode, Compute, Node, Registry
+from raftoral import BlockingNode, Compute, Node, Registry, activity, durable
 from raftoral.storage.folder import is_claimed_here
 
-registry = Registry()
 options = {"data": "data", "listen": "127.0.0.1:0", "groups": 1}
 
 def wait_for(name):
     while not Path(name).exists():
         time.sleep(0.01)
 
-@registry.activity("outlast")
+@activity("outlast")
 def outlast() -> None:
     Path("started").touch()
     wait_for("data/stopping")
     time.sleep(0.5)
     Path("finished").touch()
 
-@registry.workflow("job", version=1)
+@durable
 def job():
     yield from Compute("outlast", outlast)
+
+registry = Registry.of(job)
 
 async def app(scope, receive, send):
     await receive()

@@ -126,8 +126,8 @@ def test_the_waits_of_many_clients_leave_room_for_other_calls(monkeypatch):
 
 
 @pytest.mark.long
-def test_waits_poll_a_node_that_cannot_share_them(monkeypatch):
-    """A node of release 0.4 lacks that call."""
+def test_waits_poll_if_their_shared_request_is_refused(monkeypatch):
+    """A proxy may not pass that path on."""
     refused = []
 
     async def unknown(*_arguments, **_options):

@@ -14,7 +14,7 @@ from types import MappingProxyType
 import httpx
 import pytest
 
-from raftoral import Client, Flow, Interceptor, Money, Queue, durable, errors
+from raftoral import Client, Interceptor, Money, Queue, errors
 from raftoral.codec import unpack
 from raftoral.interface.operations import OPERATIONS
 from raftoral.runtime.handlers import Handlers
@@ -223,7 +223,7 @@ def test_nothing_is_sent_with_a_bad_argument():
 
 
 def test_a_request_has_no_field_that_is_at_its_default():
-    """A node of an earlier release rejects a field that it does not know."""
+    """During a rolling upgrade, a node rejects a field that it does not know yet."""
     sent = []
 
     def respond(request):
@@ -266,31 +266,6 @@ def test_a_token_that_may_only_act_starts_runs(callers, new):
 
 
 # ------------------------------------------------------------------ workers
-@durable("mirror")
-def edited(value: object) -> Flow[str]:
-    """Other code under a version that is deployed."""
-    yield from ()
-    return "edited"
-
-
-@pytest.mark.warns("is not registered")
-def test_a_worker_with_other_code_starts_and_deploys_nothing(callers, data, new):
-    """As on a node, by code and by name; and a run that exists is joined."""
-    node = callers["node"]
-    with pytest.raises(errors.DefinitionRefused) as on_node:
-        node.start(edited, 1)
-    with member(data, [edited]) as worker:
-        for call in (
-            lambda: worker.start(edited, 1, id=new),
-            lambda: worker.start("mirror", 1, id=new),
-            lambda: worker.deploy(edited),
-        ):
-            with pytest.raises(errors.DefinitionRefused) as raised:
-                call()
-            assert str(raised.value) == str(on_node.value)
-        node.start(mirror, 1, id=new)
-        assert worker.start(edited, 1, id=new).id == new
-    assert callers["worker"].deploy(mirror)[0].version == 1
 
 
 @pytest.mark.long

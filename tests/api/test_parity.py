@@ -201,7 +201,6 @@ def stable(method, result):
     ("seed", "examples"), [(1, 6), pytest.param(2, 30, marks=pytest.mark.long)]
 )
 @pytest.mark.filterwarnings("ignore:schedule .* ignores the zone:UserWarning")
-@pytest.mark.filterwarnings("ignore:(?s)version=.* with the function:DeprecationWarning")
 def test_every_path_gives_the_same(tmp_path, monkeypatch, seed, examples):
     """Errors are compared with their messages and fields, and each is a typed error of the library."""
     executed = set()

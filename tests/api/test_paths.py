@@ -558,5 +558,4 @@ def test_a_stream_begins_though_nothing_has_happened_yet(monkeypatch: pytest.Mon
     node.follow = follow  # type: ignore[method-assign]
     answer = asker(node, loop=VirtualLoop)("GET", "/v1/runs/s/events?wait_ms=200")
     assert (answer.status_code, answer.text.count(": waiting\n\n") > 2) == (200, True)
-    # Clients up to release 0.4 need the event `end`.
     assert answer.text.endswith('event: end\ndata: {"reason":"timeout"}\n\n')

@@ -137,8 +137,8 @@ def test_client_waits_for_a_node_that_restarts() -> None:
     ],
 )
 def test_error_of_rebuilds_every_kind(error: errors.RaftoralError) -> None:
-    """Code and message are enough to raise the same class with the same words."""
-    again = error_of({"code": error.code, "message": str(error)})
+    """Its fields are enough to raise the same class with the same words."""
+    again = error_of(errors.to_fields(error))
     assert type(again) is type(error)
     assert str(again) == str(error)
     assert type(error_of({"code": "from_the_future", "message": "x"})) is errors.RaftoralError

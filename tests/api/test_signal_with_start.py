@@ -87,7 +87,7 @@ def test_every_path_starts_the_next_generation(node, data, monkeypatch, caplog):
 
 
 def test_the_start_has_its_own_grpc_method():
-    """A node of release 0.4 would ignore it in `Signal`, and acknowledge a signal that may stay unread."""
+    """The released message of `Signal` keeps its fields."""
     plain, _ = proto.message_classes("Signal")
     assert {*plain.DESCRIPTOR.fields_by_name} == {"run", "name", "payload_json", "id", "by"}
 

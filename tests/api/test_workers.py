@@ -136,7 +136,7 @@ def test_a_newer_worker_is_told_which_process_lacks_its_workflows(tmp_path: Path
             Node(registry, data=tmp_path, listen=LISTEN) as worker,
         ):
             with pytest.raises(errors.UnknownDefinition, match=f"echo version 2, {blame}"):
-                await worker.start(newer, "a")
+                await worker.start(newer.at(2), "a")
             with pytest.raises(errors.UnknownDefinition, match=f"added version 1, {blame}"):
                 await worker.start("added", "a")
             for node, name, version in ((worker, "typo", None), (same, "echo", 2)):

@@ -1,4 +1,4 @@
-"""A claim in three versions: a saga that holds funds, tells the customer, waits for an approval and pays.
+"""A claim in three versions: it holds funds, tells the customer, waits for an approval and pays.
 
 Version 2 fails after the approval. The activity appends to the file `LEDGER`, and `VERSIONS` says how many of the
 Python versions a node has.
@@ -11,7 +11,6 @@ from raftoral import (
     Compute,
     ReceiveSignal,
     Registry,
-    Saga,
     WorkflowFailed,
     activity,
     current_attempt,
@@ -19,16 +18,15 @@ from raftoral import (
 )
 
 RWF = """
+error NoFee
 activity ledger.add(what: string) -> int timeout 30s idempotent
 workflow claim version {version} () -> int {{
   signal approved()
-  saga {{
-    compute zero = ledger.add("hold") compensate ledger.add("release")
-    compute ledger.add("tell")
-    await approved
-    let fee = {fee}
-    compute ledger.add("pay {{fee}}")
-  }}
+  compute zero = ledger.add("hold")
+  compute ledger.add("tell")
+  await approved
+  require zero {comparison} 0 else NoFee()
+  compute ledger.add("pay {{zero}}")
   return {version}
 }}
 """
@@ -36,7 +34,7 @@ workflow claim version {version} () -> int {{
 
 def rwf(version):
     """Return the source of a version."""
-    return RWF.format(version=version, fee="1 // zero" if version == 2 else "zero")
+    return RWF.format(version=version, comparison=">" if version == 2 else "==")
 
 
 @activity("ledger.add")
@@ -49,8 +47,8 @@ def add(what: str) -> int:
 
 
 def steps(*, is_broken):
-    """The saga of each Python version."""
-    zero = yield from Compute("hold", add, "hold").compensate(add, "release")
+    """The steps of each Python version."""
+    zero = yield from Compute("hold", add, "hold")
     yield from Compute("tell", add, "tell")
     yield from ReceiveSignal("approved")
     if is_broken:
@@ -61,21 +59,21 @@ def steps(*, is_broken):
 @durable("claim_py")
 def first():
     """Work."""
-    yield from Saga(steps(is_broken=False))
+    yield from steps(is_broken=False)
     return 1
 
 
 @durable("claim_py", version=2, since=2)
 def second():
     """Fail."""
-    yield from Saga(steps(is_broken=True))
+    yield from steps(is_broken=True)
     return 2
 
 
 @durable("claim_py", version=3, since=3)
 def third():
     """Work again."""
-    yield from Saga(steps(is_broken=False))
+    yield from steps(is_broken=False)
     return 3
 
 

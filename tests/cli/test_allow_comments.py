@@ -95,10 +95,8 @@ def test_the_example_of_every_warning_can_be_silenced_at_its_line(library):  # n
     assert {
         "RWF0402",
         "RWF0501",
-        "RWF0507",
         "RWF0514",
         "RWF0705",
-        "RWF0706",
         "RWF0707",
         "RWF0708",
     } <= {*silenced}

@@ -57,7 +57,6 @@ def test_no_option_of_any_command_drops_a_value(capsys):
     [
         ("run x -wi{} --input []", "--input takes one value"),
         ("config --dev --no-dev", "--dev takes one value"),
-        ("dev --app a.py --app b.py", "--app takes one value"),
         ("run x --key ann", "--key has no effect without --queue"),
         ("migrate x --from 1 --to 2 --run r --where x", "--where cannot be combined with --run"),
         ("repl a.rwf --demo", "--demo cannot be combined with a target"),

@@ -76,6 +76,4 @@ def test_failed_runs_of_a_canary_complete_on_the_fix(name, tmp_path, monkeypatch
         assert results == {each: 3 if each in canaries else 1 for each in IDS}
         assert [(each.status, each.runs) for each in client.count("status")] == [("completed", 60)]
 
-    assert read_ledger(ledger) == {
-        each: ["hold", "tell", *["release", "hold"] * (each in failed), "pay 0"] for each in IDS
-    }
+    assert read_ledger(ledger) == {each: ["hold", "tell", "pay 0"] for each in IDS}

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 TEXT = """
-activity check(n: int) timeout 1s
+error KeyError
+error OSError
+activity check(n: int) raises KeyError, OSError timeout 1s
 workflow bill version 1 (n: int) search total, kind {
   signal go()
   checkpoint total = 10EUR * n

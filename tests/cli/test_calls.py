@@ -8,7 +8,7 @@ import pytest
 from raftoral import BlockingNode, Client
 from raftoral.advice import slips
 from raftoral.cli import main
-from raftoral.errors import RaftoralError
+from raftoral.errors import Unavailable
 from raftoral.registry.apps import load_app
 from raftoral.system.assets import asset
 
@@ -212,17 +212,17 @@ def test_a_version_that_changes_or_goes_names_its_callers(library):
     assert library.node.callers() == []
 
 
-def test_a_node_without_the_routes_stops_no_command(library, monkeypatch):
-    """That is a node of an earlier release."""
+def test_a_failed_check_of_the_calls_stops_no_command(library, monkeypatch):
+    """The warning says why it failed."""
 
-    def unknown_route(*_arguments):
-        raise RaftoralError("this path does not exist")
+    def fail(*_arguments):
+        raise Unavailable("group 3 has no leader")
 
     for method in "check_calls", "callers":
-        monkeypatch.setattr(Client, method, unknown_route)
+        monkeypatch.setattr(Client, method, fail)
     for command in ["deploy", library.write(caller("loan", "notice"))], ["versions"]:
         code, printed = library.run(*command)
-        assert (code, "the node has an earlier release" in printed) == (0, True)
+        assert (code, "group 3 has no leader" in printed) == (0, True)
     assert "notice@1 is called by loan@1\n" in printed
 
 

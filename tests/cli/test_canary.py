@@ -207,16 +207,14 @@ def test_three_nodes_roll_back_once_though_the_leader_is_killed(tmp_path):
 
 @pytest.mark.long
 def test_a_deploy_names_what_an_omitted_word_does(node, tmp_path, capsys):
-    """A canary is not promoted, and an edition is not inherited. Following the advice ends each message."""
+    """A canary is not promoted. Following the advice ends the message."""
 
     def deploy(version, *options):
         (tmp_path / "price.rwf").write_text(GOOD.replace("version 1", f"version {version}"))
         assert main(["deploy", "price.rwf", *options]) == 0
         return capsys.readouterr().out
 
-    deploy("2 edition 2", "--percent", "10")
-    assert "price@2 keeps its share of 10 %" in deploy("2 edition 2", "--percent", "100")
+    deploy(2, "--percent", "10")
+    assert "price@2 keeps its share of 10 %" in deploy(2, "--percent", "100")
     assert main(["versions", "activate", "price@2"]) == 0
-    assert "keeps its share" not in deploy("2 edition 2")
-    assert "price version 3 is of edition 1" in deploy("3", "--dry-run")
-    assert "edition" not in deploy("3 edition 2")
+    assert "keeps its share" not in deploy(2)

@@ -38,8 +38,10 @@ def changed(amount: int, why: str, by: str) -> str:
 @pytest.fixture
 def started(tmp_path, monkeypatch):
     @contextmanager
-    def start(registry):
-        with BlockingNode(registry, data=tmp_path / "data", listen="127.0.0.1:0", groups=1) as node:
+    def start(registry, **options):
+        with BlockingNode(
+            registry, data=tmp_path / "data", listen="127.0.0.1:0", groups=1, **options
+        ) as node:
             monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
             yield node
 
@@ -67,11 +69,9 @@ def test_declarations_are_compared_with_the_signatures_on_the_nodes(started, tmp
 
 
 APP = """
-from raftoral import Checkpoint, Compute, ReceiveSignal, Registry
+from raftoral import Checkpoint, Compute, ReceiveSignal, Registry, durable
 
-registry = Registry()
-
-@registry.workflow("order", version={0})
+@durable(version={0}, since={0})
 def order(step: str):
     yield from Checkpoint("status", "new")
     yield from Checkpoint({1}, 0)
@@ -79,6 +79,8 @@ def order(step: str):
         return (yield from Compute("step", "late"))
     yield from ReceiveSignal("go")
     return {0}
+
+registry = Registry.of(order)
 """
 
 
@@ -100,14 +102,14 @@ def test_parked_runs_move_on_without_their_code(started, tmp_path, capsys):
         node.node.registry.activity("late")(lambda: 7)
         node.resume("late")
         assert node.wait("late", 20).result == 7
-        assert main(["deploy", f"{new}:registry"]) == 0
-        assert "warning: order version 1 has live runs" in capsys.readouterr().out
-    with started(load_app(f"{new}:registry")) as node:
+        assert main(["deploy", f"{new}:registry"]) == 1
+        assert "would not continue" in capsys.readouterr().out
+    with started(load_app(f"{new}:registry"), allow_incompatible_runs=True) as node:
         node.cancel("b")
         for name in ("a", "unfit"):
             until_parked(node, name)
         assert main(["deploy", f"{new}:registry"]) == 0
-        assert "no node has its code" in capsys.readouterr().out
+        assert "it stays parked on this one" in capsys.readouterr().err
         assert main(["migrate", "order", "--from", "1", "--to", "2"]) == 1
         shown = capsys.readouterr().out
         assert "run unfit is not compatible with order version 2" in shown

@@ -50,7 +50,7 @@ workflow claim version 1 (claim: Claim) -> Decision raises TooHigh {
   checkpoint stage = Stage.Open
   compute opened = now()
   compute booked = ledger.book(claim)
-  call second = review(claim: claim) timeout 1h
+  call second = review(claim: claim) timeout 1h best_effort
   for reminder in range(3) {
     await decided as got where got.decision != Decision.Open timeout 2d else { continue }
     return got.decision

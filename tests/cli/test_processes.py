@@ -24,19 +24,18 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 APP = """
-from raftoral.registry.app import Registry
-from raftoral.replay.effects import Compute, Flow
+from raftoral import Compute, Flow, Registry, activity, durable
 
-registry = Registry()
-
-@registry.activity("greet")
+@activity("greet")
 def greet(name: str) -> str:
     return f"hello {name}"
 
-@registry.workflow("hello", version=1)
+@durable
 def hello(name: str) -> Flow[str]:
     text = yield from Compute("text", greet, name)
     return text
+
+registry = Registry.of(hello)
 """
 
 
@@ -68,23 +67,21 @@ def test_a_node_serves_stops_and_comes_back(tmp_path: Path, app: str, number: in
 
 AT_WORK = """
 import asyncio, pathlib, time
-from raftoral import Compute, Flow, Registry
+from raftoral import Compute, Flow, Registry, activity, durable
 
-registry = Registry()
-
-@registry.activity("quick")
+@activity("quick")
 async def quick(told: str) -> str:
     pathlib.Path(told).touch()
     await asyncio.sleep(0.5)
     return "done"
 
-@registry.activity("endless")
+@activity("endless")
 def endless(told: str) -> str:
     pathlib.Path(told).touch()
     time.sleep(600)
     return ""
 
-@registry.activity("stubborn")
+@activity("stubborn")
 async def stubborn(told: str) -> str:
     pathlib.Path(told).touch()
     while True:
@@ -93,10 +90,12 @@ async def stubborn(told: str) -> str:
         except asyncio.CancelledError:
             pass
 
-@registry.workflow("works", version=1)
+@durable
 def works(name: str, told: str) -> Flow[str]:
     first = yield from Compute("first", name, told)
     return first
+
+registry = Registry.of(__name__)
 """
 
 

@@ -1,4 +1,4 @@
-"""`replay-check` and `deploy` on Python code, with and without `since`."""
+"""`replay-check` and `deploy` on Python code."""
 
 import json
 
@@ -12,7 +12,6 @@ from raftoral.runtime.definitions.checking import check
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World
 from tests.runtime.definitions.editing import (
-    FIXED,
     HARMLESS,
     RENAMED_STEP,
     SECOND,
@@ -20,8 +19,6 @@ from tests.runtime.definitions.editing import (
     write_app,
 )
 from tests.waiting import until
-
-CRASHES = {"    price = ": "    guest += 1\n    price = "}
 
 
 @pytest.fixture
@@ -56,28 +53,7 @@ def start_runs(node, *ids):
 
 
 @pytest.mark.long
-def test_code_that_a_node_would_not_run_gets_a_warning(app, save, capsys):
-    """The exit code stays 0, as the check before an amendment needs."""
-    save(app(FIXED), "a")
-    for edit, warning in [({}, ""), (HARMLESS, "has other code"), (SECOND, "version 1 is not in")]:
-        assert main(["replay-check", app(FIXED, edit), "histories"]) == 0
-        errors = capsys.readouterr().err
-        assert (warning in errors, bool(errors)) == (True, bool(warning))
-
-
-@pytest.mark.long
-def test_a_history_is_tried_on_an_older_version_only_without_its_own(app, save):
-    """A newer version must still replay it."""
-    old, new = app(FIXED), app(FIXED, SECOND, RENAMED_STEP)
-    save(new, "new")
-    assert main(["replay-check", old, new, "histories"]) == 0
-    assert main(["replay-check", old, "histories"]) == 1
-    save(old, "old")
-    assert main(["replay-check", old, new, "histories"]) == 1
-
-
-@pytest.mark.long
-def test_with_since_a_saved_history_replays_on_its_own_version(app, save, capsys):
+def test_a_saved_history_replays_on_its_own_version(app, save, capsys):
     """The command says that it has seen no live run."""
     save(app(), "a")
     guarded = {'Compute("quote"': 'Compute("quote" if run_version() < 2 else "offer"'}
@@ -112,7 +88,7 @@ def test_the_help_fits_the_edit(app, save, capsys):
 
 @pytest.mark.long
 def test_fetch_finds_a_workflow_that_the_application_has_lost(app, capsys):
-    """Code that may be for other nodes only gets a warning, and code without `since` keeps its exit code."""
+    """Code that may be for other nodes only gets a warning."""
     with BlockingNode(load_app(app(WITH_TOUR)), http="127.0.0.1:0", trust="user", groups=1) as node:
         fetch = ["histories", "--fetch", "--node", node.node.url]
         assert main(["replay-check", app(), *fetch]) == 0
@@ -122,7 +98,6 @@ def test_fetch_finds_a_workflow_that_the_application_has_lost(app, capsys):
         assert "run t would not continue" in capsys.readouterr().out
         assert main(["replay-check", app({'"stay"': '"visit"'}), *fetch]) == 0
         assert "tour has live runs" in capsys.readouterr().err
-        assert main(["replay-check", app(FIXED), *fetch]) == 0
 
 
 @pytest.mark.long
@@ -170,21 +145,6 @@ def test_both_commands_check_all_live_runs(app, tmp_path, capsys):
     copy.write_bytes(copy.read_bytes()[:-40])
     assert main(["replay-check", renamed, "histories"]) == 2
     assert "--fetch replaces it" in capsys.readouterr().err
-
-
-@pytest.mark.long
-def test_deploy_tells_a_crash_from_a_divergence(app, capsys):
-    """Without `since`, neither changes the exit code."""
-    with BlockingNode(load_app(app(FIXED)), http="127.0.0.1:0", trust="user", groups=1) as node:
-        start_runs(node, "a")
-        for edit in (RENAMED_STEP, CRASHES):
-            assert (
-                main(["deploy", app(FIXED, SECOND, edit), "--dry-run", "--node", node.node.url])
-                == 0
-            )
-            assert ("warning: stay version 2 crashes" in capsys.readouterr().out) == (
-                edit is CRASHES
-            )
 
 
 @pytest.mark.long

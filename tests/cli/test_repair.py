@@ -13,7 +13,14 @@ from raftoral.replay.history import BranchesClosed, SignalReceived, TimerFired, 
 from raftoral.security.keys import create_ring
 from tests.waiting import until
 
-CLAIM = """
+BROKEN = """
+error Broken
+fn broken(n: int) -> int {{ require n < 0 else Broken() return n }}
+"""
+"""Fails a run with an error that its workflow does not declare."""
+CLAIM = (
+    BROKEN
+    + """
 workflow {name} version {version} (n: int) -> int {{
   signal approved()
   checkpoint stage = {stage}
@@ -21,6 +28,7 @@ workflow {name} version {version} (n: int) -> int {{
   return {result}
 }}
 """
+)
 
 
 def source(version, result="n", stage='"new"', name="claim"):
@@ -36,7 +44,7 @@ def node(monkeypatch, tmp_path):
     options = {"trust": "user", "groups": 1, "encryption": tmp_path / "keys"}
     with BlockingNode(Registry(), listen="127.0.0.1:0", http="127.0.0.1:0", **options) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.url)
-        node.deploy(source(1, "1 // (n - n)", '"n{n}"'))
+        node.deploy(source(1, "broken(n)", '"n{n}"'))
         for run_id, n in (("a", 1), ("b", 2), ("live", 10)):
             node.start("claim", n, id=run_id)
         assert {node.wait(each).status for each in "ab"} == {"failed"}
@@ -94,7 +102,7 @@ def test_a_dry_run_says_which_histories_replay(node, cli):
         ("completed", 2),
         ("failed", 1),
     ]
-    node.deploy(source(1, "1 // (n - n)", name="other"))
+    node.deploy(source(1, "broken(n)", name="other"))
     node.wait(node.start("other", 1).id)
     assert "a version belongs to one workflow" in cli(f"{command} --yes", 2)
 
@@ -109,7 +117,9 @@ def test_amend_says_how_its_failed_runs_continue(node, cli, tmp_path):
     assert [node.wait(each).result for each in "ab"] == [1, 2]
 
 
-HOLD = """
+HOLD = (
+    BROKEN
+    + """
 error Expired
 workflow hold version {version} (n: int) -> int raises Expired {{
   if n == 1 {{ fail Expired() }}
@@ -117,12 +127,13 @@ workflow hold version {version} (n: int) -> int raises Expired {{
   return {result}
 }}
 """
+)
 
 
 @pytest.mark.long
 def test_the_printed_retry_leaves_out_declared_errors(node, cli, tmp_path):
     """They are ordinary outcomes, which no fix has to repair."""
-    for version, result in ((1, "n"), (2, "1 // n")):
+    for version, result in ((1, "n"), (2, "broken(n)")):
         node.deploy(HOLD.format(version=version, sleep="1d", result=result))
     node.wait(node.start("hold", 1, id="expired").id)
     assert "retry" not in cli("versions activate hold@1")

@@ -103,14 +103,15 @@ def test_what_cannot_be_replayed_is_called_wrongly(
 @pytest.mark.parametrize(
     ("declared", "remedy"),
     [
-        ("version=1", "a changed workflow needs a new version"),
-        ("version=1, since=1", "write version=2, and keep the old code for `run_version() < 2`"),
-        ("version=3, since=1", "intended, keep the old code for `run_version() < 3`"),
+        ("version=1", "write version=2, and keep the old code for `run_version() < 2`"),
+        ("version=3", "intended, keep the old code for `run_version() < 3`"),
     ],
 )
-def test_the_remedy_depends_on_since(folder, capsys, declared, remedy):
-    """With `since`, existing runs do not stay on their code."""
+def test_the_remedy_depends_on_the_version(folder, capsys, declared, remedy):
+    """Existing runs execute the edited function."""
     file = f"{folder.name}.py"
-    (folder / file).write_text(APP.replace('"one"', '"two"').replace("version=1", declared))
+    (folder / file).write_text(
+        APP.replace('"one"', '"two"').replace("@durable", f"@durable({declared})")
+    )
     assert main(["replay", "python.rhx", "--app", f"{file}:registry"]) == 1
     assert remedy in capsys.readouterr().err

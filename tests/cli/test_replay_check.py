@@ -58,6 +58,18 @@ def test_histories_without_a_workflow_get_a_warning(capsys: pytest.CaptureFixtur
     assert "the histories of loop are not checked" in capsys.readouterr().err
 
 
+def test_a_history_is_tried_on_an_older_version_only_without_its_own() -> None:
+    """A newer version must still replay it."""
+    second = SOURCE.replace("version 1", "version 2").replace("compute first", "compute other")
+    Path("new.rwf").write_text(second)
+    Path("histories").mkdir()
+    both = ["replay-check", "loop.rwf", "new.rwf", "histories"]
+    run(rwf("new.rwf"), 0, mocks={"warm": 1}).save("histories/new.rhx")
+    assert (main(both), main(CHECK)) == (0, 1)
+    run(rwf("loop.rwf"), 0, mocks={"warm": 1}).save("histories/old.rhx")
+    assert main(both) == 1
+
+
 def test_a_missing_folder_is_not_mistaken_for_a_file(capsys: pytest.CaptureFixture[str]) -> None:
     """Each error has its own message, and `--fetch` creates no folder with the name of a source file."""
     assert main(CHECK) == 2

@@ -47,7 +47,7 @@ activity a.slow() -> int timeout 1h idempotent
 workflow beside version 1 () -> int {
   parallel as got {
     branch work {
-      compute one = a.slow() retry 2 backoff 1s..1s timeout 30s
+      compute one = a.slow() retry 2 backoff 1s..1s timeout 30s best_effort
       give one
     }
     branch clock {
@@ -76,15 +76,15 @@ test "the limit of an attempt counts from its beginning" for beside {
 
 FAULTY = """\
 error Declined { reason: string, owed: money<EUR>, left: list<int> }
-
-activity bank.charge(x: int) -> string raises Declined timeout 5s idempotent
+error Offline
+activity bank.charge(x: int) -> string raises Declined, Offline timeout 5s idempotent
 
 workflow pay version 1 (x: int) -> string {
   signal paid(by: string)
   try {
     compute receipt = bank.charge(x)
     return receipt
-  } catch Unavailable {
+  } catch Offline {
     await paid as other
     return other.by
   }
@@ -114,9 +114,9 @@ test "the scanner answers soon" for scanned {
 """
 
 BRANCHES = """\
-activity a.b(x: int) -> int timeout 5s idempotent
+activity a.b(x: int) -> int raises Busy timeout 5s idempotent
 enum Way { Left Right Back }
-
+error Busy
 workflow ways version 1 (x: int, way: Way, xs: list<int>) -> int {
   signal go(by: string)
   if x > 0 {
@@ -137,7 +137,7 @@ workflow ways version 1 (x: int, way: Way, xs: list<int>) -> int {
   try {
     compute r = a.b(x)
     log "{r}"
-  } catch Unavailable {
+  } catch Busy {
     log "no"
   }
   parallel {
@@ -187,7 +187,7 @@ def test_each_test_is_a_line(folder: Path, capsys: Capture) -> None:
         "  FAILED  five # times\n"
         "          a.rwf:20:3: expect result == 5\n"
         "            left is 4, right is 5\n"
-        "          step through it: raftoral repl .raftoral/failed/five-times-ed2313.rhx --on a.rwf\n"
+        "          step through it: raftoral repl .raftoral/failed/five-times-da6655.rhx --on a.rwf\n"
         "b.rwf: no tests\n"
     )
     assert shown.err == "2 files: 1 test passed, 1 failed\n"
@@ -280,15 +280,15 @@ def test_faults_have_to_end_as_declared(folder: Path, capsys: Capture) -> None:
     place = '          a.rwf:16:1: test "it is paid" for pay {\n'
     assert shown.out == (
         "a.rwf\n"
-        "  FAILED  it is paid (2 faults)\n"
+        "  FAILED  it is paid (3 faults)\n"
         f"{place}"
         "            when attempt 1 (bank.charge) fails with Declined\n"
         "              the run ends with Declined; catch it, or declare `raises Declined` on the workflow\n"
         f"{place}"
-        "            when attempt 1 (bank.charge) fails with Unavailable\n"
+        "            when attempt 1 (bank.charge) fails with Offline\n"
         "              the run does not end; it waits for signal paid (line 11)\n"
     )
-    assert shown.err == "1 file: 0 tests passed, 1 failed, 2 runs with a fault\n"
+    assert shown.err == "1 file: 0 tests passed, 1 failed, 3 runs with a fault\n"
     (folder / "a.rwf").write_text(
         FAULTY.replace("-> string {", "-> string raises Declined {").replace(
             "await paid as other\n    return other.by", 'return "later"'

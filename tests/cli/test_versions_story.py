@@ -30,7 +30,7 @@ def test_the_story_of_two_versions(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-    request: pytest.FixtureRequest,
+    rewrite: bool,
 ) -> None:
     """Deployed, checked against live runs, refused, deployed, migrated, taken back."""
     registry = Registry()
@@ -63,7 +63,7 @@ def test_the_story_of_two_versions(
                     raise AssertionError(block.command)
             return ""
 
-        transcript.run(STORY, handle, rewrite=request.config.getoption("rewrite"))
+        transcript.run(STORY, handle, rewrite=rewrite)
 
 
 def test_the_readme_shows_what_came_of_it() -> None:

@@ -31,7 +31,7 @@ class Purchase:
     cents: int
 
 
-@activity("market.book")
+@activity("market.book", raises="Declined")
 async def book(what: str, cents: int) -> dict:
     """Return a receipt, or decline a negative amount."""
     if cents < 0:

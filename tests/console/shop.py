@@ -22,21 +22,26 @@ from raftoral import (
     emit,
 )
 from raftoral.registry.apps import load_file
+from raftoral.system.assets import asset
 from tests.examples import FIXED_EXAMPLES
 from tests.waiting import until
 
 if TYPE_CHECKING:
     from raftoral import Client
 
-WORKFLOWS = FIXED_EXAMPLES
-ORDER = (WORKFLOWS / "order.rwf").read_text()
+ORDER = (
+    (FIXED_EXAMPLES / "order.rwf")
+    .read_text()
+    .replace("CardDeclined timeout", "CardDeclined, Unavailable timeout")
+)
+"""A gateway that stays down fails the run, with an error that the workflow does not declare."""
 FAILED = ["o-7719", "o-7721", "o-7722", "o-7723"]
 HOSTILE = "<img src=x onerror=alert(1)> \"'{}?#%"
 market = load_file(Path(__file__).with_name("market.py"))
-sample = load_file(WORKFLOWS / "order.py")
+sample = load_file(asset("workflows") / "order.py")
 
 
-@activity("payments.charge")
+@activity("payments.charge", raises=("CardDeclined",), idempotent=True)
 def charge(order: str, amount: Money, card: str) -> str:
     """Fail as the card says."""
     if card == "declined":

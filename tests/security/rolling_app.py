@@ -13,7 +13,7 @@ from raftoral import (
 )
 
 
-@activity("charge")
+@activity("charge", raises="Declined")
 def charge(card: str, paid: str) -> str:
     """Fail with a message that quotes the argument, until the file ``paid`` exists."""
     if not Path(paid).exists():

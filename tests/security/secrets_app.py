@@ -47,7 +47,7 @@ async def long(text: str, token: str) -> str:
     return f"{part} {attempt.last_heartbeat!s}"
 
 
-@activity("secrets.refuse")
+@activity("secrets.refuse", raises="Refused")
 async def refuse(text: str) -> str:
     """Fail until it is mended."""
     SEEN.setdefault("keys", set()).add(current_attempt().idempotency_key)

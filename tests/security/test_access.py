@@ -342,7 +342,7 @@ def test_ping_pong_by_grpc_http_and_the_command_line(
 
 
 def test_the_options_of_a_retry_have_their_own_grpc_method() -> None:
-    """A node of release 0.4 would ignore them in `Retry`, and retry the run."""
+    """The released message of `Retry` keeps its fields."""
     plain, full = (
         {*proto.message_classes(each)[0].DESCRIPTOR.fields_by_name}
         for each in ("Retry", "RetryWithOptions")

@@ -213,7 +213,7 @@ def test_each_member_says_what_a_new_run_waits_for(
         ]
         async with AsyncExitStack() as stack:
             await asyncio.gather(*map(stack.enter_async_context, nodes))
-            await nodes[0].start(app.waiting, "", id="new")
+            await nodes[0].start(app.waiting.at(1), "", id="new")
             for node in nodes:
                 while (await node.show("new", local=True)).events < 2:  # noqa: ASYNC110 - it has no event
                     await asyncio.sleep(0.005)
@@ -234,12 +234,12 @@ def test_without_its_keys_a_run_waits_and_nothing_plain_is_written(
 
     async def story() -> None:
         async with _node(data, None) as node:
-            await node.start(app.waiting, "plain", id="before")
+            await node.start(app.waiting.at(1), "plain", id="before")
         async with _node(data, keys) as node:
-            before = await node.start(app.waiting, "plain", id="before")
+            before = await node.start(app.waiting.at(1), "plain", id="before")
             await before.signal("go", "!")
             assert await before.result(10) == "plain!"
-            await node.start(app.waiting, SECRET, id="live")
+            await node.start(app.waiting.at(1), SECRET, id="live")
             await node.run(app.child, SECRET, id="done")
         for wrong in (None, other):
             async with _node(data, wrong) as node:

@@ -34,15 +34,15 @@ sentry_sdk.init("http://key@127.0.0.1/1", transport=Printing, traces_sample_rate
 from starlette.applications import Starlette
 from starlette.responses import Response
 from starlette.routing import Mount, Route
-from raftoral import Checkpoint, Node, Registry
+from raftoral import Checkpoint, Node, Registry, durable
 from raftoral.api import serving
 import uvicorn
 
-registry = Registry()
-
-@registry.workflow("keep", version=1)
+@durable
 def keep(text: str):
     yield from Checkpoint("text", text)
+
+registry = Registry.of(keep)
 
 async def own(request):
     await request.json()

@@ -15,6 +15,7 @@ from raftoral.transport import connection as connections
 from raftoral.transport import tcp
 from raftoral.transport.base import CERTIFIED
 from raftoral.transport.frame import Decoder, Frame, Kind, encode, frame_of
+from raftoral.transport.handshake import OFFERS_PROOF
 from tests.security.authorities import LONG_AGO, Authority
 from tests.security.wires import ONE, THREE, TWO, Peer, Wire, introduce, on
 from tests.waiting import until_async
@@ -316,7 +317,7 @@ def test_a_node_that_goes_on_before_it_is_let_in_is_cut_off(authority: Authority
         reader, writer = await asyncio.open_connection(
             host, int(port), ssl=context, server_hostname="n1.node.raftoral"
         )
-        hello = encode(frame_of(Kind.HELLO, 1, "c", 2, "n2", 0))
+        hello = encode(frame_of(Kind.HELLO, 1, "c", 2, "n2", 0)._replace(group=OFFERS_PROOF))
         writer.write(hello + encode(frame_of(Kind.BEAT, 1)))
         assert await reader.read() == b""
         writer.close()

@@ -26,7 +26,8 @@ from raftoral import (
 from raftoral.api.app import ENDPOINTS
 from raftoral.codec import pack, unpack
 from raftoral.interface import views
-from raftoral.interface.peer_records import to_map
+from raftoral.interface.park_codes import park_code
+from raftoral.interface.peer_records import read_response, to_map
 from raftoral.interface.secrecy import Mark, Public
 from raftoral.machines.records.runs import NOBODY_YET
 from raftoral.raft.membership import ConfChangeError
@@ -123,23 +124,11 @@ def test_sentences_are_written_from_the_fields_that_are_left() -> None:
 
 @pytest.mark.parametrize(("reason", "blocked"), [(NOBODY_YET, False), (SECRET, True)])
 def test_a_run_that_only_lacks_a_node_is_not_blocked(reason: str, blocked: bool) -> None:
-    """Whether the view is from an earlier release, from another node, or redacted."""
-    earlier = views.RunView("a", "w", 1, "parked", 1, 0, 0, 1, 1, reason=reason)
-    received = views.run_of(to_map(earlier, 2))
-    assert [each.blocked for each in (earlier, received, redact(received))] == [blocked] * 3
-
-
-def test_nodes_of_an_earlier_release_get_no_new_field() -> None:
-    """They reject one. The name of an attempt's error then comes from the pending steps."""
-    attempt = views.AttemptView("p", "a", 2, error=f"{ODD}: {SECRET}", error_name=ODD)
-    step = views.StandingView("p", "compute", "a", error=ODD)
-    view = views.RunView("a", "w", 1, "running", 1, 1, 1, 1, 1, attempts=[attempt], standing=[step])
-    plain: Any = to_map(view, 2)
-    assert "unassigned" not in plain
-    assert "error_name" not in plain["attempts"][0]
-    assert views.run_of(plain) == view
-    alone = replace(view, standing=[])
-    assert views.run_of(to_map(alone, 3)) == alone
+    """Also if the view is from another node, or redacted."""
+    code = park_code(reason, is_refused=True)
+    view = views.RunView("a", "w", 1, "parked", 1, 0, 0, 1, 1, reason=reason, park_code=code)
+    received = read_response(views.RunView, to_map(view))
+    assert [each.blocked for each in (view, received, redact(received))] == [blocked] * 3
 
 
 # ------------------------------------------------------------------ errors
@@ -212,7 +201,7 @@ def test_a_reader_sees_names_and_states_whole() -> None:
         BlockingNode(registry, listen="127.0.0.1:0", http="127.0.0.1:0", groups=1) as node,
         Client(node.node.url, token=node.create_token("read,act,operate")) as reader,
     ):
-        node.start(pay, SECRET, id="p")
+        node.start(pay.at(1), SECRET, id="p")
         while not any(each.error for each in node.show("p").attempts):
             time.sleep(0.01)
         assert SECRET in node.show("p").waiting_for

@@ -75,7 +75,7 @@ async def key_warnings(node: Node, count: int) -> list:
 
 async def key_of_new_run(node: Node) -> str:
     """Return the id of the key that a node encrypts with."""
-    run = await node.start(app.waiting, "x")
+    run = await node.start(app.waiting.at(1), "x")
     return decode((await node.history(run.id)).stored[0]).input.data[:ID_BYTES].hex()
 
 
@@ -130,7 +130,7 @@ def test_a_missing_key_is_in_doctor_attention_and_metrics(tmp_path, monkeypatch)
 
     async def story() -> None:
         async with Node(app.registry, **options) as node:
-            await node.start(app.waiting, "x", id="old")
+            await node.start(app.waiting.at(1), "x", id="old")
         rotate_ring(file)
         shutil.copy(file, copy)
         drop_oldest(file)
