@@ -40,8 +40,10 @@ CASES = {
         'from raftoral import *\na = durable("pay", version=1)(f).at(1)\nb = durable("pay", version=2, since=2)(g)\n',
     ),
     "a child's stub in a recorded test": (
-        "from raftoral import *\n@workflow('kid', version=1)\ndef mocked_kid():\n    return (yield from Compute('result', 'kid'))\n",
-        "from raftoral import *\n@durable('kid', version=1)\ndef mocked_kid():\n    return (yield from Compute('result', 'kid').best_effort())\n",
+        "from raftoral import *\n@workflow('kid', version=1)\n"
+        "def mocked_kid():\n    return (yield from Compute('result', 'kid'))\n",
+        "from raftoral import *\n@durable('kid', version=1)\n"
+        "def mocked_kid():\n    return (yield from Compute('result', 'kid').best_effort())\n",
     ),
     "another library's decorator": (f"from dbos import DBOS\n@DBOS.workflow()\n{BODY}",) * 2,
 }

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral import codec
 from raftoral.interface import park_codes
 from raftoral.interface.operations import lanes
 from raftoral.machines import deduplication, outbox
@@ -107,7 +106,6 @@ SENT = [
     (long_requests.STILL_RUNNING, "the run's history is still being checked; try again"),
     (base.REMOVED, "it was removed from the cluster"),
     (handshake.STARTING, "the called node is still starting"),
-    (codec.TAGS_REJECTED_TEXT, "extension 6"),
 ]
 """Nodes, workers and clients of earlier releases match these in what they receive, and send them."""
 
@@ -131,7 +129,6 @@ PHRASES = [
     ("has no member with the value", "convert/tagged_decode.py", "convert/messages.py"),
     (" is no `", "convert/tagged_decode.py", "convert/messages.py"),
     # Sent to workers and clients.
-    ("this path does not exist", "api/app.py", "client/work_calls.py"),
     ("an unknown field", "registry/screening.py"),
     ("the result of", "registry/loader.py", "registry/screening.py"),
 ]

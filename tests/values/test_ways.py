@@ -139,7 +139,7 @@ def test_a_run_keeps_the_rules_of_its_start_until_it_continues_as_new(monkeypatc
     ):
         with monkeypatch.context() as earlier:
             earlier.setattr(Starts, "rules", lambda _self: EARLIER)
-            client.start(stages, order, account, 0, id="kept")
+            node.start(stages, order, account, 0, id="kept")
             node.start(stages, order, account, 1, id="anew")
         for name in ("kept", "anew"):
             first = node.history(name).events[0]
