@@ -168,7 +168,7 @@ async def test_a_retry_keeps_a_recorded_result_and_a_fork_decides_again(monkeypa
 
 @pytest.mark.long
 def test_a_run_with_the_rules_of_0_4_records_a_kind_that_0_4_accepts(monkeypatch):
-    """A member of that release applies the same entries."""
+    """Its history keeps the form of that release."""
     monkeypatch.setattr(worlds, "CURRENT", rules.RELEASE_0_4)
     world, recorded = world_of(reader), []
     world.settled = lambda _run, event: (

@@ -68,7 +68,7 @@ def test_a_view_is_sent_with_its_nested_views() -> None:
     """Values of the application stay as they are."""
     sent = to_map(RUN)
     assert (sent["result"], sent["attempts"][0]["queue"]) == (RUN.result, "q")
-    assert views.run_of(sent) == RUN
+    assert read_response(views.RunView, sent) == RUN
 
 
 def test_a_request_omits_defaults_and_is_refused_for_an_unknown_field() -> None:
@@ -162,8 +162,8 @@ A response whose length has a meaning can gain a field only in its longest form.
 """
 
 WITHOUT_FIELDS = """
-    activity.find run.due run.ahead run.restored run.retried_on run.reacted node.symptoms run.awaiting
-    access.confirm backup.chunk backup.digest backup.drop backup.read backup.renew backup.take cluster.id
+    run.due run.ahead run.restored run.retried_on run.reacted node.symptoms run.awaiting
+    access.confirm backup.chunk backup.digest backup.drop backup.renew backup.take cluster.id
     definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
     run.copied run.late run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed
     topics.open run.retry_on run.repeats run.compensating run.at_risk run.cutoff run.receipt group.restores

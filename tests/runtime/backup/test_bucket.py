@@ -154,6 +154,7 @@ def test_a_node_with_data_starts_with_an_unusable_url(monkeypatch, caplog):
     with pytest.raises(UsageError, match="has no data") as refusal:
         node_of("data", **settings()).start()
     assert not has_keys(str(refusal.value))
+    monkeypatch.delenv("RAFTORAL_BACKUPS")
     with_a_run("data")
     with node_of("data", backups=WITH_KEYS) as node:
         assert "to s3://... (the URL is invalid; write s3://" in until(lambda: failure(node))

@@ -135,7 +135,7 @@ def test_all_runs_of_a_silent_member_are_taken_over_in_parts() -> None:
         assert not list(runs.owned_ids(host.state, NodeId(3)))
         await turn(manager)
         sent = [each for each in host.proposed if isinstance(each, TakeOver)]
-        assert sent == [TakeOver(NodeId(3), NODES[:2], TAKE_OVER_LIMIT)] * 2
+        assert sent == [TakeOver(NodeId(3), NODES[:2], TAKE_OVER_LIMIT, False, "boot")] * 2
 
     virtual.run(story())
 
@@ -167,7 +167,7 @@ def test_a_takeover_that_lands_behind_a_restart_changes_nothing(why) -> None:
         manager = await settled(host)
         await start(host, 30)
         owned = list(runs.owned_ids(host.state, node))
-        manager._supports_planned, manager.stops = True, why == "stops"
+        manager.stops = why == "stops"
         host.silent = {node} if why == "silent" else set()
         if why == "inherited":
             manager.incarnation = "next"

@@ -34,7 +34,7 @@ def order():
     text = yield from ReceiveSignal("text", str)
     packed = yield from Compute("pack", "pack", text)
     try:
-        yield from Compute("charge", "charge")
+        yield from Compute("charge", "charge").raises("Declined")
     except WorkflowFailed as error:
         packed.append(error.name)
     return [*packed, (yield from Compute("post", "post"))]

@@ -100,7 +100,7 @@ class Load:
 
 
 class Resending(httpx.HTTPTransport):
-    """Repeats a request once after 503, which nodes of earlier releases can return while a group moves."""
+    """Repeats a request once after 503, which a node can return while a group moves."""
 
     def handle_request(self, request):
         """Return the second response if the first is 503."""
@@ -178,7 +178,7 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
         assert cluster.get(first, "/v1/status")["format"] == LAST_FORMAT
         cluster.wait_full()
         shown = run_upgrade(third, "--finish")
-        assert (shown.returncode, "the upgrade is finished" in shown.stdout) == (0, True), shown
+        assert (shown.returncode, "finished the upgrade" in shown.stdout) == (0, True), shown
         until(lambda: _zones(cluster) == "abcd")
         if LAST_FORMAT < NEWEST:
             third.stop()

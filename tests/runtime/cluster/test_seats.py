@@ -94,6 +94,7 @@ def test_a_live_node_replaces_one_that_is_lost_before_its_promotion(cluster, rem
     cluster.grow(5)
     cluster.until(lambda: len(management.seats(zero(cluster))) == 2 and cluster.is_settled(), 9)
     cluster.nodes[SEAT].kill()
+    cluster.run(1.5)  # A seat has caught up, so it is promoted while it counts as responding.
     assert cluster.propose(MANAGEMENT, MoveMember(GROUP, 3, SEAT).encode()) == ["ok"]
     if removes:
         cluster.remove(3)

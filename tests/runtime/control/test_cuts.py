@@ -21,7 +21,7 @@ from raftoral.console.actions import recovery_action
 from raftoral.machines.commands import RetryRun
 from raftoral.replay import rules
 from raftoral.replay.history import decode
-from raftoral.runtime.control.retry import cuts, retry_and_fork
+from raftoral.runtime.control.retry import cuts
 from raftoral.runtime.control.starts import Starts
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
@@ -153,13 +153,12 @@ async def test_an_old_history_is_cut_safely_without_a_replay(monkeypatch):
 
 
 @run
-async def test_a_command_without_a_cut_is_applied_as_release_0_5_does(monkeypatch):
+async def test_a_command_without_a_cut_is_applied_as_release_0_5_does():
     """Replicas must agree, even on a wrong guess."""
-    monkeypatch.setattr(
-        retry_and_fork, "RetryRun", lambda *fields, cut, **named: RetryRun(*fields, **named)
-    )
+    command = RetryRun("r", 0, False, thorough=True, keeps_refusals=True)
     async with failed("packed") as (node, done):
-        await completes(node)
+        await node.engine.services.routing.propose_for_run("r", command.encode())
+        await node.reaches("r", "completed")
         assert done == ["pack", "air", "bill"]
 
 

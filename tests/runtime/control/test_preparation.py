@@ -10,6 +10,7 @@ import pytest
 from raftoral.codec import pack
 from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines import outbox
+from raftoral.machines.children import lineage
 from raftoral.machines.context import CommandContext
 from raftoral.runtime.control.delivery.outbox import BATCH_MAX, RETRY_MAX_S
 from raftoral.runtime.control.delivery.preparation import BATCH_WAIT_S
@@ -22,6 +23,12 @@ CAUSES = pytest.mark.parametrize(
     ids=["missing key", "unexpected", "timeout"],
 )
 COUNTS = pytest.mark.parametrize("count", [1, 3 * BATCH_MAX])
+
+
+@pytest.fixture(autouse=True)
+def without_parents(monkeypatch):
+    """Let these starts inherit nothing, since no run sends them."""
+    monkeypatch.setattr(lineage, "of_start", lambda *_: "")
 
 
 class Failing(Refusing):

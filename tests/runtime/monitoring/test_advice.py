@@ -6,6 +6,7 @@ import pytest
 
 from raftoral.ids import Millis
 from raftoral.interface.explanations import parked_commands, why
+from raftoral.interface.park_codes import park_code
 from raftoral.interface.views import NodeView, RunView, WarningView
 from raftoral.machines.cluster import encryption_keys
 from raftoral.machines.runs import restored_runs
@@ -81,7 +82,8 @@ def test_a_scrape_is_incomplete_while_nobody_counts_a_group(monkeypatch, leader,
 )
 def test_the_advice_for_a_parked_run_suits_its_reason(reason, advice):
     """Only broken code is amended, and nothing that a restore may have parked is simply tried again."""
-    run = RunView("a", "w", 1, "parked", 1, 1, 1, 1, 0, reason=reason)
+    code = reason and park_code(reason, is_refused=False)
+    run = RunView("a", "w", 1, "parked", 1, 1, 1, 1, 0, reason=reason, park_code=code)
     commands = " ".join(parked_commands(run))
     assert advice in (commands or str(why(run, 0)))
     assert ("amend" in commands) == reason.startswith("KeyError")

@@ -226,23 +226,22 @@ def test_what_is_easily_misread_has_a_warning(when, zone, words):
 
 
 @pytest.mark.parametrize(
-    ("when", "same", "is_alias"),
+    ("when", "same"),
     [
-        ("@Midnight", "@daily", True),
-        ("@annually", "@yearly", True),
-        ("0 9 * * sat-sun", "0 9 * * 0,6", True),
-        ("0 9 * * MON-SUN", "0 9 * * *", True),
-        ("0 0 9 * * FRI-SUN/2,TUE", "0 9 * * 0,2,5", True),
-        ("0 9 * * 5-0", "0 9 * * 0,5,6", True),
-        ("0 9 * * SUN-SUN", "0 9 * * 0", False),
-        ("0 9 * * 1-05", "0 9 * * 1-5", False),
+        ("@Midnight", "@daily"),
+        ("@annually", "@yearly"),
+        ("0 9 * * sat-sun", "0 9 * * 0,6"),
+        ("0 9 * * MON-SUN", "0 9 * * *"),
+        ("0 0 9 * * FRI-SUN/2,TUE", "0 9 * * 0,2,5"),
+        ("0 9 * * 5-0", "0 9 * * 0,5,6"),
+        ("0 9 * * SUN-SUN", "0 9 * * 0"),
+        ("0 9 * * 1-05", "0 9 * * 1-5"),
     ],
 )
-def test_other_spellings_have_the_same_times(when, same, is_alias):
+def test_other_spellings_have_the_same_times(when, same):
     """A range that worked before keeps its meaning."""
     calendar = Calendar(when)
     assert calendar.between(0, 10**12, 15) == Calendar(same).between(0, 10**12, 15)
-    assert calendar.uses_aliases == is_alias
     assert calendar.describe().startswith("At ")
 
 

@@ -1,4 +1,4 @@
-"""Tests, views and lists all say `checkpoints`, and keep their earlier names."""
+"""Tests, views and lists all say `checkpoints`, and the last two also `attributes`."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def noted(size: int) -> Flow[None]:
 def test_both_names_give_the_same():
     """A list refuses both at once."""
     tested = testing.run(noted, 2)
-    assert tested.checkpoints == tested.cells == {"size": 2}
+    assert tested.checkpoints == {"size": 2}
 
     async def main():
         async with virtual_node(Registry(workflows=[noted])) as node:
