@@ -221,7 +221,7 @@ def test_an_import_is_watched_and_its_functions_are_frames():
 
 
 NESTED = """
-workflow review version 1 (boxes: int) -> int {
+workflow review version 1 (boxes: int) -> int raises DivisionByZero {
   signal done(n: int)
   await done as got
   return got.n // boxes
