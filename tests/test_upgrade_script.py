@@ -31,13 +31,18 @@ CASES = {
         f'from raftoral import durable as workflow\ndurable = 1\n@workflow("pay", version=1)\n{BODY}',
     ),
     "a registry's method": (
-        f'from app import registry\n@registry.workflow("pay", version=1)\n{BODY}',
-        f'from app import registry\nfrom raftoral import durable\n@durable("pay", version=1)\n{BODY}'
+        f'from raftoral import Registry\nregistry = Registry()\n@registry.workflow("pay", version=1)\n{BODY}',
+        "from raftoral import Registry\nfrom raftoral import durable\nregistry = Registry()\n"
+        f'@durable("pay", version=1)\n{BODY}'
         "\n\nregistry.add_workflow(pay)\n",
     ),
     "a call, of an older version": (
         'from raftoral import *\na = workflow("pay", version=1)(f)\nb = durable("pay", version=2, since=2)(g)\n',
         'from raftoral import *\na = durable("pay", version=1)(f).at(1)\nb = durable("pay", version=2, since=2)(g)\n',
+    ),
+    "a name that is no literal": (
+        'from raftoral import *\na = workflow(PAY, version=1)(f)\nb = durable("pay", version=2, since=2)(g)\n',
+        'from raftoral import *\na = durable(PAY, version=1)(f).at(1)\nb = durable("pay", version=2, since=2)(g)\n',
     ),
     "a child's stub in a recorded test": (
         "from raftoral import *\n@workflow('kid', version=1)\n"
@@ -106,3 +111,14 @@ def test_one_unreadable_file_leaves_all_unchanged(tmp_path, capsys):
         main(["--write", str(tmp_path)])
     assert "broken.py cannot be read" in capsys.readouterr().err
     assert (tmp_path / "app.py").read_text() == before
+
+
+def test_a_method_of_an_unknown_object_is_only_asked_about(tmp_path, capsys):
+    """Other libraries have a `workflow` with a version too. A registry may be defined in another file."""
+    text = f'from app import ci\n@ci.workflow(name="build", version=1)\n{BODY}'
+    (file := tmp_path / "build.py").write_text(text)
+    assert (main(["--write", str(tmp_path)]), file.read_text()) == (1, text)
+    assert "if `ci` is a `Registry`" in capsys.readouterr().out
+    (tmp_path / "app.py").write_text("import raftoral\nci = raftoral.Registry()\n")
+    assert main(["--write", str(tmp_path)]) == 0
+    assert "ci.add_workflow(pay)" in file.read_text()
