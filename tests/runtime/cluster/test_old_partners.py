@@ -56,19 +56,23 @@ def test_a_member_that_responds_without_a_proof_is_refused():
     on("tcp", test)
 
 
-@pytest.mark.parametrize("is_new", [False, True], ids=["restarts", "joins"])
-@in_virtual_time
-async def test_a_node_does_not_start_beside_release_1_1(tmp_path, monkeypatch, is_new):
-    """It names that node. The running nodes go on, and it starts once that one has 1.2."""
-    releases, serve = {}, Releases._serve_release
+@pytest.fixture
+def releases(monkeypatch):
+    """Return what each node reports in place of its release, by its id."""
+    reported, serve = {}, Releases._serve_release
 
     async def tell(self):
-        return releases.get(self._routing.node) or await serve(self)
+        return reported.get(self._routing.node) or await serve(self)
 
     monkeypatch.setattr(Releases, "_serve_release", tell)
-    async with cluster(tmp_path, nodes=2 if is_new else 3) as site:
-        if not is_new:
-            await site.stop(2)
+    return reported
+
+
+@in_virtual_time
+async def test_a_node_does_not_restart_beside_release_1_1(tmp_path, releases):
+    """It names that node. The running nodes go on, and it starts once that one has 1.2."""
+    async with cluster(tmp_path, nodes=3) as site:
+        await site.stop(2)
         releases[2] = ["1.1.0", NEWEST]
         with pytest.raises(UsageError, match=r"node 2 \(pod-1\) runs release 1\.1\.0.*Stop all"):
             await site.add(2, registry=app())
@@ -77,6 +81,20 @@ async def test_a_node_does_not_start_beside_release_1_1(tmp_path, monkeypatch, i
         assert await site.client.run("series", []) == []
         releases[2] = ["1.2.0", NEWEST]
         await site.add(2, registry=app())
+
+
+@in_virtual_time
+async def test_a_node_that_has_joined_release_1_1_waits(tmp_path, releases, caplog):
+    """It is a voter by then, so the cluster would lose its majority if it stopped."""
+    async with cluster(tmp_path, nodes=1) as site:
+        releases[1] = ["1.1.0", NEWEST]
+        joining = asyncio.create_task(site.add(1, registry=app()))
+        await asyncio.sleep(20)
+        assert not joining.done()
+        assert "node 1 (pod-0) runs release 1.1.0" in caplog.text
+        assert await site.client.run("series", []) == []
+        releases[1] = ["1.2.0", NEWEST]
+        await joining
 
 
 @pytest.mark.parametrize("end", ["", "+labels", "+large+labels"])
