@@ -50,6 +50,7 @@ class Evidence(NamedTuple):
     Only a replay finds the others, which describe the run at its first cancellation or `HistoryFull`. ``interrupted``
     has its open activities and asks, and ``repeatable`` those that are ``idempotent`` or ``best_effort``.
     ``unrecorded`` has a path for each event of `LEAD_TO_STEPS` that the code had yielded and the history still lacked.
+    ``idempotent`` has the steps that failed in doubt, and that the replayed code declares so.
     """
 
     causes: Sequence[str] = ()
@@ -59,6 +60,7 @@ class Evidence(NamedTuple):
     interrupted: Sequence[str] = ()
     repeatable: Sequence[str] = ()
     unrecorded: Sequence[str] = ()
+    idempotent: Sequence[str] = ()
 
 
 def mark(error: BaseException, origin: Origin) -> None:

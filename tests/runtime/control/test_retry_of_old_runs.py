@@ -1,11 +1,22 @@
-"""Runs with the rules of 0.5 or earlier lack the records that keep a retry from repeating work, so it is refused."""
+"""Runs of earlier releases lack some records that keep a retry from repeating work, so it may be refused."""
 
 import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
 
-from raftoral import Compute, Registry, Saga, UsageError, WorkflowFailed, activity, durable
+from raftoral import (
+    Compute,
+    Registry,
+    Saga,
+    UsageError,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    durable,
+)
+from raftoral.replay.calls import packing
+from raftoral.replay.history import RunEnded
 from raftoral.replay.rules import EARLIER, RELEASE_0_4, RELEASE_0_5
 from raftoral.runtime.control.starts import Starts
 from tests.runtime.executors import run
@@ -102,3 +113,35 @@ async def test_a_step_without_an_effect_is_retried(rules, monkeypatch):
         await node.retry("r")
         await node.reaches("r", "completed")
         assert calls == ["charge", "charge"]
+
+
+@pytest.mark.parametrize("idempotent", [True, False])
+@run
+async def test_a_doubt_that_failed_a_run_of_edition_1_is_retried_if_idempotent(
+    idempotent, monkeypatch
+):
+    """No verdict can reach such a step, and a fork would send another key."""
+    keys = []
+
+    @activity("charge", idempotent=idempotent)
+    async def charge():
+        keys.append(current_attempt().idempotency_key)
+        if len(keys) == 1:
+            raise TimeoutError
+
+    @durable
+    def checkout():
+        yield from Compute("charge", charge).retry(1).best_effort()
+
+    async with virtual_node(Registry(workflows=[checkout], activities=[charge])) as node:
+        with monkeypatch.context() as patch:
+            patch.setattr(packing, "RunEnded", lambda *fields, edition: RunEnded(*fields))
+            await node.start(checkout, id="r")
+            await node.reaches("r", "failed")
+        if idempotent:
+            await node.retry("r")
+            await node.reaches("r", "completed")
+            assert keys == [keys[0]] * 2
+        else:
+            with pytest.raises(UsageError, match="declare the activity `idempotent`"):
+                await node.retry("r")
