@@ -83,12 +83,11 @@ class Entry(NamedTuple):
 
 
 def documented_names():
-    """Yield the module and the name of each entry. Deprecated names have their own page."""
+    """Yield the module and the name of each entry."""
     for module in public.MODULES:
         for name in public.names_of(module):
             is_repeated = module == "raftoral.errors" and name in raftoral.__all__
-            is_deprecated = module == "raftoral" and name not in dir(raftoral)
-            if not (is_repeated or is_deprecated):
+            if not is_repeated:
                 yield module, name
 
 

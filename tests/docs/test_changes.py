@@ -29,7 +29,7 @@ def send(text: str) -> str:
 def mail(step, text):
     return (yield from Compute(step, send, text).retry(2))
 
-@durable
+@durable("trial", version=1, since=1)
 def trial(customer: Customer) -> Flow[str]:
     yield from ForEach("checks", "xy", lambda text: mail("check", text), limit=2)
     sent = yield from mail("first", "a")
@@ -125,7 +125,6 @@ ROWS = {
         "abc",
         "abc",
     ),
-    "the edition, to 2": Row({**VERSION_2, "since=1": "since=1, edition=2"}, {}, "abc", "abc"),
 }
 SINCE_ROW = "`since`, to delete an old path"
 
