@@ -9,7 +9,7 @@ from raftoral.lang.diagnostics import DIAGNOSTICS_MAX, Diagnostics
 from raftoral.lang.format import format_source
 from raftoral.lang.pages import pages
 from raftoral.lang.source import Source
-from tests.cli.test_calls import APP, library  # noqa: F401 - a fixture
+from tests.cli.calls import APP, library  # noqa: F401 - a fixture
 
 BODY = """activity a.b() -> int timeout 5s
 

@@ -9,11 +9,10 @@ from raftoral.registry.apps import load_file
 from raftoral.testing import InTurn, Takes, World, rwf
 from tests.docs.check import ROOT, blocks_of
 from tests.docs.ledger import Ledger, program_of
+from tests.docs.payments import EXAMPLES, PRICE, play, printed_rwf
 
 pytestmark = pytest.mark.long
 
-EXAMPLES = ROOT / "workflows"
-PRICE = "900.00EUR"
 ORDER = {"id": "o-1", "card": "visa", "items": [{"sku": "desk", "qty": 1, "price": PRICE}]}
 CHECKOUT = ["ann", [{"sku": "desk", "price": PRICE}]]
 CHECKS = {"stock.hold": "h-1", "fraud.score": 0.6, "shipping.quote": "5EUR"}
@@ -26,25 +25,6 @@ YES = {"by": "ann", "ok": True}
 def ledger(tmp_path):
     """Return an empty ledger."""
     return Ledger(tmp_path)
-
-
-def play(ledger, world, name, arguments, signal=None, status="completed"):
-    """Send the start and the signal twice, and crash after each booking. Return the ledger's entries."""
-    ledger.fault = world.die
-    for _ in range(2):
-        world.start(name, arguments)
-        if signal:
-            world.signal("run", *signal)
-    world.run()
-    assert world.status("run") == status
-    return ledger.entries
-
-
-def printed_rwf(page, marker, folder, name=""):
-    """Compile the first `.rwf` block of a page that contains ``marker``."""
-    texts = (each.text for each in blocks_of(ROOT / page) if each.language == "rwf")
-    (file := folder / "recipe.rwf").write_text(next(each for each in texts if marker in each))
-    return rwf(file, name)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from raftoral import Money, Registry
 from raftoral.registry.apps import load_file
 from raftoral.testing import InTurn, Takes, World
 from tests.docs.ledger import Ledger, program_of
-from tests.docs.test_payments import EXAMPLES, PRICE, play, printed_rwf
+from tests.docs.payments import EXAMPLES, PRICE, play, printed_rwf
 
 pytestmark = pytest.mark.long
 

@@ -5,9 +5,7 @@ import re
 
 import pytest
 
-from tests.docs.check import ROOT
-from tests.docs.rollbacks import ATTEMPTED, CONTINUE, NEW_VALUE, NEW_VERSION, Edit, Law
-from tests.docs.test_changes import (
+from tests.docs.changes import (
     ROWS,
     RWF,
     RWF_ROW,
@@ -16,6 +14,8 @@ from tests.docs.test_changes import (
     first_table,
     table_of_changes,
 )
+from tests.docs.check import ROOT
+from tests.docs.rollbacks import ATTEMPTED, CONTINUE, NEW_VALUE, NEW_VERSION, Edit, Law
 from tests.runtime.executors import run
 
 FAX, PLAN = '    fax: str = ""\n', "    plan: Plan = Plan.FREE\n"

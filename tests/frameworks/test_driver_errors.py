@@ -9,7 +9,7 @@ import pymysql
 import pytest
 import sqlalchemy
 
-from tests.replay.test_clients import kind_of, refusing
+from tests.replay.clients import kind_of, refusing
 
 
 def _by_driver(name, port, sql):

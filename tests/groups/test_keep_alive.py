@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.groups.test_sleep import BEAT_S, asleep, frames_in_a_second
+from tests.groups.sleep import BEAT_S, asleep, frames_in_a_second
 from tests.groups.toy import G1, QUICK, run
 
 

@@ -8,27 +8,11 @@ import pytest
 from raftoral.errors import PeerError
 from raftoral.ids import GroupId
 from raftoral.transport.frame import Kind, frame_of
+from tests.groups.sleep import BEAT_S, asleep, frames_in_a_second
 from tests.groups.toy import G1, G2, QUICK, run
 from tests.waiting import until_async
 
 MANY = [GroupId(number) for number in range(1, 9)]
-BEAT_S = QUICK.heartbeat_ticks * QUICK.tick_ms / 1_000
-
-
-async def asleep(cluster, *gids):
-    """Return the leader of the first group and its followers, once all groups sleep."""
-    nodes = await cluster.three(*gids)
-    await until_async(lambda: not any(node.host._awake for node in nodes))
-    await asyncio.sleep(4 * BEAT_S)
-    return nodes
-
-
-async def frames_in_a_second(cluster):
-    """Count the frames of each kind."""
-    sent = Counter()
-    cluster.network.loses = lambda _sender, _to, frame: sent.update([frame.kind])
-    await asyncio.sleep(1)
-    return sent
 
 
 @pytest.mark.long

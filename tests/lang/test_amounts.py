@@ -5,19 +5,11 @@ from decimal import Decimal
 import pytest
 
 from raftoral import Money, Registry
-from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.evaluate.run import Evaluation
-from raftoral.registry.definition import rwf_definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.rules import CURRENT, EARLIER, RELEASE_0_4
-
-
-def definition_of(text):
-    """Return the definition of the only workflow in some source code."""
-    program = compile_source(Source("test.rwf", text))
-    assert not program.has_errors, program.diagnostics
-    return rwf_definition(program.units[0])
+from tests.lang.amounts import definition_of
 
 
 def result_of(expression, rules, head=""):

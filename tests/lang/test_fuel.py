@@ -13,7 +13,7 @@ from raftoral.lang.evaluate.run import Evaluation
 from raftoral.lang.primitives import PRIMITIVES
 from raftoral.replay.display.rewording import reword
 from raftoral.replay.rules import CURRENT, RELEASE_0_5
-from tests.lang.test_amounts import definition_of
+from tests.lang.amounts import definition_of
 
 PARCELS = [{"code": f"p{number}", "sizes": [number, 2]} for number in range(2_000)]
 

@@ -4,20 +4,13 @@ import pytest
 
 from raftoral.lang import verify
 from raftoral.lang.check import size
-from raftoral.lang.compile import compile_source
 from raftoral.lang.editor.completion import Document
 from raftoral.lang.editor.semantic_tokens import classify_tokens
-from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.testing.world import World
+from tests.lang.long_history import compiled
 
 CHECK = "compute long = history_is_long()"
-
-
-def compiled(body, head=""):
-    """Compile a workflow with this body."""
-    text = f"{head}\nworkflow w version 1 (done: int = 0) -> int {{\n{body}\n}}\n"
-    return compile_source(Source("w.rwf", text))
 
 
 def codes(body):

@@ -5,7 +5,7 @@ import pytest
 from raftoral.lang.editor.completion import Document
 from raftoral.lang.render import render_all
 from raftoral.testing.blocks import run_trial
-from tests.lang.test_long_history import compiled
+from tests.lang.long_history import compiled
 
 
 def passes(body, result, head=""):

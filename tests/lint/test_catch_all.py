@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.lint.test_placement import codes
+from tests.lint.placement import codes
 
 STEP = 'yield from Compute("alert", "alert")'
 

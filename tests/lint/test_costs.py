@@ -3,7 +3,7 @@
 import pytest
 
 from raftoral.lint.kinds import Names
-from tests.lint.test_advice import flow, lint
+from tests.lint.advice import flow, lint
 
 LINKS = 40
 BUDGET = 100 * LINKS**2

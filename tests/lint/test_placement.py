@@ -1,46 +1,15 @@
 """Warnings about where a workflow continues as new, and where it creates and sets its checkpoints."""
 
 import logging
-from textwrap import indent
 
 import pytest
 
 from raftoral import Compute, ContinueAsNew, Registry, durable
 from raftoral.lint.check import check_paths
 from raftoral.testing import run
+from tests.lint.placement import CODE, codes
 
-CODE = """
-from raftoral import *
-
-STATUS = "status"
-
-def again():
-    return (yield from ContinueAsNew())
-
-def kitchen():
-    yield from Checkpoint(STATUS, "cooking")
-
-def advance(to, cell):
-    yield from cell.set(to)
-
-@durable
-def child():
-    yield from Checkpoint("status", "")
-    return (yield from ContinueAsNew())
-
-@durable(version=1{})
-def w(other):
-{}
-"""
 FINALLY = '\nfinally:\n    yield from Compute("free", "free")'
-
-
-def codes(tmp_path, body, options=""):
-    """Return the codes of the diagnostics for a workflow's body. All must be warnings."""
-    (tmp_path / "app.py").write_text(CODE.format(options, indent(body, "    ")))
-    checked = check_paths([tmp_path])
-    assert not checked.has_errors
-    return [one.code for report in checked.reports for one in report.diagnostics]
 
 
 @pytest.mark.sampled

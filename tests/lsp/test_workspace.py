@@ -3,7 +3,7 @@
 import pytest
 
 from raftoral.cli import main
-from tests.lsp.test_session import Editor, at
+from tests.lsp.session import Editor, at
 
 pytestmark = pytest.mark.long
 

@@ -4,12 +4,8 @@ from raftoral.ids import Index
 from raftoral.machines import commands
 from raftoral.machines.rebootstrap import reset_topology
 from raftoral.registry import accepted
+from tests.machines.accepted import join
 from tests.machines.versions import Versions
-
-
-def join(zero, name):
-    """Add a node, and return its id."""
-    return zero.apply(commands.AddNode(name, name, f"{name}:1", ""))[1]
 
 
 def accept(zero, node, digest):

@@ -3,7 +3,7 @@
 import pytest
 
 from raftoral import Parallel, Saga, undo_now
-from tests.machines.test_retry_safety import Shipping, billed, booking, either, step
+from tests.machines.retry_safety import Shipping, billed, booking, either, step
 
 
 def deposit(name="deposit", refund="refund"):
@@ -37,12 +37,6 @@ def test_a_refund_is_not_paid_beside_its_fallback(middle):
     assert run.retry() == ("completed", "bill")
 
 
-
-
-
-
-
-
 def test_a_retry_of_compensations_leaves_out_one_with_a_fallback():
     """Another compensation has ended the run."""
 
@@ -54,5 +48,3 @@ def test_a_retry_of_compensations_leaves_out_one_with_a_fallback():
     assert run.causes == ["undo/rent"]
     assert run.retry("return") == ("failed", "")
     assert run.retry() == ("failed", "return")
-
-

@@ -6,7 +6,7 @@ from raftoral.machines.cluster import offers
 from raftoral.machines.commands import AddOffers, SetOffers
 from raftoral.machines.rebootstrap import reset_topology
 from raftoral.registry.offers import Offer
-from tests.machines.test_accepted import join
+from tests.machines.accepted import join
 from tests.machines.versions import Versions
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftoral import CallWorkflow, Parallel, Race, Saga, Sleep, WorkflowFailed
-from tests.machines.test_retry_safety import (
+from tests.machines.retry_safety import (
     Shipping,
     booking,
     bookings,
@@ -81,8 +81,6 @@ def test_a_time_limit_around_the_failures_that_ended_the_run_keeps_none(has_caus
         yield from Race("limit", deliver(), Sleep("1h"))
 
     assert Shipping(body, "label bill").retry() == ("completed", "label bill")
-
-
 
 
 @pytest.mark.parametrize(

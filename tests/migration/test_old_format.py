@@ -9,7 +9,7 @@ import pytest
 
 from raftoral.formats import WRITTEN
 from tests.migration import three_nodes
-from tests.migration.test_folders import has_everything, unpacked
+from tests.migration.folders import has_everything, unpacked
 
 pytestmark = [pytest.mark.rocksdb, pytest.mark.processes, pytest.mark.long]
 

@@ -6,7 +6,7 @@ from raftoral.machines.records import park_kinds
 from raftoral.machines.records.park_kinds import Kind
 from raftoral.owner.obstacles import TABLE, WITHHELD, Handling, Obstacle, Obstacles
 from raftoral.runtime.definitions.checking.reading import _copy_of
-from tests.golden.test_reasons import PARKS
+from tests.golden.reasons import PARKS
 from tests.machines.group import Group
 
 KINDS_WITHOUT_OWNER = [*Kind][[*Kind].index(Kind.UNASSIGNED) :]

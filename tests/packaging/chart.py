@@ -24,7 +24,7 @@ import yaml
 from raftoral import Client
 from raftoral.cli import main
 from raftoral.security.certificates import create_authority, issue
-from tests.cli.test_deployments import DEPLOY, Here, begin, by_name, image, kubernetes
+from tests.cli.deployments import DEPLOY, Here, begin, by_name, image, kubernetes
 from tests.waiting import until
 
 CHART, MANIFEST = DEPLOY / "chart", DEPLOY / "kubernetes.yaml"

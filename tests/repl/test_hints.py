@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftoral.errors import UsageError
+from tests.repl.hints import hinted
 from tests.repl.workbench import PATTERNS, edit, opened, typed
 
 PYTHON = """
@@ -92,12 +93,6 @@ def draft(file, kind):
     """Write the workflows with this result and payload type, and open them."""
     Path(file).write_text((PYTHON if file.endswith(".py") else RWF).replace("KIND", kind))
     return opened(file)
-
-
-def hinted(output):
-    """Return the commands that the hints in some output suggest."""
-    hints = [line for line in output.splitlines() if line.startswith("  type `")]
-    return re.findall(r"`([^`]+)`", "".join(hints))
 
 
 @pytest.mark.long

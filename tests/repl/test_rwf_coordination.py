@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from tests.repl.test_hints import hinted
+from tests.repl.hints import hinted
 from tests.repl.workbench import PATTERNS, ROOT, opened, typed
 
 SAMPLE = ROOT / "tests" / "lang" / "coordination.rwf"

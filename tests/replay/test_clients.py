@@ -21,7 +21,7 @@ from importlib import import_module
 
 import pytest
 
-from raftoral.replay.errors.failures import KINDS, attempt_failure
+from tests.replay.clients import kind_of, refusing
 
 pytestmark = [pytest.mark.long]
 
@@ -37,15 +37,6 @@ def _no_environment(monkeypatch):
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     monkeypatch.setenv("AWS_CONFIG_FILE", os.devnull)
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", os.devnull)
-
-
-def kind_of(activity, *arguments):
-    """Return the kind of the error that a call raises, for a step that does not declare it."""
-    try:
-        activity(*arguments)
-    except Exception as error:
-        return attempt_failure(error)[4][KINDS][0]
-    raise AssertionError("the call succeeded")
 
 
 @contextmanager
@@ -66,14 +57,6 @@ def listening(handle):
         yield listener.getsockname()[1]
         with suppress(OSError):
             listener.shutdown(socket.SHUT_RDWR)
-
-
-@contextmanager
-def refusing():
-    """Yield a port that refuses connections."""
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield reserved.getsockname()[1]
 
 
 # ------------------------------------------------------------------ HTTP

@@ -32,6 +32,7 @@ from raftoral.security.tls import client_context
 from raftoral.security.tokens import SCOPES, digest_of
 from raftoral.system.assets import asset
 from tests.harness.bench.processes import free_port
+from tests.security.access import call
 from tests.security.sites import Site, on, total, whole
 
 if TYPE_CHECKING:
@@ -104,21 +105,6 @@ class Secured:
         return grpc.secure_channel(
             self.node.node.grpc_address, credentials, [("grpc.enable_http_proxy", 0)]
         )
-
-
-def call(channel: Any, token: str, method: str, /, **fields: Any) -> list[Any]:
-    """Return the answers of a method."""
-    asked, answer = proto.message_classes(method)
-    stub = channel.unary_stream(
-        f"/{proto.SERVICE}/{method}", asked.SerializeToString, answer.FromString
-    )
-    return [
-        *stub(
-            asked(**fields),
-            metadata=[("authorization", f"Bearer {token}")] * bool(token),
-            timeout=20,
-        )
-    ]
 
 
 @pytest.fixture(scope="module")

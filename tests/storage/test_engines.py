@@ -22,7 +22,7 @@ from raftoral.storage.engine import stored_engine
 from raftoral.storage.opening import open_disk
 from tests.golden import folders
 from tests.golden.releases import RELEASES
-from tests.golden.test_folders import open_whole
+from tests.golden.whole_folders import open_whole
 from tests.harness.bench.processes import free_port
 from tests.storage.disks import ALL, files, killed, write
 from tests.waiting import until

@@ -9,7 +9,7 @@ import pytest
 from raftoral.errors import CorruptionError, StorageFailed
 from raftoral.storage import opening, wal
 from tests.storage.disks import killed
-from tests.storage.test_log_switch import Switch, stored, write
+from tests.storage.log_switch import Switch, stored, write
 from tests.waiting import until
 
 pytestmark = pytest.mark.rocksdb

@@ -4,44 +4,25 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftoral import Registry, Workflow
-from raftoral.lang.compile import compile_source
-from raftoral.lang.source import Source
-from raftoral.registry.apps import load_file
+from raftoral import Registry
 from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import CellSet
-from raftoral.system.assets import asset
 from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
 from raftoral.values.tagged import flatten
+from tests.testing.patterns import FOLDER, compiled, in_python
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.lang.check.test_blocks import CheckedTest, Expectation
-    from raftoral.lang.compile import Compiled
 
 pytestmark = pytest.mark.usefixtures("strict")
-
-FOLDER = asset("workflows") / "patterns"
-
-
-@cache
-def compiled(name: str) -> Compiled:
-    """Return a pattern in `.rwf`."""
-    return compile_source(Source(f"{name}.rwf", (FOLDER / f"{name}.rwf").read_text()))
-
-
-@cache
-def in_python(name: str) -> Registry:
-    """Return the same pattern in Python."""
-    found = vars(load_file(FOLDER / f"{name}.py")).values()
-    return Registry(workflows=[one for one in found if isinstance(one, Workflow)])
 
 
 def as_class(value: Any) -> Any:

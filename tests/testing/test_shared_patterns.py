@@ -14,7 +14,7 @@ from raftoral.registry.definition import rwf_definition
 from raftoral.replay.history import ActivityEnded, CellSet, UpdateAnswered
 from raftoral.testing import Takes, World
 from raftoral.values.tagged import flatten
-from tests.testing.test_patterns import compiled, in_python
+from tests.testing.patterns import compiled, in_python
 
 pytestmark = [
     pytest.mark.parametrize("language", ["python", "rwf"]),

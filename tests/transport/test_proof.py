@@ -13,7 +13,7 @@ from raftoral.transport.frame import Decoder, Kind, encode, frame_of
 from raftoral.transport.handshake import OFFERS_PROOF, PROOF, UNPROVED, hello_frame
 from raftoral.transport.tunnels.tunnel import load_scheme
 from tests.transport.sockets import WALL
-from tests.transport.test_transport import ONE, TUNNELS, TWO, on
+from tests.transport.transport import ONE, TUNNELS, TWO, on
 from tests.waiting import until_async
 
 each_sort = pytest.mark.parametrize("sort", ["tcp", *TUNNELS])

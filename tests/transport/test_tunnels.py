@@ -26,7 +26,7 @@ from tests.harness.bench import app
 from tests.harness.bench.processes import free_port
 from tests.security.sites import whole
 from tests.transport.greetings import greeting
-from tests.transport.test_transport import ONE, THREE, TWO, on
+from tests.transport.transport import ONE, THREE, TWO, on
 from tests.waiting import until_async
 
 HELLO = encode(frame_of(Kind.HELLO, 1, "c", 3, "n3", 0))

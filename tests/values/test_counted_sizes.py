@@ -33,7 +33,7 @@ from raftoral.runtime.cluster import registration
 from raftoral.values.limits import LARGE_ITEMS_MAX, VALUE_BYTES_MAX
 from raftoral.values.tagged import tagged
 from raftoral.values.wire import MARK
-from tests.runtime.control.test_asks import virtual
+from tests.runtime.control.asks import virtual
 from tests.runtime.virtual_node import virtual_node
 
 pytestmark = pytest.mark.long

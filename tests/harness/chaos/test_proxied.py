@@ -6,7 +6,7 @@ from raftoral.errors import Unavailable
 from tests.harness.bench.processes import free_port
 from tests.harness.chaos.__main__ import run
 from tests.harness.chaos.proxied import NGINX, SCHEMES, PeerProxy
-from tests.transport.test_transport import ONE, TWO, on
+from tests.transport.transport import ONE, TWO, on
 from tests.waiting import until_async
 
 pytestmark = [

@@ -19,8 +19,8 @@ from raftoral.runtime.monitoring import background_tasks
 from raftoral.security.keys import create_ring
 from raftoral.storage.backup import BackupWriter, Head
 from tests.runtime.backup.backed_up import order
+from tests.runtime.backup.regular import check_restores, header, node_of
 from tests.runtime.backup.s3 import KEY, SECRET, TOKEN, s3_server, store_on
-from tests.runtime.backup.test_regular import check_restores, header, node_of
 from tests.waiting import until
 
 WITH_KEYS = f"s3://{KEY}:{SECRET}@copies/shop"

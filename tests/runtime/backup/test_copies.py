@@ -10,7 +10,7 @@ from raftoral.runtime.backup import own_backups, regular
 from raftoral.runtime.backup.backup_folder import BackupFolder
 from raftoral.runtime.backup.own_backups import OwnBackups
 from tests.ports import next_port
-from tests.runtime.backup.test_regular import back_up, node_of
+from tests.runtime.backup.regular import back_up, node_of
 from tests.waiting import until
 
 

@@ -10,7 +10,7 @@ from raftoral import BlockingNode, UsageError
 from raftoral.runtime.backup import empty_start, regular
 from raftoral.runtime.backup.survey import Survey
 from tests.ports import next_port
-from tests.runtime.backup.test_regular import header, node_of, old_files
+from tests.runtime.backup.regular import header, node_of, old_files
 from tests.waiting import until
 
 

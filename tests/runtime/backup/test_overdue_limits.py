@@ -22,7 +22,7 @@ from raftoral import (
 )
 from raftoral.cli import main
 from raftoral.runtime.backup import rebootstrap
-from tests.runtime.backup.test_overdue_timers import has_started_timer
+from tests.runtime.backup.overdue_timers import has_started_timer
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long]

@@ -27,8 +27,8 @@ from raftoral.cli import main
 from raftoral.cli.runs import bulk
 from raftoral.interface.explanations import why
 from raftoral.machines.runs.restored_runs import REASON, TIMER_REASON
-from raftoral.replay.history import TimerStarted, is_kind
 from raftoral.runtime.backup import rebootstrap
+from tests.runtime.backup.overdue_timers import has_started_timer
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long]
@@ -86,11 +86,6 @@ def node_of(folder, **settings):
     """Return a node with these workflows."""
     registry = Registry(workflows=[renew, wait], activities=[note])
     return BlockingNode(registry, data=folder, listen="127.0.0.1:0", groups=1, dev=True, **settings)
-
-
-def has_started_timer(view):
-    """Return whether a history has the start of a timer."""
-    return any(is_kind(data, TimerStarted) for data in view.events)
 
 
 def test_overdue_timers_wait_for_the_lost_messages(tmp_path, capsys, monkeypatch):

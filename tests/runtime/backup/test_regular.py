@@ -22,9 +22,10 @@ from raftoral.runtime.backup.series import outdated
 from raftoral.runtime.backup.survey import Survey
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.security.keys import create_ring
-from raftoral.storage.backup import BackupWriter, Head
+from raftoral.storage.backup import BackupWriter
 from tests.ports import next_port
-from tests.runtime.backup.backed_up import order, registry
+from tests.runtime.backup.backed_up import order
+from tests.runtime.backup.regular import back_up, check_restores, header, node_of, old_files
 from tests.waiting import until
 
 APP = "tests.runtime.backup.backed_up"
@@ -35,14 +36,6 @@ def backups(tmp_path):
     """Return an empty folder."""
     (tmp_path / "backups").mkdir()
     return tmp_path / "backups"
-
-
-def old_files(backups, count, cluster="own"):
-    """Write backups of 100 bytes, all from one hour."""
-    files = [backups / f"auto-20200101-03{n:02}00-1.{cluster}.backup" for n in range(count)]
-    for each in files:
-        each.write_bytes(bytes(100))
-    return files
 
 
 def finished(backups):
@@ -57,11 +50,6 @@ def newest_backups(backups):
     return survey.newest()
 
 
-def header(cluster, at=1_000):
-    """Return the start of a backup."""
-    return BackupWriter().head(Head(cluster, at, 1))
-
-
 def leave_room(monkeypatch, backups, room):
     """Make the disk have so many bytes above what must stay free, and more as backups are deleted."""
 
@@ -72,19 +60,6 @@ def leave_room(monkeypatch, backups, room):
     monkeypatch.setattr(
         backup_folder, "disk_usage", lambda _: SimpleNamespace(total=2**40, free=free - used())
     )
-
-
-def node_of(data, **options):
-    """Return a node with the application's workflow."""
-    return BlockingNode(registry, data=data, groups=1, **{"listen": "127.0.0.1:0", **options})
-
-
-def check_restores(file, data, **options):
-    """The run `a` continues from a backup."""
-    assert cli.main(["restore", str(file), "--data", str(data)], ends_process=False) == 0
-    with node_of(data, **options) as node:
-        node.signal("a", "paid", "p-1")
-        assert node.wait("a").result == "p-1"
 
 
 def test_thinning_keeps_minutes_hours_and_days():
@@ -126,15 +101,6 @@ def test_only_abandoned_partial_files_are_deleted(backups):
     folder.start()
     folder.discard()
     assert {*backups.iterdir()} == {foreign, growing}
-
-
-def back_up(folder):
-    """Write a backup without groups."""
-    writer = BackupWriter()
-    folder.start()
-    folder.write(writer.head(Head("own", 1, 1)) + writer.end())
-    folder.finish(lambda: None)
-    folder.discard()
 
 
 def test_a_file_that_cannot_be_deleted_stops_no_backup_and_no_other_deletion(backups):

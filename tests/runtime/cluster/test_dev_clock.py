@@ -10,7 +10,7 @@ from raftoral.ids import MANAGEMENT
 from raftoral.machines import commands
 from raftoral.machines.cluster import dev_clock
 from raftoral.values import instant_of
-from tests.runtime.cluster.test_group_times import codes, flaky, limited, slow, waits
+from tests.runtime.cluster.group_times import codes, flaky, limited, slow, waits
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
 

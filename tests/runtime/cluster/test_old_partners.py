@@ -12,10 +12,10 @@ from raftoral.transport.addresses import split_address
 from raftoral.transport.base import Local
 from raftoral.transport.frame import Decoder, Kind, encode
 from raftoral.transport.handshake import TOO_OLD, hello_frame
+from tests.runtime.remote.reports import ByHand
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
-from tests.runtime.remote.test_reports import ByHand
 from tests.transport.sockets import WALL
-from tests.transport.test_transport import TWO, on
+from tests.transport.transport import TWO, on
 from tests.waiting import until_async
 
 HELLO_WITHOUT_PROOF = encode(hello_frame(Local("c", TWO, "n2"), WALL))

@@ -9,6 +9,7 @@ import pytest
 from raftoral import InvalidInput, Registry, activity
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
+from tests.runtime.cluster.reads_in_flight import leave
 
 pytestmark = pytest.mark.long
 
@@ -178,12 +179,6 @@ async def follower_after(stage, prepare, keys):
         for each in stage.members
         if group not in each.engine.host.led_groups and not each.owns_runs()
     )
-
-
-def leave(engine, group):
-    """Close a node's replica for good."""
-    engine.open_group = lambda _group: None
-    engine.close_group(group)
 
 
 @pytest.fixture(params=["plain", "encrypted"])

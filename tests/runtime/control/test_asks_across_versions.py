@@ -10,7 +10,7 @@ from raftoral.registry.definition import rwf_definition
 from raftoral.security.keys import create_ring
 from raftoral.testing import World
 from tests.runtime.control.ask_flows import cluster
-from tests.runtime.control.test_asks import virtual
+from tests.runtime.control.asks import virtual
 
 SHELF = """record Book { title: string ADDED }
 enum Cover { Soft, Hard(grams: int ADDED) }

@@ -12,7 +12,7 @@ from raftoral.runtime.backup.recovery import Recovery
 from raftoral.security.keys import create_ring
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.runtime.control.ask_flows import BROKEN, LEDGER, REGISTRY, asker, cluster, desk
-from tests.runtime.control.test_asks import ask, virtual
+from tests.runtime.control.asks import ask, virtual
 from tests.runtime.definitions.releases import Project
 
 

@@ -20,7 +20,7 @@ from raftoral import (
     durable,
 )
 from tests.runtime.control.ask_flows import LEDGER, cluster, record
-from tests.runtime.control.test_asks import retried, virtual
+from tests.runtime.control.asks import retried, virtual
 
 GATE = RunRef("gate")
 TAKE = GATE.update("take", returns=str)

@@ -10,6 +10,7 @@ from raftoral.interface.explanations import resolve_commands
 from raftoral.replay.history import StepResolved, decode
 from tests.harness.runs.cluster_stage import ClusterStage
 from tests.harness.runs.player import _key_ring
+from tests.runtime.control.asks import virtual
 from tests.runtime.control.hold_flows import (
     CALLS,
     DONE,
@@ -24,7 +25,6 @@ from tests.runtime.control.hold_flows import (
     serving,
     state,
 )
-from tests.runtime.control.test_asks import virtual
 from tests.runtime.definitions.releases import Project
 
 

@@ -29,7 +29,7 @@ from raftoral.runtime.control import update_outcomes
 from raftoral.security.keys import create_ring
 from tests import virtual
 from tests.harness.runs.cluster_stage import ClusterStage
-from tests.runtime.cluster.test_reads_in_flight import leave
+from tests.runtime.cluster.reads_in_flight import leave
 from tests.runtime.virtual_node import virtual_node
 
 PRICES = {}

@@ -23,8 +23,8 @@ from raftoral.formats import FEATURES, NEWEST
 from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.testing import World
+from tests.runtime.control.asks import virtual
 from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, keyed, reset, state, step, work
-from tests.runtime.control.test_asks import virtual
 from tests.runtime.virtual_node import virtual_node
 
 RWF = """

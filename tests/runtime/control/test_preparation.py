@@ -14,7 +14,7 @@ from raftoral.machines.children import lineage
 from raftoral.machines.context import CommandContext
 from raftoral.runtime.control.delivery.outbox import BATCH_MAX, RETRY_MAX_S
 from raftoral.runtime.control.delivery.preparation import BATCH_WAIT_S
-from tests.runtime.control.test_outbox_refusals import Refusing
+from tests.runtime.control.outbox_refusals import Refusing
 from tests.virtual import run
 
 CAUSES = pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from raftoral import (
     durable,
 )
 from tests.runtime.control.ask_flows import BROKEN, LEDGER, asker, cluster, desk, record
-from tests.runtime.control.test_asks import virtual
+from tests.runtime.control.asks import virtual
 
 
 def _serve():

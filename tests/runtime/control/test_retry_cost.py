@@ -10,7 +10,7 @@ from raftoral.machines.retry import plans
 from raftoral.machines.starts import generations
 from raftoral.runtime.control.retry import cuts
 from raftoral.runtime.execution.replays.trials import Trials
-from tests.runtime.control.test_retry_versions import note, source
+from tests.runtime.control.retry_versions import note, source
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import virtual_node
 

@@ -10,30 +10,15 @@ from raftoral import (
     Registry,
     RunConflict,
     UsageError,
-    WorkflowFailed,
-    activity,
-    current_attempt,
     durable,
 )
 from raftoral.errors import UnknownDefinition
 from raftoral.ids import RunId
 from raftoral.machines.commands import RetryRun
 from raftoral.replay.history import decode
+from tests.runtime.control.retry_versions import LEDGER, note, source
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
-
-LEDGER: list[tuple[str, str]] = []
-
-
-@activity("note", raises="Broken")
-async def note(what: str) -> int:
-    """Record a call with its idempotency key. Calls of ``broken`` fail."""
-    if what == "broken":
-        raise WorkflowFailed("Broken")
-    LEDGER.append((what, current_attempt().idempotency_key))
-    if what == "slow release":
-        await asyncio.sleep(3)
-    return 0
 
 
 @durable("pay")
@@ -68,15 +53,6 @@ SAGA = """saga {
 return 1"""
 STEPS = SAGA.replace(' compensate note("release")', "")
 SAGA_FIX, STEPS_FIX = (each.replace("1 // zero", "zero") for each in (SAGA, STEPS))
-
-
-def source(version, body, head=""):
-    """Return a version of the workflow ``claim``."""
-    step = "activity note(what: string) -> int raises Broken timeout 5s idempotent"
-    declarations = f"{step}\nerror Broken\nerror Refused\n"
-    head = f"raises DivisionByZero {head}"
-    signal = "signal approved()" * ("approved" in body)
-    return f"{declarations}workflow claim version {version} () -> int {head} {{\n{signal}\n{body}\n}}\n"
 
 
 def calls():

@@ -15,7 +15,7 @@ from raftoral import lang
 from raftoral.errors import DefinitionRefused
 from raftoral.registry import catalog
 from raftoral.runtime.definitions import deploying
-from tests.lang.test_amounts import definition_of
+from tests.lang.amounts import definition_of
 
 if TYPE_CHECKING:
     from raftoral.lang.compile import Compiled

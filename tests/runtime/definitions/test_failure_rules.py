@@ -8,8 +8,8 @@ import pytest
 
 from raftoral import Checkpoint, DefinitionRefused, RaftoralError, Registry, durable
 from raftoral.machines import entry_format
+from tests.runtime.control.asks import virtual
 from tests.runtime.control.hold_flows import CALLS, DONE, FAULTS, pay, serving, state
-from tests.runtime.control.test_asks import virtual
 from tests.runtime.definitions.releases import Project
 from tests.runtime.virtual_node import virtual_node
 

@@ -5,7 +5,7 @@ import pytest
 from raftoral import InvalidInput, Registry, durable
 from raftoral.ids import MANAGEMENT
 from raftoral.registry.python import _bind
-from tests.runtime.control.test_asks import virtual
+from tests.runtime.control.asks import virtual
 from tests.runtime.virtual_node import virtual_node
 
 

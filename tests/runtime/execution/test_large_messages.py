@@ -10,7 +10,7 @@ from raftoral import Flow, ReceiveSignal, Update, durable
 from raftoral.groups.host import Host
 from raftoral.machines.records import runs
 from raftoral.owner import updates
-from tests.runtime.control.test_asks import virtual
+from tests.runtime.control.asks import virtual
 from tests.runtime.execution.slow_code import LIMIT_S, VirtualWatchdog, compute, watched_node
 
 

@@ -10,7 +10,7 @@ import requests
 from raftoral import Compute, Registry, Saga, WorkflowFailed, activity, durable
 from raftoral.runtime.execution.driver import repeated_activities
 from tests.harness.bench.processes import free_port
-from tests.runtime.control.test_asks import virtual
+from tests.runtime.control.asks import virtual
 from tests.runtime.virtual_node import virtual_node
 
 pytestmark = pytest.mark.long

@@ -16,7 +16,7 @@ from raftoral.security.keys import create_ring, rotate_ring
 from tests.runtime.control.ask_flows import asker, desk
 from tests.runtime.growth import flows
 from tests.runtime.growth.flows import NEW, OLD, OTHER, client, groups_of, holding, ids_on, registry
-from tests.runtime.monitoring.test_readiness import withhold
+from tests.runtime.monitoring.readiness import withhold
 from tests.runtime.non_members import without_seats
 from tests.runtime.pods import eventually
 from tests.runtime.remote import rig

@@ -12,7 +12,7 @@ from raftoral.machines import commands
 from raftoral.runtime.base.routing import Routing
 from tests.runtime.growth.flows import NEW, registry
 from tests.runtime.pods import eventually
-from tests.security.test_access import call
+from tests.security.access import call
 
 
 @pytest.mark.long

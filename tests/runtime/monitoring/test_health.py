@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
-from raftoral.ids import Millis
-from raftoral.interface.views import GroupView, NodeView, WarningView
+from raftoral.interface.views import WarningView
 from raftoral.runtime.monitoring.health import (
     ClusterSnapshot,
     LoggedWarnings,
@@ -17,24 +15,8 @@ from raftoral.runtime.monitoring.health import (
 )
 from raftoral.runtime.monitoring.symptoms import Symptoms
 from raftoral.storage.disk_space import GIB
+from tests.runtime.monitoring.health import DAY, GROUPS, NOW, THREE, group, node
 
-DAY = 86_400_000
-NOW = Millis(1_000 * DAY)
-
-
-def node(number: int, **facts: Any) -> NodeView:
-    """Return a healthy node."""
-    name, at = "abcde"[number - 1], f"127.0.0.1:{7399 + number}"
-    return replace(NodeView(number, name, at, "", True, number == 1, "voter", [0, 1]), **facts)
-
-
-def group(number: int, *members: int, **facts: Any) -> GroupView:
-    """Return a group at rest."""
-    return replace(GroupView(number, [*members], [], 1, 1, 1, 1, member=True), **facts)
-
-
-THREE = [node(1), node(2), node(3)]
-GROUPS = [group(0, 1, 2, 3), group(1, 1, 2, 3)]
 DEAD = node(3, alive=False)
 EXPIRES = {"certificate_until": NOW + 29 * DAY, "authority_until": NOW + 400 * DAY}
 

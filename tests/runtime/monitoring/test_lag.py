@@ -9,7 +9,7 @@ from raftoral.runtime.monitoring.health import ClusterSnapshot, survives, warnin
 from raftoral.runtime.monitoring.lag import LAG_S, LagWatch
 from raftoral.runtime.monitoring.symptoms import Symptoms
 from raftoral.transport.frame import Kind
-from tests.runtime.monitoring.test_health import GROUPS, NOW, THREE, group, node
+from tests.runtime.monitoring.health import GROUPS, NOW, THREE, group, node
 from tests.runtime.remote.rig import cluster, in_virtual_time
 
 

@@ -6,23 +6,10 @@ from itertools import permutations
 
 import pytest
 
-from raftoral.raft.messages import MessageType
 from raftoral.security.keys import create_ring, merge_rings, rotate_ring
-from raftoral.transport.frame import Kind
+from tests.runtime.monitoring.readiness import withhold
 from tests.runtime.pods import Pods, address, eventually
 from tests.virtual import run
-
-
-def withhold(pods, group, node):
-    """Lose a group's entries and snapshots on their way to a node."""
-
-    def loses(_sender, to, frame):
-        if frame.kind is Kind.RAFT and to == node:
-            lost = group, MessageType.APPEND
-            frame.body[:] = [each for each in frame.body if (each[0], each[1][0]) != lost]
-        return to == node and frame.group == group
-
-    pods.network.loses = loses
 
 
 @pytest.mark.long

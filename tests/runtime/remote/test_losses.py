@@ -12,14 +12,10 @@ from raftoral.owner import interruptions
 from raftoral.replay.history import ActivityEnded, AttemptClaimed
 from tests.harness.runs.virtual_stage import LockstepThreads
 from tests.runtime.pods import eventually
+from tests.runtime.remote.losses import always
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, now
 
 ONE = Queue("one", concurrency=1)
-
-
-def always(*_message):
-    """Lose every message."""
-    return True
 
 
 @pytest.mark.long

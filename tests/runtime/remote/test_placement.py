@@ -5,35 +5,12 @@ from collections import Counter
 
 import pytest
 
-from raftoral import Compute, Flow, Parallel, Registry, activity, durable
+from raftoral import Compute, Flow, Registry, activity, durable
 from raftoral.machines.records import runs
 from tests.runtime.definitions.editing import Hotel
 from tests.runtime.pods import eventually
+from tests.runtime.remote.placement import WRITE_AND_READ, beside, importing, on_disk
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
-
-WRITE_AND_READ = """
-activity write() -> string timeout 10s idempotent
-activity read() -> string timeout 10s idempotent
-workflow both version 1 () -> string {
-  compute written = write()
-  compute found = read()
-  return written + found
-}
-"""
-
-
-def on_disk(where):
-    """Return two activities that share a file of their process."""
-    disk = {}
-
-    async def write() -> str:
-        disk["file"] = where
-        return where
-
-    async def read() -> str:
-        return disk["file"]
-
-    return activity("write")(write), activity("read")(read)
 
 
 @pytest.mark.long
@@ -108,18 +85,6 @@ async def test_remote_spreads_a_fan_out_over_the_nodes(tmp_path, monkeypatch):
         assert Counter(await site.client.run("fan", 30)) == {"a": 10, "b": 10, "c": 10}
         await eventually(lambda: not site.sessions(), 5)
         assert len(await site.client.run("fan", 1)) == 1
-
-
-@activity("imported", remote=True)
-async def imported() -> str:
-    """Stand for a function that only workers can run."""
-    raise AssertionError
-
-
-@durable
-def importing() -> Flow[str]:
-    """Call a function that its node does not register."""
-    return (yield from Compute("s", imported))
 
 
 @in_virtual_time
@@ -212,12 +177,6 @@ async def test_growing_to_seven_nodes_parks_no_run(tmp_path, caplog):
         assert {each.owner for each in views} > {1}
         assert len(site.started) == len(started)
     assert "parked" not in caplog.text
-
-
-@durable
-def beside() -> Flow[object]:
-    """Call two activities at once."""
-    return (yield from Parallel("both", Compute("absent", "absent"), Compute("work", "work")))
 
 
 @pytest.mark.long

@@ -8,11 +8,11 @@ import pytest
 
 from raftoral import activity, current_attempt, remember
 from tests.runtime.execution import computing
+from tests.runtime.remote.losses import always
+from tests.runtime.remote.placement import WRITE_AND_READ, beside, importing, on_disk
 from tests.runtime.remote.rig import app, cluster, in_virtual_time, now
-from tests.runtime.remote.test_losses import always
-from tests.runtime.remote.test_placement import WRITE_AND_READ, beside, importing, on_disk
-from tests.runtime.remote.test_unreadable_arguments import Parcel
-from tests.runtime.remote.test_visibility import clients
+from tests.runtime.remote.unreadable_arguments import Parcel
+from tests.runtime.remote.visibility import clients
 
 
 async def demand(site):

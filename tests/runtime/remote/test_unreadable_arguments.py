@@ -1,21 +1,13 @@
 """During a rollout, some takers have a class without a field that the step's argument has."""
 
 import asyncio
-from dataclasses import dataclass, make_dataclass
+from dataclasses import make_dataclass
 
 import pytest
 
 from raftoral import Compute, Flow, ForEach, activity, current_attempt, durable
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
-
-
-@dataclass
-class Parcel:
-    """The class of the new release."""
-
-    grams: int | None
-    insured: int = 0
-
+from tests.runtime.remote.unreadable_arguments import Parcel
 
 OldParcel = make_dataclass("Parcel", [("grams", int)])
 

@@ -12,12 +12,7 @@ from raftoral.interface.explanations import why
 from raftoral.replay.display.notation import PYTHON
 from raftoral.runtime.monitoring import workers
 from tests.runtime.remote.rig import app, cluster, in_virtual_time
-from tests.runtime.virtual_node import VirtualNode
-
-
-def clients(site):
-    """Return a client of each node."""
-    return [VirtualNode(each, site.unique) for each in site.engines.values()]
+from tests.runtime.remote.visibility import clients
 
 
 async def shown(site, run_id):

@@ -1,0 +1,112 @@
+"""The helpers of `test_changes.py` that other tests use too."""
+
+from typing import NamedTuple
+
+from tests.docs.check import ROOT
+
+PAGE = ROOT / "docs/ship/changes.md"
+
+RWF = "workflow offer version {0} () -> int {{\n signal go()\n await go\n return {0}\n}}"
+
+RWF_ROW = "a `.rwf` workflow"
+
+
+class Row(NamedTuple):
+    """An edit and its remedy, as replacements; and then the results of the live run and of a new one."""
+
+    edit: dict
+    remedy: dict
+    live: str
+    new: str
+    new_signal: str = "go"
+
+
+VERSION_2 = {"version=1": "version=2"}
+
+SECOND = 'sent += yield from mail("second", "b")'
+
+EXTRA = 'sent += yield from mail("extra", "x")'
+
+SIGN = 'text += yield from Compute(f"sign-{step}", send, "!")'
+
+ROWS = {
+    "an activity's body": Row({"return text": "return text.upper()"}, {}, "abC", "ABC"),
+    "a retry policy or a timeout": Row({"retry(2)": "retry(8)", "14d": "7d"}, {}, "abc", "abc"),
+    "a timeout or a deadline, by adding or removing one": Row(
+        {'.timeout("14d")': ""}, {}, "abc", "abc"
+    ),
+    "the `limit` of a `ForEach`": Row({"limit=2": "limit=1"}, {}, "abc", "abc"),
+    "a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
+    "the name of a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
+    "the name of an activity's function": Row(
+        {"send": "post"}, {"@activity\n": '@activity("send")\n'}, "abc", "abc"
+    ),
+    "the name of a step or a scope": Row(
+        {'"second"': '"next"'},
+        {**VERSION_2, '"next"': '"second" if run_version() < 2 else "next"'},
+        "abc",
+        "abc",
+    ),
+    "the name of a signal or an update": Row(
+        {'"go"': '"proceed"'},
+        {**VERSION_2, '"proceed"': '"go" if run_version() < 2 else "proceed"'},
+        "abc",
+        "abc",
+        "proceed",
+    ),
+    "the name of a workflow's function": Row(
+        {"def trial": "def probation", "[trial]": "[probation]"}, {}, "abc", "abc"
+    ),
+    "the arguments of a step": Row(
+        {"send, text)": "send, text * 2)"},
+        {".retry(2)": ".retry(2).allow_changed_arguments()"},
+        "abcc",
+        "aabbcc",
+    ),
+    "the steps, by adding one": Row(
+        {SECOND: f"{EXTRA}\n    {SECOND}"},
+        {**VERSION_2, EXTRA: f"if run_version() >= 2: {EXTRA}"},
+        "abc",
+        "axbc",
+    ),
+    "the steps, by removing one": Row(
+        {SECOND: "pass"}, {**VERSION_2, "pass": f"if run_version() < 2: {SECOND}"}, "abc", "ac"
+    ),
+    "the steps of a helper that versions share": Row(
+        {"return (yield": f"{SIGN}\n    return (yield"},
+        {**VERSION_2, SIGN: f"if run_version() >= 2: {SIGN}"},
+        "abc",
+        "a!b!c!",
+    ),
+    "the parameters": Row(
+        {": Customer": ": Customer, end: str", '"c"': "end"},
+        {**VERSION_2, "end: str": 'end: str = "z"'},
+        "abz",
+        "abz",
+    ),
+    "a model, by adding a field": Row(
+        {"name: str": "name: str; end: str", '"c"': "customer.end"},
+        {"end: str": 'end: str = "z"'},
+        "abz",
+        "abz",
+    ),
+    "the name of a model's field": Row(
+        {"name: str": "title: str"},
+        {"title: str": 'title: str; __stored_names__ = {"title": "name"}'},
+        "abc",
+        "abc",
+    ),
+}
+
+SINCE_ROW = "`since`, to delete an old path"
+
+
+def first_table(text):
+    """Return the rows of the first table in a text."""
+    return text.partition("| --- |\n")[2].partition("\n\n")[0]
+
+
+def table_of_changes():
+    """Return the rows of the guide's table, and those that continue it in the reference."""
+    rarer = (ROOT / "docs/reference/editing.md").read_text().partition("## Rarer edits")[2]
+    return f"{first_table(PAGE.read_text())}\n{first_table(rarer)}"

@@ -1,0 +1,6 @@
+"""The helpers of `test_losses.py` that other tests use too."""
+
+
+def always(*_message):
+    """Lose every message."""
+    return True
