@@ -133,9 +133,7 @@ def reporting():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("message", ["down", "{} is down"])
-@pytest.mark.parametrize(
-    "body", [in_parallel, nested, as_children, collecting, translating]
-)
+@pytest.mark.parametrize("body", [in_parallel, nested, as_children, collecting, translating])
 def test_one_retry_revives_all_that_one_outage_failed(body, message):
     """Each step works once, whatever the shape of the workflow."""
     outage = Outage(body, child, message=message)

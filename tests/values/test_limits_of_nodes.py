@@ -47,5 +47,3 @@ def test_huge_values_are_refused_under_a_cap_on_memory(tmp_path):
             over.set()
         small.result()
         assert client.run("length", LARGE) == len(LARGE)
-
-
