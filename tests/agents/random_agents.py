@@ -180,8 +180,19 @@ def transcript(messages):
     )
 
 
+class Reordering(Durable):
+    """Lets the calls with which a turn resumes arrive in another order after a failure."""
+
+    async def wrap_tool_execute(self, ctx, *, args, **rest):
+        """Delay all calls but one."""
+        context = attempt_context.get(None)
+        if context and ctx.run_step == 0 and args["n"] != context.attempt:
+            await asyncio.sleep(0)
+        return await super().wrap_tool_execute(ctx, args=args, **rest)
+
+
 class Hooks(AbstractCapability):
-    """The hooks of a random agent around its requests and tools."""
+    """The hooks of a random agent around its requests."""
 
     def __init__(self, names, ledger):
         self.names, self.ledger = names, ledger
@@ -194,13 +205,6 @@ class Hooks(AbstractCapability):
             extended = replace(last, parts=[*last.parts, UserPromptPart(f"step {ctx.run_step}")])
             request_context.messages = [*request_context.messages[:-1], extended]
         return request_context
-
-    async def wrap_tool_execute(self, ctx, *, call, tool_def, args, handler):
-        """Let the calls with which a turn resumes arrive in another order after a failure."""
-        context = attempt_context.get(None)
-        if context and ctx.run_step == 0 and args["n"] != context.attempt:
-            await asyncio.sleep(0)
-        return await handler(args)
 
     async def after_model_request(self, ctx, *, request_context, response):
         """Reject the second response, or change each text."""
@@ -300,8 +304,8 @@ class RandomAgent:
 
     def _durable(self):
         if not self.keying:
-            return Durable(stored_capabilities=self.stores_capabilities)
-        return Durable(
+            return Reordering(stored_capabilities=self.stores_capabilities)
+        return Reordering(
             by=self.keying.by,
             stored_capabilities=self.stores_capabilities,
             stored_deps="deps.notes" if self.keying.stores_notes else None,

@@ -15,7 +15,7 @@ from pydantic_ai import (
     Tool,
     ToolApproved,
 )
-from pydantic_ai.capabilities import HandleDeferredToolCalls, Hooks
+from pydantic_ai.capabilities import HandleDeferredToolCalls
 from pydantic_ai.exceptions import ApprovalRequired, CallDeferred, ToolFailed
 from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart
 
@@ -36,12 +36,27 @@ FRESH = {"user_prompt": "go"}
 OK = "['ok', 'ok']"
 
 
+class Watched(Durable):
+    """Notes the arguments of each call, and lets that of the tool ``late`` arrive last."""
+
+    def __init__(self, late, seen):
+        super().__init__()
+        self.late, self.seen = late, seen
+
+    async def wrap_tool_execute(self, ctx, *, call, args, **rest):
+        """Pass the call on."""
+        self.seen.append(args)
+        if call.tool_name == self.late:
+            await asyncio.sleep(0)
+        return await super().wrap_tool_execute(ctx, call=call, args=args, **rest)
+
+
 class Trip:
     """Makes attempts of a turn that calls ``book`` and ``pay``, and returns their results as the model read them."""
 
     def __init__(self, rules=CURRENT):
         self.rules, self.parts, self.keys = rules, {}, []
-        self.loses_results = False
+        self.loses_results, self.arguments = False, []
 
     async def _tool(self, amount: int = 1) -> str:
         self.keys.append(current_attempt().idempotency_key)
@@ -49,28 +64,17 @@ class Trip:
             raise OSError
         return "ok"
 
-    def attempt(self, start, *hooks, names=("book", "pay"), **options):
+    def attempt(self, start, *hooks, names=("book", "pay"), late=None, **options):
         """Run the agent with ``hooks`` before `Durable`, and ``options`` for its tools."""
         agent = Agent(
             Scripted(["book", "pay"], lambda sent: str([each.content for each in sent[-1].parts])),
             name="trip",
             output_type=[str, DeferredToolRequests],
             tools=[Tool(self._tool, name=name, **options) for name in names],
-            capabilities=[*hooks, Durable()],
+            capabilities=[*hooks, Watched(late, self.arguments)],
         )
         with attempt_with(self.parts, self.rules):
             return asyncio.run(agent.run(**start)).output
-
-
-def delaying(name):
-    """Return a hook that makes the call of the tool ``name`` arrive last."""
-
-    async def delay(_ctx, *, call, tool_def, args, handler):
-        if call.tool_name == name:
-            await asyncio.sleep(0)
-        return await handler(args)
-
-    return Hooks(tool_execute=delay)
 
 
 def raising(error):
@@ -97,7 +101,7 @@ def deciding(verdict):
 def test_approved_calls_are_found_in_any_order(rules, order):
     """Whichever of them arrived first."""
     trip = Trip(rules)
-    assert [trip.attempt(RESUMED, delaying(name)) for name in order] == [OK, OK]
+    assert [trip.attempt(RESUMED, late=name) for name in order] == [OK, OK]
     assert len(trip.keys) == 2
 
 
@@ -107,14 +111,14 @@ def test_approved_calls_in_flight_keep_their_keys():
     for name in ("book", "pay"):
         trip.loses_results = name == "book"
         with suppress(OSError):
-            trip.attempt(RESUMED, delaying(name))
+            trip.attempt(RESUMED, late=name)
     assert len(trip.keys) > len({*trip.keys}) == 2
 
 
 def test_a_run_of_release_0_5_keeps_its_names():
     """That release gave this key."""
     trip = Trip(RELEASE_0_5)
-    trip.attempt(RESUMED, delaying("book"))
+    trip.attempt(RESUMED, late="book")
     assert (
         trip.keys[0]
         == "run/0/work/trip-QYoAvUJ7zQKCV4yyPuBL_g/request-0/pay-30VJVyfW8igut1E0hzbvHA"
@@ -129,16 +133,11 @@ def test_a_run_of_release_0_5_keeps_its_names():
     ids=["fresh", "resumed"],
 )
 def test_a_validator_cannot_reject_a_finished_call(rules, start, error):
-    """Outer hooks still get validated arguments."""
-    trip, seen = Trip(rules), []
-
-    async def watch(_ctx, *, call, tool_def, args, handler):
-        seen.append(args)
-        return await handler(args)
-
-    trip.attempt(start, delaying("book"))
-    assert trip.attempt(start, Hooks(tool_execute=watch), args_validator=raising(error)) == OK
-    assert (len(trip.keys), seen) == (2, [{"amount": 1}] * 2)
+    """What encloses `Durable`, such as instrumentation, still gets validated arguments."""
+    trip = Trip(rules)
+    trip.attempt(start, late="book")
+    assert trip.attempt(start, args_validator=raising(error)) == OK
+    assert (len(trip.keys), trip.arguments) == (2, [{"amount": 1}] * 4)
 
 
 @pytest.mark.parametrize(
@@ -178,22 +177,6 @@ def test_a_handler_cannot_deny_or_repeat_a_finished_call():
     with pytest.raises(UsageError, match=r"finished tools \(book, pay\)"):
         trip.attempt(FRESH, deciding(verdict=False), requires_approval=True)
     assert len(trip.keys) == 2
-
-
-def test_a_hook_before_durable_sees_each_stored_result():
-    """So it can rebuild ``deps``, and its failure repeats no tool."""
-    trip, errors = Trip(), [OSError()]
-
-    async def collect(ctx, *, call, tool_def, args, handler):
-        ctx.deps.append(await handler(args))
-        if call.tool_name == "pay" and errors:
-            raise errors.pop()
-        return ctx.deps[-1]
-
-    for deps in ([], []):
-        with suppress(OSError):
-            trip.attempt(FRESH | {"deps": deps}, Hooks(tool_execute=collect), sequential=True)
-        assert (deps, len(trip.keys)) == (["ok", "ok"], 2)
 
 
 def test_a_call_that_defers_while_its_node_stops_is_stored():

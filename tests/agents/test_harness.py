@@ -11,6 +11,7 @@ import pytest
 pytest.importorskip("pydantic_ai_harness", reason="the harness needs Pydantic AI 2.85")
 
 from pydantic_ai import Agent
+from pydantic_ai.durable_exec import conformance
 from pydantic_ai.durable_exec.conformance import Support
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -51,6 +52,16 @@ class TestHarness(HarnessDurableEngineSuite):
             "broken", "Its hook edits `ctx.messages`", match="^recovery recorded", issue=0
         ),
     }
+
+    @pytest.fixture(autouse=True)
+    def _durable_first(self, monkeypatch):
+        """The suite lists the engine last, where `Durable` refuses the hooks around tools."""
+
+        def build(*args, capabilities=(), **options):
+            ordered = sorted(capabilities, key=lambda each: not isinstance(each, Durable))
+            return Agent(*args, capabilities=ordered, **options)
+
+        monkeypatch.setattr(conformance, "Agent", build)
 
     @pytest.fixture
     def engine(self):

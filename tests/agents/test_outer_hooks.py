@@ -1,14 +1,14 @@
-"""A hook is named in a warning, once, exactly if its place before `Durable` makes it run again."""
+"""A hook is refused exactly if its place before `Durable` would make it run again."""
 
 import asyncio
+import re
 
 import pytest
 from pydantic_ai import Agent, TextOutput
 from pydantic_ai.capabilities import AbstractCapability, CombinedCapability, Hooks, Instrumentation
 
 from raftoral import UsageError
-from raftoral.agents import Durable, outer_hooks
-from raftoral.replay.activity.context import attempt_context
+from raftoral.agents import Durable
 from tests.agents.playing import Scripted, attempt_with
 
 
@@ -49,11 +49,6 @@ def hook_calls(capabilities):
     return len(calls)
 
 
-@pytest.fixture(autouse=True)
-def _new_process(monkeypatch):
-    monkeypatch.setattr(outer_hooks, "_warned", set())
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("capabilities", "named"),
@@ -63,33 +58,37 @@ def _new_process(monkeypatch):
         ([lambda _ctx: _Billing(), Durable()], "_Billing"),
         ([Hooks(tool_execute=_around_tool), Durable()], "Hooks(_around_tool)"),
         ([Hooks(output_process=_around_output), Durable()], "Hooks(_around_output)"),
-        ([Durable(), Hooks(output_process=_around_output)], ""),
-        ([Instrumentation(), lambda _ctx: Durable(), _Billing()], ""),
-        ([Hooks(after_tool_execute=_after_tool), Durable()], ""),
     ],
 )
-def test_a_hook_that_runs_again_is_named_once(caplog, capabilities, named):
-    """Already in the first attempt, so that it shows in development."""
+def test_a_hook_that_would_run_again_is_refused(capabilities, named):
+    """Before any call, and already in the first attempt, so that it shows in development."""
+    words = re.escape(f"agent 'desk' has the capability {named} before Durable()")
+    with (
+        attempt_with(parts := {}),
+        pytest.raises(UsageError, match=rf"{words}.*List Durable\(\) first"),
+    ):
+        hook_calls(capabilities)
+    assert not parts
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "capabilities",
+    [
+        [Durable(), _Billing()],
+        [Durable(), Hooks(output_process=_around_output)],
+        [Instrumentation(), lambda _ctx: Durable(), _Billing()],
+        [Hooks(after_tool_execute=_after_tool), Durable()],
+    ],
+)
+def test_any_other_hook_runs_once(capabilities):
+    """A later attempt does not call it."""
     parts = {}
-    for expected in (1, 1 if named else 0):
+    for expected in (1, 0):
         with attempt_with(parts):
             assert hook_calls(capabilities) == expected
-        assert sum("before Durable()" in each for each in caplog.messages) == bool(named)
-    if named:
-        assert f"agent 'desk' has the capability {named} before Durable()" in caplog.text
-        assert "List Durable() first" in caplog.text
 
 
-def test_nothing_is_logged_outside_an_activity(caplog):
+def test_nothing_is_refused_outside_an_activity():
     """There are no later attempts."""
-    assert (hook_calls([_Billing(), Durable()]), caplog.messages) == (1, [])
-
-
-def test_edition_2_refuses_such_a_hook_before_any_call():
-    """The other order works."""
-    with attempt_with(parts := {}):
-        attempt_context.get().pulse.edition = 2
-        with pytest.raises(UsageError, match="_Billing before Durable"):
-            hook_calls([_Billing(), Durable()])
-        assert not parts
-        assert hook_calls([Durable(), _Billing()]) == 1
+    assert hook_calls([_Billing(), Durable()]) == 1

@@ -34,7 +34,7 @@ from pydantic_ai.messages import (
 )
 from pydantic_ai.models.fallback import FallbackModel
 
-from raftoral import UsageError, WorkflowFailed, current_attempt, remember
+from raftoral import UsageError, current_attempt, remember
 from raftoral.agents import Durable
 from raftoral.values.limits import LARGE_BYTES_MAX
 from tests.agents.playing import Scripted, fail_first, is_first, play, world_of
@@ -84,6 +84,14 @@ def twice(first, second=None, **options):
 def parks(match):
     """Expect what the test world does where a node parks the run."""
     return pytest.raises(UsageError, match=f"cannot continue: .*cannot resume agent .*{match}")
+
+
+def held_by(function):
+    """Return the name of the error that holds the step of this activity."""
+    world = world_of(function)
+    world.run()
+    (hold,) = world.holds()
+    return hold.error
 
 
 async def other() -> str:
@@ -379,8 +387,7 @@ def test_a_cancellation_by_a_tool_holds_in_the_next_attempt(shop, kind):
     tool = Tool(thread if kind == "thread" else screen, name="screen", sequential=True)
     hooks = Hooks(after_tool_execute=after)
     agent = shop.agent(Scripted(["screen", "refund"], "done"), tools=[tool], capabilities=[hooks])
-    with pytest.raises(WorkflowFailed, match=RunCancelled.__name__):
-        play(twice(agent))
+    assert held_by(twice(agent)) == RunCancelled.__name__
     assert (checks, shop.keys) == ([kind], [])
 
 
@@ -524,7 +531,7 @@ def test_what_cannot_be_stored_works_once_and_then_parks(shop, obstacle):
 @pytest.mark.long
 @pytest.mark.parametrize("what", ["result", "response", "stream"])
 def test_what_is_too_large_is_done_once(shop, what):
-    """The step fails without another attempt."""
+    """The step is held without another attempt."""
 
     async def draw() -> BinaryContent:
         await shop.refund()
@@ -539,8 +546,7 @@ def test_what_is_too_large_is_done_once(shop, what):
         async with agent.run_stream("go") as stream:
             return await stream.get_output()
 
-    with pytest.raises(WorkflowFailed, match="BadResult"):
-        play(work)
+    assert held_by(work) == "BadResult"
     assert (len(model.requests), len(shop.keys)) == (1, what == "result")
 
 

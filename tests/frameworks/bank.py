@@ -42,7 +42,7 @@ def once(name: str) -> Flow[None]:
     """Debit, and credit in one attempt at most."""
     yield from Compute("debit", "post", f"{name} debit")
     yield from ReceiveSignal("approved", bool)
-    yield from Compute("credit", "post", f"{name} credit").at_most_once()
+    yield from Compute("credit", "post", f"{name} credit").raises(WorkflowFailed).at_most_once()
 
 
 def _post(text):

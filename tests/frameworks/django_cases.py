@@ -32,7 +32,6 @@ from raftoral import (
     Unavailable,
     UnknownDefinition,
     UsageError,
-    WorkflowFailed,
     activity,
     durable,
 )
@@ -154,8 +153,10 @@ def test_no_attempt_leaves_a_connection_open(kind):
     write = {"async": coroutine, "decorated": lambda item: coroutine(item)}.get(kind, plain)
     connection_created.connect(note)
     with serving(write) as node:
-        status = node.wait(node.start(contract.order, "x").id).status
-    assert status == ("failed" if kind == "failing" else "completed")
+        if kind == "failing":
+            assert contract.failure(node, "x").name == "AssertionError"
+        else:
+            node.run(contract.order, "x")
     assert [each.connection for each in opened] == [None]
 
 
@@ -338,7 +339,7 @@ def test_sync_steps_and_signals_on_the_tables_of_0_5(monkeypatch):
     """Keys are found in either form, and no text changes before the migration or by it."""
     monkeypatch.setattr(project, "outbox_aliases", lambda: ["default"])
     backend = Backend(is_async=False)
-    old_tables.check_keys(backend, Database, monkeypatch)
+    old_tables.check_keys(backend)
     call_command("migrate", "raftoral", "0002", verbosity=0)
     old_tables.check_text(backend, app.signal_in_transaction)
 
@@ -351,8 +352,7 @@ def test_an_error_that_was_caught_without_a_savepoint_is_named():
         with pytest.raises(IntegrityError):
             apps.get_model("raftoral", "Message").objects.create()
 
-    with pytest.raises(WorkflowFailed, match="It caught IntegrityError"):
-        _ = run(contract.order, "x", mocks={"write": write}).result
+    assert "It caught IntegrityError" in contract.simulated_failure(write, "x").message
 
 
 def test_the_migration_matches_the_model():

@@ -58,9 +58,9 @@ def post(connection: sa.Connection, transfer: int, kind: str, account: int, cent
 
 
 def posting(transfer: int, kind: str, account: int, cents: int) -> Compute[None]:
-    """Return a step with its compensation. It outlasts a restart of the database, but not a timeout."""
+    """Return a step with its compensation. It outlasts a restart of the database."""
     step = Compute(kind, post, transfer, kind, account, cents).timeout("20s")
-    step = step.retry(30, longest="1s", never=("Closed", "Timeout"))
+    step = step.raises(WorkflowFailed).retry(30, longest="1s", never="Closed")
     return step.compensate(post, transfer, f"undo {kind}", account, -cents)
 
 

@@ -1,7 +1,7 @@
 """Checks for MariaDB tables as release 0.5 has left them. Each takes a backend of `contract`."""
 
 from contextvars import Context
-from itertools import count, product
+from itertools import count
 
 import pytest
 
@@ -30,21 +30,20 @@ def attempt(function, run_id, item=None, **info):
     return Context().run(lambda: attempt_context.set(context) and function(item or run_id))
 
 
-def check_keys(backend, adapter, monkeypatch):
-    """A step commits once, whatever the column's type and whatever the library assumes in either attempt."""
-    runs, settings = runs_with_two_keys(), [(False, False), (True, False), (False, True)]
+def check_keys(backend):
+    """A step commits once, whatever the column's type and the form of its row's key. A new row has the changed form."""
+    runs = runs_with_two_keys()
     for column in ("char(32)", "uuid"):
         backend.query("delete from raftoral_results")
         backend.query(f"alter table raftoral_results modify `key` {column} not null")
-        for first, second in product(settings, settings):
-            run_id, original, changed = next(runs)
-            for assumes, stable in (first, second):
-                monkeypatch.setattr(adapter, "assumes_uuids", assumes)
-                assert attempt(backend.write, run_id, stable_keys=stable) == f"{run_id} 1"
-            ((key,),) = backend.query(
-                f"select `key` from raftoral_results where run_id = '{run_id}'"
-            )
-            assert key.replace("-", "") == (changed if any(first) or column == "uuid" else original)
+        run_id, original, changed = next(runs)
+        assert attempt(backend.write, run_id) == f"{run_id} 1"
+        ((key,),) = backend.query("select `key` from raftoral_results")
+        assert key.replace("-", "") == changed
+        for form in (changed,) if column == "uuid" else (changed, original):
+            backend.query(f"update raftoral_results set `key` = '{form}'")
+            assert attempt(backend.write, run_id) == f"{run_id} 1"
+            assert backend.query("select count(*) from raftoral_results") == [(1,)]
 
 
 def narrow(backend, character_set="latin1"):
@@ -66,7 +65,7 @@ def check_text(backend, signal, character_set="latin1"):
         assert node.run(contract.order, "apple", 2, id="lost-🍎") == "apple 1"
         contract.behaviours["pear"] = lambda: 1 / (contract.calls["pear"] - 1) and "ripe"
         node.start(contract.order, "pear", id="🍐")
-        assert node.wait("🍐").error.name == "ZeroDivisionError"
+        assert contract.give_up(node, "🍐").name == "ZeroDivisionError"
         assert backend.purge(node, "0s") == 1
         backend.upgrade()
         assert backend.purge(node, "0s") == 0

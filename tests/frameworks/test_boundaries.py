@@ -15,7 +15,6 @@ from raftoral import (
     Flow,
     Registry,
     UsageError,
-    WorkflowFailed,
     activity,
     durable,
     emit,
@@ -23,7 +22,9 @@ from raftoral import (
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
 from raftoral.transactions import database, steps
+from tests.frameworks.contract import simulated_failure
 from tests.frameworks.urls import new_url
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("frameworks")
 
@@ -47,11 +48,13 @@ def order(attempts: int = 1) -> Flow[None]:
 
 
 def step(function, attempts=1):
-    """Return the error of a simulated run with this function as its step; None if it completes."""
-    try:
-        return run(order, attempts, mocks={"write": function}).result
-    except WorkflowFailed as error:
-        return error
+    """Return the result of a simulated run with this function as its step."""
+    return run(order, attempts, mocks={"write": function}).result
+
+
+def error_of(function):
+    """Return the error that holds such a step."""
+    return simulated_failure(function, workflow=order)
 
 
 def new_engine(request, kind="sqlite"):
@@ -105,7 +108,7 @@ def test_a_routed_session_stays_in_the_transaction(engine, target):
         sa.event.listen(session, "after_commit", lambda _: 1 / 0)
 
     assert (step(sql.transactional(write), 3), len(calls)) == (None, 1)
-    error = step(sql.transactional(lambda session: add(session, "early") or session.commit()))
+    error = error_of(sql.transactional(lambda session: add(session, "early") or session.commit()))
     assert "must not end its own transaction" in error.message
     assert column(engine) == ["once"]
 
@@ -125,7 +128,7 @@ def test_a_write_to_another_database_is_reported_and_never_lost(
         add(session, "lost")
         monkeypatch.setattr(session.connection().connection, "commit", lambda: 1 / 0, False)
 
-    assert step(sql.transactional(break_commit)).name == "ZeroDivisionError"
+    assert error_of(sql.transactional(break_commit)).name == "ZeroDivisionError"
     assert column(engine, "select count(result) from raftoral_results") == [2]
 
 
@@ -156,7 +159,7 @@ def test_a_function_that_raises_inside_another_is_rolled_back(engine, has_sessio
         sql.transactional(lambda _: inner("z") or 1 / 0)()
     for end in ("commit", "rollback"):
         ends = sql.transactional(lambda handle, end=end: inner("z", getattr(handle, end)))
-        assert "must not end its own transaction" in step(ends).message
+        assert "must not end its own transaction" in error_of(ends).message
     assert column(engine) == ["a", "b"]
 
 
@@ -180,7 +183,7 @@ def test_a_deadlock_inside_a_joined_function_is_retried(engine, has_session):
 
 
 def test_joining_needs_no_complete_objects_and_calls_no_hook_of_the_commit(engine):
-    """If such an object prevents the savepoint, an error that is caught fails the step."""
+    """If such an object prevents the savepoint, an error that is caught holds the step."""
     sessions, seen = orm.sessionmaker(engine), []
     sql = Transactions(sessions)
     sa.event.listen(sessions, "after_commit", lambda _: seen.append(column(engine)))
@@ -193,7 +196,7 @@ def test_joining_needs_no_complete_objects_and_calls_no_hook_of_the_commit(engin
             rename(create(), name)
 
     assert step(lambda: outer("a")) is None
-    assert "flush the session before the call" in step(lambda: outer("")).message
+    assert "flush the session before the call" in error_of(lambda: outer("")).message
     assert seen == [column(engine)] == [["a"]]
 
 
@@ -226,7 +229,7 @@ def test_closing_the_session_loses_nothing_in_silence(engine):
         with session:
             add(session, "a")
 
-    assert "must not close its session" in step(write).message
+    assert "must not close its session" in error_of(write).message
 
 
 @pytest.mark.parametrize("engine", ["postgres"], indirect=True)
@@ -239,12 +242,12 @@ def test_errors_name_what_the_activity_did(engine):
             handle.flush()
 
     sessions, sql = Transactions(orm.sessionmaker(engine)), Transactions(engine)
-    assert "It caught IntegrityError: " in step(sessions.transactional(catch)).message
-    assert "caught an error of the database" in step(sql.transactional(catch)).message
+    assert "It caught IntegrityError: " in error_of(sessions.transactional(catch)).message
+    assert "caught an error of the database" in error_of(sql.transactional(catch)).message
     moves = sql.transactional(
         lambda each: each.exec_driver_sql("set local search_path = a").close()
     )
-    assert "changes the search path" in step(moves).message
+    assert "changes the search path" in error_of(moves).message
 
 
 @pytest.mark.parametrize("engine", ["postgres", "mariadb"], indirect=True)
@@ -328,7 +331,7 @@ def test_a_connection_to_another_database_sends_nothing(request, engine):
 @pytest.mark.parametrize("engine", ["sqlite", "postgres", "mariadb"], indirect=True)
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_step_that_has_committed_in_part_is_not_repeated(engine, dies, monkeypatch):
-    """Neither its attempts nor a retry run the SQL again until its row is deleted. They keep its error."""
+    """Neither its attempts nor a verdict run the SQL again until its row is deleted. They keep its error."""
     sql, calls = Transactions(engine), []
     if dies:
         monkeypatch.setattr(steps._Step, "_check_rolled_back", lambda *_: None)
@@ -350,18 +353,20 @@ def test_a_step_that_has_committed_in_part_is_not_repeated(engine, dies, monkeyp
     ) as node:
         node.start(order, 2, id="r")
         for _ in range(2):
-            error = node.wait("r").error
-            assert ("write did not finish" if dies else "(ValueError: bad row)") in error.message
-            assert error.details["outcome"] == "unknown"
+            (hold,) = until(lambda: node.show("r").holds)
+            message = node.show("r").attempts[0].error
+            assert ("write did not finish" if dies else "(ValueError: bad row)") in message
+            assert hold.in_doubt
             assert (len(calls), column(engine)) == (1, ["early"])
-            node.retry("r")
-        key = re.search("the key (\\w+)", node.wait("r").error.message)[1]
+            node.resolve("r", "write", "again")
+        until(lambda: node.show("r").holds)
+        key = re.search("the key (\\w+)", message)[1]
         with engine.begin() as connection:
             connection.execute(sa.delete(Item))
             results = sa.table("raftoral_results", sa.column("key"))
             connection.execute(
                 sa.delete(results).where(results.c.key == sa.literal_column(f"'{key}'"))
             )
-        node.retry("r")
+        node.resolve("r", "write", "again")
         assert node.wait("r").status == "completed"
     assert (len(calls), column(engine)) == (2, ["early"])

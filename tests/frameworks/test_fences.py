@@ -31,6 +31,7 @@ from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
 from raftoral.transactions import abandoned
 from raftoral.transactions.rows import Row
+from tests.frameworks.contract import give_up
 from tests.frameworks.urls import new_url
 from tests.waiting import until
 
@@ -42,9 +43,11 @@ def debit(limit: str) -> Flow[None]:
     step = Compute("debit", "post", -30).compensate("post", 30)
     match limit:
         case "timeout":
-            step = step.timeout("100ms")
+            step = step.timeout("100ms").retry(1)
         case "deadline":
             step = step.deadline("300ms").retry(9)
+        case "attempt":
+            step = step.retry(1)
         case "once":
             step = step.timeout("100ms").at_most_once()
     yield from step
@@ -139,7 +142,7 @@ def test_a_step_that_runs_out_of_time_is_barred_before_it_fails(open_bank, kind,
     """The saga ends while the attempt still hangs, executes no SQL to find out, and compensates nothing."""
     with open_bank(kind) as (bank, node):
         bank.hang_once()
-        error = node.wait(node.start(pay, limit).id).error
+        error = give_up(node, node.start(pay, limit).id)
         assert error.name == ("DeadlineExceeded" if limit == "deadline" else "Timeout")
         assert error.details.get("outcome") != "unknown"
         assert bank.bars() == ["debit"]
@@ -316,7 +319,7 @@ def test_without_its_database_a_step_ends_and_is_barred_later(open_bank):
     """Its outcome is unknown, since a restored cluster cannot know what the lost one has committed."""
     with open_bank("sqlite", poolclass=sa.NullPool) as (bank, node):
         with unreachable(bank):
-            error = node.wait(node.start(plain, 2).id).error
+            error = give_up(node, node.start(plain, 2).id)
         assert (error.name, error.details) == ("ConnectionRefusedError", {"outcome": "unknown"})
         assert until(bank.bars) == ["debit"]
 
@@ -337,7 +340,9 @@ def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypa
         if end == "terminated":
             until(lambda: started.status().attempts)
             started.terminate()
-            node.wait(node.start(plain).id)  # Its record follows that of the other run.
+            give_up(node, node.start(plain).id)  # Its record follows that of the other run.
+        else:
+            give_up(node, started.id)
         node.wait(started.id)
     assert bank.bars() == []
     with BlockingNode(bank.registry, **options) as node:
@@ -349,13 +354,15 @@ def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("limit", ["none", "once"])
+@pytest.mark.parametrize("limit", ["attempt", "once"])
 @pytest.mark.parametrize("committed", [False, True])
 def test_a_saga_keeps_querying_until_the_database_responds(open_bank, limit, committed):
     """It compensates exactly what has committed, also for a step that it may not repeat."""
     with open_bank("sqlite", poolclass=sa.NullPool) as (bank, node):
         with unreachable(bank, after_commit=committed):
             started = node.start(pay, limit)
+            until(lambda: started.status().holds)
+            node.resolve(started.id, "debit", "fail")
             until(
                 lambda: any(
                     each.error and "#outcome" in each.path for each in started.status().attempts
@@ -370,15 +377,18 @@ def test_a_result_that_is_rolled_back_is_not_compensated(open_bank):
     """Any other activity has done its work when its result is refused."""
     with open_bank("sqlite") as (bank, node):
         bank.inside = object
-        assert node.wait(node.start(pay, "none").id).error.name == "BadResult"
+        assert give_up(node, node.start(pay, "none").id).name == "BadResult"
         assert (bank.calls, bank.finish()) == ([-30], [])
 
 
 def test_a_compensation_that_is_rolled_back_does_not_count_as_done(open_bank):
-    """It is repeated."""
+    """It is held, and a verdict repeats it."""
     with open_bank("sqlite") as (bank, node):
         bank.inside = lambda: object() if len(bank.calls) == 2 else None
-        assert node.wait(node.start(pay, "later").id).error.name == "Later"
+        started = node.start(pay, "later")
+        until(lambda: started.status().holds)
+        node.resolve(started.id, "undo/debit", "again")
+        assert node.wait(started.id).error.name == "Later"
         assert (bank.calls, bank.finish()) == ([-30, 30, 30], [-30, 30])
 
 

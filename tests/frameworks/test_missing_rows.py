@@ -576,7 +576,7 @@ def test_purges_retries_forks_and_generations_are_no_loss(bank, compare):
         node.run("batch", name="rounds", sizes=[1, 2], rounds=3)
         for name, options in {"retried": {}, "renewed": {"new_keys": True}}.items():
             bank.failing = {f"{name} credit"}
-            bank.debit(name)
+            bank.debit(name, "once")
             assert bank.decide(name).status == "failed"
             bank.failing = set()
             node.retry(name, **options)

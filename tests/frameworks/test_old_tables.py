@@ -1,8 +1,5 @@
 """The MariaDB tables of release 0.5: two forms of a key, and character sets that cannot hold all text."""
 
-import os
-import subprocess
-import sys
 from typing import Literal
 
 import pytest
@@ -13,15 +10,13 @@ from raftoral.replay.activity.context import ActivityContext
 from raftoral.replay.transactional import Barred, ListQuery, StepInfo
 from raftoral.runtime.execution.activities.results import PlainResults
 from raftoral.sqlalchemy import Transactions
-from raftoral.sqlalchemy.database import Database
 from raftoral.transactions import listing, outbox, text
 from raftoral.transactions.rows import Row, as_mariadb_uuid, pack_failure
-from tests.frameworks import contract, old_tables, successor
+from tests.frameworks import contract, old_tables
 from tests.frameworks.contract import _fresh  # noqa: F401
 from tests.frameworks.old_tables import attempt, runs_with_two_keys
 from tests.frameworks.test_sqlalchemy import Backend
 from tests.frameworks.urls import new_url
-from tests.runtime.cluster.releases import EARLIER, release_environment
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
@@ -47,9 +42,9 @@ def new_backend(request):
 
 
 @pytest.mark.parametrize("mode", ["", LAX])
-def test_a_row_is_found_under_either_key(new_backend, monkeypatch, mode):
+def test_a_row_is_found_under_either_key(new_backend, mode):
     """See `check_keys`."""
-    old_tables.check_keys(new_backend(mode), Database, monkeypatch)
+    old_tables.check_keys(new_backend(mode))
 
 
 def test_bars_hold_and_are_lifted_under_either_key(new_backend):
@@ -68,7 +63,7 @@ def test_bars_hold_and_are_lifted_under_either_key(new_backend):
             bar(keys[form])
         with pytest.raises(Barred):
             attempt(backend.write, run_id)
-        assert attempt(backend.write, run_id, generation=1, stable_keys=True) == f"{run_id} 1"
+        assert attempt(backend.write, run_id, generation=1) == f"{run_id} 1"
         bar(keys[0])
         assert attempt(backend.write, run_id, generation=2) == f"{run_id} 1"
 
@@ -85,32 +80,13 @@ def test_the_claim_does_not_start_the_snapshot(new_backend):
     assert [attempt(read, each) for each in (next(runs_with_two_keys())[0], "🍎")] == [1, 2]
 
 
-def test_a_new_cluster_writes_one_form(new_backend, monkeypatch):
-    """Whatever the library assumes."""
-    monkeypatch.setattr(Database, "assumes_uuids", False)
+def test_a_new_cluster_writes_one_form(new_backend):
+    """Also into a column that would take both."""
     backend = new_backend()
     with contract.node_of(backend) as node:
         node.run(contract.several, 30)
     keys = [key for (key,) in backend.query("select `key` from raftoral_results")]
     assert (len(keys), keys) == (30, [*map(as_mariadb_uuid, keys)])
-
-
-@pytest.mark.release
-@pytest.mark.processes
-def test_0_5_and_this_release_take_over_each_others_steps(new_backend, tmp_path):
-    """The libraries' assumptions change with the upgrade, which is not finished."""
-    backends, old = (
-        [new_backend(), new_backend()],
-        release_environment(EARLIER[4], tmp_path / "old"),
-    )
-    one, two = (str(each.plain.url) for each in backends)
-    for release, *arguments in [(old, "a", one, two), ({}, "b", two, one), (old, "", two, one)]:
-        command = [sys.executable, "-P", successor.__file__, tmp_path / "data", *arguments]
-        subprocess.run(command, env=os.environ | release, check=True, timeout=120)
-    for each in backends:
-        assert each.query("select count(*), count(distinct item) from items") == [
-            (2 * successor.RUNS,) * 2
-        ]
 
 
 @pytest.mark.parametrize(("mode", "character_set"), [("", "utf8mb3"), (LAX, "latin1")])

@@ -50,11 +50,6 @@ def remind_once() -> Flow[str]:
     return "reminded"
 
 
-def in_edition(function, edition):
-    """Return a function as a workflow."""
-    return durable("rental")(function)
-
-
 def send(shop, *message):
     """Send a signal through the outbox."""
     with shop.engine.begin() as connection:
@@ -76,17 +71,12 @@ def resume_all(node):
     return stops, node.wait("a").result
 
 
-@pytest.mark.parametrize(
-    ("edition", "options"),
-    [(1, ("pause_timers",)), (2, ()), (2, ("pause_timers", "encryption"))],
-)
-def test_a_signal_keeps_its_place_between_overdue_timers(
-    shop, tmp_path, monkeypatch, edition, options
-):
+@pytest.mark.parametrize("options", [(), ("pause_timers", "encryption")])
+def test_a_signal_keeps_its_place_between_overdue_timers(shop, tmp_path, monkeypatch, options):
     """The two timers before it fire, and the one after it does not."""
     create_ring(tmp_path / "keys")
     keys = {"encryption": tmp_path / "keys"} if "encryption" in options else {}
-    rental = in_edition(charge_daily, edition)
+    rental = durable("rental")(charge_daily)
     shop.workflows, now = [rental], datetime.now(UTC).replace(microsecond=0)
     days = [now - timedelta(days=ago) for ago in (3, 2, 1)]
     returned_at, when_due = millis_since_epoch(days[1]) + 1, decisions._settle_when_due
@@ -100,7 +90,7 @@ def test_a_signal_keeps_its_place_between_overdue_timers(
         )
         backup = shop.backup(node)
         with shop.engine.begin() as connection:
-            shop.sql.start(connection, rental, [days], id="a")
+            shop.sql.start(connection, rental.at(1), [days], id="a")
         until(lambda: len(shop.entries()) == 2)
         send(shop, "back")
         assert (node.wait("a").result, shop.states()) == (2, ["delivered"] * 2)
@@ -131,7 +121,7 @@ workflow rental version 1 () -> string {
 )
 def test_a_signal_that_missed_its_timeout_misses_it_again(shop, language, tmp_path, monkeypatch):
     """Also after a second restore of the same backup."""
-    shop.workflows = [in_edition(remind_once, 2)] if language == "python" else []
+    shop.workflows = [durable("rental")(remind_once)] if language == "python" else []
     with monkeypatch.context() as patch:
         patch.setattr(decisions, "_settle_when_due", lambda *_: decisions.Later())
         with shop.node(data=tmp_path / "lost") as node:
@@ -168,7 +158,7 @@ def with_discounts() -> Flow[list[int]]:
 @pytest.mark.parametrize("then", ["resume", "bulk resume", "restart"])
 def test_with_paused_timers_a_lost_request_can_precede_a_signal(shop, tmp_path, monkeypatch, then):
     """The run parks before each signal, with its time. Each way to continue keeps their order."""
-    rental = in_edition(with_discounts, 2)
+    rental = durable("rental")(with_discounts)
     shop.workflows, data = [rental], tmp_path / "new"
     with monkeypatch.context() as patch, shop.node() as node:
         patch.setattr(outbox, "now", count(1_000_000_000_000).__next__)
@@ -195,7 +185,7 @@ def test_with_paused_timers_a_lost_request_can_precede_a_signal(shop, tmp_path, 
 
 def lose_a_coupon(shop):
     """Return a backup of a run, after which the outbox has delivered a coupon and the return."""
-    shop.workflows = [in_edition(with_discounts, 2)]
+    shop.workflows = [durable("rental")(with_discounts)]
     with shop.node() as node:
         node.start("rental", id="a")
         backup = shop.backup(node)

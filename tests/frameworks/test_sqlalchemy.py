@@ -123,11 +123,9 @@ def step(function, item="x"):
     return run(contract.order, item, mocks={"write": function})
 
 
-def error_of(outcome):
-    """Return the failure of a simulated run."""
-    with pytest.raises(WorkflowFailed) as raised:
-        _ = outcome.result
-    return raised.value
+def error_of(function, item="x"):
+    """Return the error that holds such a step."""
+    return contract.simulated_failure(function, item)
 
 
 @pytest.mark.sampled
@@ -148,7 +146,7 @@ def test_an_activity_cannot_end_its_transaction(tmp_path, session, end, swallows
             if not swallows:
                 raise
 
-    assert "must not end its own transaction" in error_of(step(write)).message
+    assert "must not end its own transaction" in error_of(write).message
     with engine.begin() as connection:
         connection.execute(INSERT, {"item": "other"})
     engine.dispose()
@@ -166,12 +164,9 @@ def test_functions_compose(local):
             session.execute(INSERT, {"item": "savepoint"}) and 1 / 0
         return 1 / len(item)
 
-    assert error_of(step(outer, "")).name == "ZeroDivisionError"
+    assert error_of(outer, "").name == "ZeroDivisionError"
     assert not local.query("select 1 from items")
-    assert (
-        "second transaction"
-        in error_of(step(lambda _: [local.write("a"), local.write("b")])).message
-    )
+    assert "second transaction" in error_of(lambda _: [local.write("a"), local.write("b")]).message
     named = step(lambda _: local.write("c") + remember("d", local.write, "d"))
     assert named.result == "c 1d 1"
     assert local.write("direct") == "direct 1"
@@ -225,14 +220,14 @@ def test_a_commit_whose_response_is_lost(request, monkeypatch, committed, reacha
         raise OSError("connection lost")
 
     monkeypatch.setattr(backend.engine.dialect, "do_commit", break_off)
-    outcome = step(backend.write)
+    if committed and reachable:
+        assert step(backend.write).result == "x 1"
+    else:
+        error = error_of(backend.write)
+        assert error.name == "OSError"
+        assert (error.details.get("outcome") == "unknown") is not reachable
     monkeypatch.undo()
     assert contract.rows(backend, "x") == committed
-    if committed and reachable:
-        assert outcome.result == "x 1"
-    else:
-        assert error_of(outcome).name == "OSError"
-        assert (error_of(outcome).details.get("outcome") == "unknown") is not reachable
 
 
 def test_a_result_is_checked_by_the_rules_of_its_run(local):
@@ -340,9 +335,11 @@ def test_functions_join_only_if_their_engines_agree(request, difference):
     def inner(connection):
         connection.execute(items.insert().values(item="inner"))
 
-    outcome = step(first.sql.transactional(lambda _connection, _item: inner()))
+    outer = first.sql.transactional(lambda _connection, _item: inner())
     if difference == "other option":
-        assert "Use one engine" in error_of(outcome).message
+        assert "Use one engine" in error_of(outer).message
+    else:
+        step(outer)
     counts = [len(first.query(f"select 1 from {each}.items")) for each in ("public", "other")]
     assert counts == {"nothing": [1, 0], "other option": [0, 0]}.get(difference, [0, 1])
 
@@ -375,9 +372,9 @@ def test_serialization_failures_are_retried_within_bounds(request, monkeypatch):
     conflicts[:] = [True] * 19
     assert step(write).result == "serializable0"
     conflicts[:] = [True] * 21
-    assert "could not serialize" in error_of(step(write)).message
+    assert "could not serialize" in error_of(write).message
     assert conflicts == [True]
-    assert "could not serialize" in error_of(run(once, "y", mocks={"write": write})).message
+    assert "could not serialize" in contract.simulated_failure(write, "y", workflow=once).message
     assert backend.query("select item from items") == [("x",)]
     with pytest.raises(UsageError, match="cannot join"):
         backend.sql.transactional(lambda _: write("z"))()
@@ -485,7 +482,7 @@ def vary() -> None:
 
 @durable
 def other(name: str) -> Flow[None]:
-    yield from Compute(name, name).retry(2, first="1ms")
+    yield from Compute(name, name).raises(ValueError).retry(2, first="1ms")
 
 if __name__ == "__main__":
     registry = Registry(workflows=[order, other], activities=[pay, decline, vary])

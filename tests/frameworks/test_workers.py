@@ -80,6 +80,15 @@ class Branch:
             finally:
                 process.kill()
 
+    async def give_up(self, run_id, step):
+        """Fail a step by a verdict, once it is held."""
+
+        async def is_held():
+            return (await self.node.show(run_id)).holds
+
+        await until_async(is_held)
+        await self.node.resolve(run_id, step, "fail")
+
     async def expire_lease(self):
         """End the doomed worker's lease without waiting for it."""
 
@@ -120,6 +129,8 @@ def test_a_lost_worker_commits_exactly_what_its_run_records(request, name, momen
                 await until_async(lambda: name == "SIGKILL" or branch.query(waiting))
                 await branch.expire_lease()
                 try:
+                    if cents == 1:
+                        await branch.give_up("lost", "post")
                     views = [await node.wait(each, timeout=60) for each in ("lost", "other")]
                 finally:
                     process.send_signal(signal.SIGCONT)
@@ -150,6 +161,7 @@ def test_a_saga_resolves_a_step_whose_timeout_is_shorter_than_a_round_trip(reque
         async with branch.node as node, branch.worker():
             with unreachable(branch):
                 await node.start(pay, "timeout", id="r")
+                await branch.give_up("r", "debit")
                 await until_async(is_resolving)
             return (await node.wait("r", timeout=60)).error
 

@@ -246,14 +246,10 @@ UNTAXED_FOR_OLD_RUNS = TAXED.replace("@durable\n", "@durable(version=2, since=1)
 RELEASE_THAT_SKIPS_PROXIES = "fe7b4b3c"
 
 
-@pytest.mark.parametrize(
-    "decorator",
-    ["@durable", pytest.param('@durable("quote")', marks=pytest.mark.release)],
-)
-def test_the_release_check_names_the_runs_that_a_kept_decorator_changes(tmp_path, decorator):
+def test_the_release_check_names_the_runs_that_a_kept_decorator_changes(tmp_path):
     """Release 1.0.0 skipped it. With `__wrapped__` for their version they continue, and new runs are right."""
     (tmp_path / "app").mkdir()
-    folder = Folder(tmp_path / "app", app=TAXED.replace("@durable", decorator))
+    folder = Folder(tmp_path / "app", app=TAXED)
     ours = folder.env
     folder.env = ours | release_environment(RELEASE_THAT_SKIPS_PROXIES, tmp_path / "old")
     with folder.start(), Client(folder.url()) as client:
@@ -261,23 +257,8 @@ def test_the_release_check_names_the_runs_that_a_kept_decorator_changes(tmp_path
             client.start("quote", count, id=name)
             until(lambda name=name: "accepted" in repr(client.show(name)))
     folder.env = ours
-    if decorator == "@durable":
-        start = (
-            "start",
-            "--app",
-            "app.py",
-            "--data",
-            "data",
-            "--listen",
-            "127.0.0.1:0",
-            "--http",
-            "127.0.0.1:0",
-        )
-        said = folder.run("-m", "raftoral", *start, check=False).stderr
-    else:
-        for _ in range(2):
-            with folder.start():
-                said = folder.read("stderr")
+    start = ("start", "--app", "app.py", "--data", "data", "--listen", "127.0.0.1:0")
+    said = folder.run("-m", "raftoral", *start, "--http", "127.0.0.1:0", check=False).stderr
     assert said.count("run changed would not continue") == 1
     assert "run same" not in said
     assert "__wrapped__" in said

@@ -454,7 +454,7 @@ def test_everywhere_a_vanished_cluster_keeps_its_claims_only_for_a_while(monkeyp
 
 @pytest.mark.parametrize("error", [OperationalError, ConnectionDoesNotExist])
 def test_a_task_waits_for_its_database(error, monkeypatch):
-    """It does not start until its row can say so. A node of an earlier release may even lack the alias."""
+    """It does not start until its row can say so. A node with older settings may even lack the alias."""
     mark = task_rows.mark_started
 
     def fail_once(*_):
