@@ -156,7 +156,7 @@ def test_no_attempt_leaves_a_connection_open(kind):
         if kind == "failing":
             assert contract.failure(node, "x").name == "AssertionError"
         else:
-            node.run(contract.order, "x")
+            assert node.wait(node.start(contract.order, "x").id).status == "completed"
     assert [each.connection for each in opened] == [None]
 
 
