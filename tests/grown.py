@@ -54,8 +54,8 @@ def growing_new_clusters():
         founded.add(membership.identity)
         return membership
 
-    async def register_and_grow(engine, membership):
-        if (identity := membership.identity) in founded:
+    async def register_and_grow(engine, identity):
+        if identity in founded:
             founded.remove(identity)
             config, services = engine.config, engine.services
             await registration.register_node(engine.host, identity, replace(config, groups=1), 1)
@@ -65,7 +65,7 @@ def growing_new_clusters():
             await services.growth.grow(3 if config.groups == 1 else config.groups or GROUPS)
             # Tests in virtual time may depend on the phase of the node's ticks.
             await asyncio.sleep((started - clock()) % EXECUTORS_EVERY_S)
-        await register(engine, membership)
+        await register(engine, identity)
 
     with (
         patch.object(joining, "bootstrap_cluster", with_one_group),

@@ -84,7 +84,7 @@ async def test_a_node_does_not_restart_beside_release_1_1(tmp_path, releases):
 
 
 @in_virtual_time
-async def test_a_node_that_has_joined_release_1_1_waits(tmp_path, releases, caplog):
+async def test_one_of_two_nodes_waits_beside_release_1_1(tmp_path, releases, caplog):
     """It is a voter by then, so the cluster would lose its majority if it stopped."""
     async with cluster(tmp_path, nodes=1) as site:
         releases[1] = ["1.1.0", NEWEST]
