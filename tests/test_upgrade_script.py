@@ -122,3 +122,12 @@ def test_a_method_of_an_unknown_object_is_only_asked_about(tmp_path, capsys):
     (tmp_path / "app.py").write_text("import raftoral\nci = raftoral.Registry()\n")
     assert main(["--write", str(tmp_path)]) == 0
     assert "ci.add_workflow(pay)" in file.read_text()
+
+
+def test_a_function_under_another_decorator_gets_a_question_instead_of_a_pin(tmp_path, capsys):
+    """That decorator may return something else."""
+    older = f'import raftoral.testing\n@other\n@raftoral.workflow("pay", version=1)\n{BODY}'
+    (file := tmp_path / "app.py").write_text(f'{older}@raftoral.durable("pay", version=2)\n{BODY}')
+    assert main(["--write", str(tmp_path)]) == 1
+    assert "pin its workflow with `.at(1)`" in capsys.readouterr().out
+    assert file.read_text().startswith(older.replace(".workflow", ".durable") + "@")
