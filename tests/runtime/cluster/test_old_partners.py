@@ -83,12 +83,15 @@ async def test_a_node_does_not_restart_beside_release_1_1(tmp_path, releases):
         await site.add(2, registry=app())
 
 
+@pytest.mark.parametrize("joiners", [[1], [1, 2]])
 @in_virtual_time
-async def test_one_of_two_nodes_waits_beside_release_1_1(tmp_path, releases, caplog):
-    """It is a voter by then, so the cluster would lose its majority if it stopped."""
+async def test_nodes_that_a_majority_needs_wait_beside_release_1_1(
+    tmp_path, releases, caplog, joiners
+):
+    """They are voters by then, so the cluster would stop with them."""
     async with cluster(tmp_path, nodes=1) as site:
         releases[1] = ["1.1.0", NEWEST]
-        joining = asyncio.create_task(site.add(1, registry=app()))
+        joining = asyncio.gather(*(site.add(each, registry=app()) for each in joiners))
         await asyncio.sleep(20)
         assert not joining.done()
         assert "node 1 (pod-0) runs release 1.1.0" in caplog.text
