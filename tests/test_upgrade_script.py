@@ -131,3 +131,12 @@ def test_a_function_under_another_decorator_gets_a_question_instead_of_a_pin(tmp
     assert main(["--write", str(tmp_path)]) == 1
     assert "pin its workflow with `.at(1)`" in capsys.readouterr().out
     assert file.read_text().startswith(older.replace(".workflow", ".durable") + "@")
+
+
+def test_a_registry_under_another_decorator_gets_a_question(tmp_path, capsys):
+    """The function's name may not be the workflow."""
+    head = "from raftoral import Registry\nregistry = Registry()\n@other\n"
+    (file := tmp_path / "app.py").write_text(f'{head}@registry.workflow("pay", version=1)\n{BODY}')
+    assert main(["--write", str(tmp_path)]) == 1
+    assert "pass this workflow to `registry.add_workflow`" in capsys.readouterr().out
+    assert "add_workflow" not in file.read_text()
