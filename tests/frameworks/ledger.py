@@ -110,7 +110,7 @@ def order(first, last):
 def serve(data, listen, *peers):
     """Run a node."""
     if os.environ.get("LEDGER_FENCE") == "off":
-        Fences.refresh = lambda _self: False
+        Fences.applies = lambda *_: False
         RestoredSagas.reason_to_withhold = lambda *_: None
         RestoredPaths.check = lambda *_: Verdict()
     registry = Registry(workflows=[transfer, credit], activities=[post], interceptors=[Killer()])

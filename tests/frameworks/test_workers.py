@@ -114,7 +114,10 @@ class Branch:
     ],
 )
 def test_a_lost_worker_commits_exactly_what_its_run_records(request, name, moment, once, cents):
-    """A frozen one keeps the account locked, and the step that waits for that lock has the only other slot."""
+    """A frozen one keeps the account locked, and the step that waits for that lock has the only other slot.
+
+    The verdict `fail` completes a step that has committed.
+    """
     branch = Branch(new_url(request, "postgres"))
 
     async def main():
@@ -129,7 +132,7 @@ def test_a_lost_worker_commits_exactly_what_its_run_records(request, name, momen
                 await until_async(lambda: name == "SIGKILL" or branch.query(waiting))
                 await branch.expire_lease()
                 try:
-                    if cents == 1:
+                    if once:
                         await branch.give_up("lost", "post")
                     views = [await node.wait(each, timeout=60) for each in ("lost", "other")]
                 finally:
