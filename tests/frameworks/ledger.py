@@ -21,7 +21,6 @@ from raftoral import (
     Interceptor,
     Registry,
     Saga,
-    WorkflowFailed,
     activity,
     durable,
 )
@@ -43,6 +42,10 @@ def obey(name, number):
         os.kill(os.getpid(), number)
 
 
+class Closed(Exception):
+    """The account takes no credit."""
+
+
 @activity("post")
 @sql.transactional
 def post(connection: sa.Connection, transfer: int, kind: str, account: int, cents: int) -> None:
@@ -50,7 +53,7 @@ def post(connection: sa.Connection, transfer: int, kind: str, account: int, cent
     values = {"transfer": transfer, "kind": kind, "account": account, "cents": cents}
     change = "update accounts set balance = balance + :cents where id = :account returning closed"
     if connection.scalar(sa.text(change), values) and kind == "credit":
-        raise WorkflowFailed("Closed")
+        raise Closed
     connection.execute(
         sa.text("insert into entries values (:transfer, :kind, :account, :cents)"), values
     )
@@ -60,7 +63,7 @@ def post(connection: sa.Connection, transfer: int, kind: str, account: int, cent
 def posting(transfer: int, kind: str, account: int, cents: int) -> Compute[None]:
     """Return a step with its compensation. It outlasts a restart of the database."""
     step = Compute(kind, post, transfer, kind, account, cents).timeout("20s")
-    step = step.raises(WorkflowFailed).retry(30, longest="1s", never="Closed")
+    step = step.raises(Closed).retry(30, longest="1s", never=Closed)
     return step.compensate(post, transfer, f"undo {kind}", account, -cents)
 
 
