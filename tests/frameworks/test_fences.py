@@ -348,7 +348,12 @@ def test_a_bar_that_has_to_wait_outlives_its_process(request, tmp_path, monkeypa
     with BlockingNode(bank.registry, **options) as node:
         until(lambda: len(removed) == 1 + (end == "terminated"))
         assert bank.bars() == ["debit"] * len(removed)
-        node.retry(started.id)
+        if end == "terminated":
+            node.retry(started.id)
+        else:  # The history still has the step in doubt.
+            with pytest.raises(UsageError, match=r"`debit` may have had an effect.*retry_failed"):
+                node.retry(started.id)
+            node.start(plain, 1, id=started.id, policy="retry_failed")
         assert node.wait(started.id).status == "completed"
     assert bank.finish() == [-30]
 
@@ -368,6 +373,9 @@ def test_a_saga_keeps_querying_until_the_database_responds(open_bank, limit, com
                     each.error and "#outcome" in each.path for each in started.status().attempts
                 )
             )
+        if limit == "once":  # Its query has one attempt too.
+            until(lambda: started.status().holds)
+            node.resolve(started.id, "undo/debit#outcome", "again")
         assert node.wait(started.id).error.name != "CompensationFailed"
         assert bank.calls == bank.finish() or (limit, bank.finish()) == ("once", [])
 
