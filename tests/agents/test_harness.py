@@ -23,8 +23,8 @@ from pydantic_ai_harness.timers import Timers
 
 from raftoral import current_attempt
 from raftoral.agents import Durable
+from tests.agents.conformance import Engine, anyio_backend  # noqa: F401
 from tests.agents.playing import Scripted, after_outage, fail_first, output_of, with_and_without_by
-from tests.agents.test_conformance import Engine, anyio_backend  # noqa: F401
 
 pytestmark = pytest.mark.long
 

@@ -14,7 +14,7 @@ from pydantic_ai.models.function import FunctionModel
 from raftoral import Registry, current_attempt
 from raftoral.testing import World
 from tests.agents.playing import Scripted
-from tests.agents.test_sdk_recipe import calls, completion
+from tests.agents.sdk_recipe import calls, completion
 from tests.docs.check import ROOT, blocks_of
 from tests.docs.ledger import Ledger, program_of
 

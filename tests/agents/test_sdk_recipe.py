@@ -19,23 +19,10 @@ from pydantic import BaseModel, Field
 from raftoral import current_attempt
 from raftoral.agents import Durable
 from tests.agents.playing import attempt_with, fail_first, is_first, play
+from tests.agents.sdk_recipe import calls, completion
 from tests.docs.check import ROOT, blocks_of
 
 pytestmark = pytest.mark.long
-
-
-def calls(*pairs):
-    """Return a message that calls tools, each given as its name and the text of its arguments."""
-    functions = [{"name": name, "arguments": arguments} for name, arguments in pairs]
-    return {
-        "tool_calls": [{"id": uuid4().hex, "type": "function", "function": f} for f in functions]
-    }
-
-
-def completion(message, reason="stop"):
-    """Return the body of a response."""
-    choice = {"index": 0, "message": {"role": "assistant", **message}, "finish_reason": reason}
-    return {"id": "c", "object": "chat.completion", "created": 1, "model": "m", "choices": [choice]}
 
 
 TEA, CAKE = ("look_up", '{"order": "tea"}'), ("look_up", '{"order": "cake"}')

@@ -14,7 +14,7 @@ from raftoral import BlockingNode, Flow, Registry, durable
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import abandoned, background_calls, locks, outbox, relay
-from tests.frameworks.test_fences import Bank, plain
+from tests.frameworks.fences import Bank, plain
 from tests.frameworks.urls import new_url
 from tests.waiting import until
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.frameworks.test_urlconf import new_site
+from tests.frameworks.urlconf import new_site
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 

@@ -6,11 +6,11 @@ import signal
 import subprocess
 import sys
 
-import django
 import pytest
 
-from tests.docs.check import ROOT, blocks_of
-from tests.frameworks.test_django_guide import site  # noqa: F401
+from tests.docs.check import ROOT
+from tests.frameworks.django_guide import site  # noqa: F401
+from tests.frameworks.django_tasks import follow_guide
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
@@ -81,17 +81,6 @@ def slow():
         file.write("slow\\n")
     time.sleep(0 if os.path.exists("mended") else 600)
 """
-
-
-def follow_guide(site):  # noqa: F811
-    """Write the files of the guide, and return all its blocks."""
-    blocks = blocks_of(ROOT / "docs/integrate/django-tasks.md")
-    for block in (each for each in blocks if each.title):
-        text = block.text.replace('"raftoral.django"]', '"raftoral.django", "shop"]')
-        if django.VERSION < (6, 0):
-            text = text.replace("django.tasks import", "django_tasks import")
-        site.add(block.title, text)
-    return blocks
 
 
 @pytest.mark.release

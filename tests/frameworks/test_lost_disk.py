@@ -29,7 +29,7 @@ from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
 from raftoral.transactions import audit, relay
 from tests.frameworks.contract import follow_advice
-from tests.frameworks.test_restores import ended, parked, post, shop
+from tests.frameworks.restores import ended, parked, post, shop
 from tests.harness.restores.site import skipping_clock
 from tests.waiting import until
 

@@ -24,7 +24,7 @@ from raftoral import (
 )
 from raftoral.transactions.lost_runs import LostRuns
 from tests.frameworks.contract import follow_advice
-from tests.frameworks.test_restores import approval, ended, entry, once, parked, saga, shop  # noqa: F401
+from tests.frameworks.restores import approval, ended, entry, once, parked, saga, shop  # noqa: F401
 from tests.waiting import until, until_async
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]

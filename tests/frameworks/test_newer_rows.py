@@ -6,12 +6,11 @@ from raftoral import BlockingNode, ReceiveSignal, Registry, UsageError, durable
 from raftoral.registry.apps import load_file
 from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import outbox, relay
-from tests.frameworks import test_restores
-from tests.frameworks.test_restores import account, ended
+from tests.frameworks.restores import account, ended
+from tests.frameworks.restores import shop as shop
 from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("frameworks")]
-shop = test_restores.shop
 
 RELEASE = """
 from dataclasses import dataclass

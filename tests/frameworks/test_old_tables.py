@@ -13,9 +13,9 @@ from raftoral.sqlalchemy import Transactions
 from raftoral.transactions import listing, outbox, text
 from raftoral.transactions.rows import Row, as_mariadb_uuid, pack_failure
 from tests.frameworks import contract, old_tables
+from tests.frameworks.backends import Backend
 from tests.frameworks.contract import _fresh  # noqa: F401
 from tests.frameworks.old_tables import attempt, runs_with_two_keys
-from tests.frameworks.test_sqlalchemy import Backend
 from tests.frameworks.urls import new_url
 from tests.waiting import until
 

@@ -29,7 +29,7 @@ from raftoral.transactions import (
     standbys,
     task_rows,
 )
-from tests.frameworks.test_standbys import (  # noqa: F401
+from tests.frameworks.standbys import (  # noqa: F401
     pair,
     postgres_pair,
     tables_of,

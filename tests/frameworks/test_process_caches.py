@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.frameworks.test_django_guide import FILES, site  # noqa: F401
+from tests.frameworks.django_guide import FILES, site  # noqa: F401
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 

@@ -24,7 +24,7 @@ from raftoral.owner import decisions
 from raftoral.security.keys import create_ring
 from raftoral.transactions import outbox
 from raftoral.values import millis_since_epoch
-from tests.frameworks.test_restores import ended, parked, post, shop
+from tests.frameworks.restores import ended, parked, post, shop
 from tests.waiting import until
 
 __all__ = ["shop"]

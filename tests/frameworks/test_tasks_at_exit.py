@@ -3,8 +3,8 @@
 import pytest
 
 from raftoral.api import exits
-from tests.frameworks.test_django_guide import site  # noqa: F401
-from tests.frameworks.test_django_tasks import follow_guide
+from tests.frameworks.django_guide import site  # noqa: F401
+from tests.frameworks.django_tasks import follow_guide
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]
 

@@ -16,7 +16,7 @@ from raftoral.runtime.execution.driver import pending_bars
 from raftoral.runtime.execution.remote import sessions
 from raftoral.sqlalchemy import Transactions
 from tests.frameworks import teller
-from tests.frameworks.test_fences import pay, unreachable
+from tests.frameworks.fences import pay, unreachable
 from tests.frameworks.urls import new_url
 from tests.waiting import until_async
 

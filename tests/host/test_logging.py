@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from tests.host.log_setups import CASES
 from tests.host.programs import Folder
 
 pytestmark = pytest.mark.long
@@ -25,47 +26,7 @@ if "listener" in globals():
     listener.stop()
 """
 
-APP_FORMAT = "format='APP %(message)s'"
-CONSOLE = "console = logging.StreamHandler(); console.setFormatter(logging.Formatter('APP %(message)s')); "
-LOGURU = """
-from loguru import logger
-logger.remove(); logger.add(sys.stderr, format="APP {message}")
-class Intercept(logging.Handler):
-    def emit(self, record):
-        logger.log(record.levelname, record.getMessage())
-logging.basicConfig(handlers=[Intercept()], level=0, force=True)
-"""
-RICH = """
-from rich.logging import RichHandler
-handler = RichHandler(show_time=False, show_level=False, show_path=False)
-logging.basicConfig(handlers=[handler], format="APP %(message)s")
-"""
-QUEUE = """
-handler = logging.handlers.QueueHandler(queue.Queue())
-handler.listener = listener = logging.handlers.QueueListener(handler.queue, console)
-listener.start(); logging.getLogger().addHandler(handler)
-"""
 RECORDS = "own-info", "own-error", "shop-info", "shop-warning", "shop-error"
-
-# Who writes each of the records: we (with the time), the application's handler, logging's default one, or nobody.
-CASES = {
-    "nothing": ("", "ww-ww"),
-    "a file": ("logging.basicConfig(filename='app.log', level='INFO')", "wwwww"),
-    "a console": (f"logging.basicConfig({APP_FORMAT}, level='INFO')", "aaaaa"),
-    "stdout": (f"logging.basicConfig({APP_FORMAT}, stream=sys.stdout)", "aa-aa"),
-    "a console at ERROR": (CONSOLE + "console.setLevel('ERROR'); logging.root.addHandler(console)", "wa--a"),
-    "a filter": (CONSOLE + "console.addFilter(logging.Filter('shop')); logging.root.addHandler(console)", "ww-aa"),
-    "a warning at import": ("logging.warning('imported')", "ww-dd"),
-    "the default format": ("logging.basicConfig(level='INFO')", "wwddd"),
-    "its own logger": (CONSOLE + "logging.getLogger('shop').addHandler(console)", "ww-aa"),
-    "our logger": (CONSOLE + "logging.getLogger('raftoral').addHandler(console)", "aa-ww"),
-    "our level": ("logging.getLogger('raftoral').setLevel('ERROR')", "-w-ww"),
-    "no propagation": ("audit.propagate = False; audit.addHandler(logging.FileHandler('a.log'))", "ww-ww"),
-    "dictConfig": ("logging.config.dictConfig({'version': 1, 'root': {'level': 'INFO'}})", "wwwww"),
-    "loguru": (LOGURU, "aaaaa"),
-    "Rich": (RICH, "aa-aa"),
-    "a queue": (CONSOLE + QUEUE, "aa-aa"),
-}  # fmt: skip
 
 
 def console_of(tmp_path, code, **variables):

@@ -12,8 +12,8 @@ import pytest
 from raftoral import Client
 from raftoral.cli.shared import log_thread
 from raftoral.system.loggers import OwnLogger
+from tests.host.log_setups import CASES, CONSOLE, LOGURU, QUEUE
 from tests.host.programs import TIMEOUT_S, Folder
-from tests.host.test_logging import CASES, CONSOLE, LOGURU, QUEUE
 from tests.waiting import until
 
 CARD = "card-number"

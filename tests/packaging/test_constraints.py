@@ -4,11 +4,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.packaging.constraints import PYTHONS
 from tests.packaging.lowest import PROJECT, ROOT
-
-PYTHONS = [
-    each.rpartition(" ")[2] for each in PROJECT["project"]["classifiers"] if "Python :: 3." in each
-]
 
 
 def _applying(lines, python):

@@ -8,9 +8,9 @@ from fnmatch import fnmatch
 import pytest
 import yaml
 
+from tests.packaging.constraints import PYTHONS
 from tests.packaging.dist import TAG, VERSION, add_addresses, check_tag, with_absolute_links
 from tests.packaging.lowest import PROJECT, ROOT
-from tests.packaging.test_constraints import PYTHONS
 
 REPOSITORY = "https://forge.test/team/raftoral"
 
