@@ -41,6 +41,7 @@ RETURNED = {
 
 PLUMBING = {
     "World": "paced propose reader random_below is_limited held_step wait_at",
+    "Activity": "with_arguments",
     "Call": "of_activity of_ask of_child",
     "Coverage": "begin",
     "Compute": "of as_undo",
