@@ -290,6 +290,10 @@ def _wait_for_ends(cluster: Cluster, url: str, ids: MixedIds, last: MixedCaller)
         live = {run_id: status for run_id, status in statuses.items() if status in LIVE}
         if not live and statuses == before:  # A child may start after its parent's end.
             break
+        if (
+            statuses != before
+        ):  # After a long run, one pass over the ledgers can take longer than the limit.
+            until = time.monotonic() + END_SECONDS_MAX
         assert time.monotonic() < until, f"{len(live)} runs have not ended: {[*live.items()][:3]}"
         before = statuses
         last.do_verdicts(cluster.client, url)
