@@ -13,7 +13,7 @@ from raftoral import (
     CallWorkflow,
     Compute,
     Flow,
-    Receive,
+    ReceiveSignal,
     Registry,
     RunRef,
     Sleep,
@@ -176,7 +176,7 @@ def by_failure(name: str) -> Flow[None]:
 @durable("payee")
 def payee() -> Flow[None]:
     """Learn of the debit from a signal."""
-    yield from CallWorkflow("paid", paid, (yield from Receive("paid", str)))
+    yield from CallWorkflow("paid", paid, (yield from ReceiveSignal("paid", str)))
 
 
 @durable("by_signal")
