@@ -156,3 +156,11 @@ def test_a_callable_with_slots_gets_converted_arguments():
     """No cache can hold such a callable."""
     registry = Registry(workflows=[by_name], activities=[slotted])
     assert run(by_name, real=True, registry=registry).result == 2
+
+
+@pytest.mark.parametrize(("stated", "form"), [(None, "plain"), ("converted", "converted")])
+def test_only_a_stated_form_goes_with_an_activity_to_another_registry(stated, form):
+    """The other registry's default applies otherwise."""
+    first = Registry(activities=[slotted], arguments=stated)
+    second = Registry(activities=first.activities.values(), arguments="plain")
+    assert second.activities["shop.slotted"].arguments == form
