@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 _REFUSED_RETRY: Final = "raftoral.refused_retry"
-"""A key in the details of what a retried parent is told if its child cannot be retried."""
+"""A key in the details of the failure that a retried parent gets if its child cannot be retried."""
 
 
 def failure_name(failure: Any) -> str:
