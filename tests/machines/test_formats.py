@@ -19,8 +19,8 @@ from raftoral.machines.cluster import management
 from raftoral.replay import history
 from tests.machines.group_zero import Zero
 
-WRITTEN = [Path(__file__).with_name(f"format-{number}.txt") for number in (1, 8)]
-"""Every command and event of a format, with its fields. They never change."""
+WRITTEN = [Path(__file__).with_name(f"format-{number}.txt") for number in (1, 8, 9)]
+"""Every command and event of a format, with its fields. Those of a release never change."""
 
 
 def _known() -> set[str]:
@@ -37,8 +37,8 @@ def _listed(file: Path) -> set[str]:
 
 def test_nothing_is_written_that_the_format_lacks() -> None:
     """A new command, event or field needs a new format."""
-    first, newest = map(_listed, WRITTEN)
-    assert first <= newest == _known()
+    first, last_release, newest = map(_listed, WRITTEN)
+    assert first <= last_release <= newest == _known()
     assert [*RELEASES] == [*range(OLDEST, NEWEST + 1)]
 
 

@@ -142,6 +142,10 @@ class Port:
         """Tell whether this start of the node is known."""
         return runs.members(self.state).get(self._node) == (self.incarnation, True)
 
+    def supports(self, _feature: str) -> bool:
+        """Return True: all nodes can read everything."""
+        return True
+
     def sealer(self) -> Any:
         """Refuse: these runs are not encrypted."""
         raise AssertionError
