@@ -173,18 +173,20 @@ def test_bulk_terminate_gives_no_parent_the_failure_of_its_child(client, monkeyp
 
 
 @pytest.mark.long
-def test_bulk_retry_can_leave_children_out(client, capsys):
+def test_bulk_retry_leaves_children_out_unless_asked(client, capsys):
     """As the console's button does."""
     client.deploy(f"{TEXT} workflow outer version 1 () {{ call bill(9) }}")
     client.start("outer", id="p")
     client.terminate(until(lambda: client.list(where='parent == "p"'))[0].id)
     client.wait("p")
-    for words, number in (([], "2 runs"), (["--no-children"], "1 run")):
+    for words, number in ((["--children"], "2 runs"), ([], "1 run")):
         assert (
             main(["bulk", "retry", "--where", 'id == "p" or parent == "p"', "--dry-run", *words])
             == 0
         )
-        assert f"{number} to retry" in capsys.readouterr().out
+        out = capsys.readouterr().out
+        assert f"{number} to retry" in out
+        assert ("1  left out: children" in out) == (not words)
 
 
 def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):

@@ -428,7 +428,7 @@ def test_a_bulk_retry_takes_the_runs_of_its_dialog(lenient: Page, day: Shop) -> 
     expect(lenient.locator("dialog .children")).to_contain_text("Include 1 run")
     for is_included in (True, False):
         lenient.locator("dialog .children input").set_checked(is_included)
-        assert ("--no-children" in lenient.locator("dialog .cli").inner_text()) != is_included
+        assert ("--children" in lenient.locator("dialog .cli").inner_text()) == is_included
     day.client.wait(day.client.start("payout", id="late").id)
     day.down.unlink()
     lenient.locator("dialog .first").click()

@@ -143,7 +143,7 @@ async function call(url, body) {
     $(".children span", form).textContent = `Include ${count(listed.length - topLevel.length)} that a parent started.`;
     box.onchange = () => {
       form.runs = box.checked ? listed : topLevel;
-      $(".cli", form).textContent = box.checked ? command.replace(/ --no-children$/, "") : command;
+      $(".cli", form).textContent = box.checked ? `${command} --children` : command;
       $(".chosen", form).textContent = count(form.runs.length) + (form.runs.length ? `: ${form.runs.map(run => run.id).join(", ")}` : "");
       submit.textContent = form.dataset.label.replace(/^Retry( all)?( [\d,]+)?/, `Retry ${form.runs.length}`);
     };

@@ -1,4 +1,4 @@
-"""Words the warnings for a caller whose change of a schedule, or backfill, may not do what was meant."""
+"""Words the warnings and refusals for a caller whose change of a schedule, or backfill, may not do what was meant."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 CATCH_UP_MS: Final = 7 * 86_400_000
 """The default for how late a scheduled run may start."""
+
+ONE_TIME: Final = "backfill each time that you need by itself, as both the start and the end"
 
 _DEFAULTS: Final = SpecView(name="", when="", catch_up_ms=CATCH_UP_MS)
 
@@ -58,10 +60,18 @@ def _span_text(millis: int) -> str:
 
 
 def unfired_warning(schedule: str, due: int, now: int) -> str:
-    """Say that a change has replaced the time ``due``, which the schedule had not fired by ``now``."""
+    """Say that a pause has discarded the time ``due``, which the schedule had not fired by ``now``."""
     return (
-        f"schedule {schedule} was changed before it had fired its due times from {instant_of(due).isoformat()} "
+        f"schedule {schedule} was paused before it had fired its due times from {instant_of(due).isoformat()} "
         f"to {instant_of(now).isoformat()}, so they may have no run; backfill the times that you need"
+    )
+
+
+def unfired_refusal(schedule: str, due: int) -> str:
+    """Say that an edit would discard the time ``due``."""
+    return (
+        f"schedule {schedule} is unchanged: it has not yet fired its time {instant_of(due).isoformat()}, which the "
+        "edit would discard. Try again. If it cannot fire, pause it, edit it, resume it, and backfill its times"
     )
 
 
@@ -73,9 +83,10 @@ def empty_backfill_warning(schedule: str, spec: SpecView, start: int, end: int) 
     )
 
 
-def earlier_calendar_warning(schedule: str, spec: SpecView, run_ids: list[str]) -> str:
+def earlier_calendar_refusal(schedule: str, spec: SpecView, run_ids: list[str]) -> str:
     """Say that a backfill's period has runs at other times than the schedule's present ones."""
     return (
-        f"the backfill of schedule {schedule} may repeat work: it uses {spec.when!r} ({spec.zone}), but its period "
-        f"already has {plural(len(run_ids), 'run')} of an earlier calendar or of a trigger, such as {min(run_ids)}"
+        f"the backfill of schedule {schedule} would repeat work: it uses {spec.when!r} ({spec.zone}), but its period "
+        f"already has {plural(len(run_ids), 'run')} of an earlier calendar or of a trigger, such as {min(run_ids)}. "
+        f"Choose a period without such runs, or {ONE_TIME}"
     )
