@@ -58,9 +58,8 @@ def resolve(
         and not has_transport
         and os.environ.get("RAFTORAL_NODE", "") not in ("", url)
     ):
-        slips.warn(
-            f"this client calls {url}, since only commands read RAFTORAL_NODE; pass the node's URL",
-            slips.caller(),
+        raise UsageError(
+            f"RAFTORAL_NODE names another node than {url}, and only commands read it; pass the node's URL"
         )
     nodes = [parse_address(each) for each in ([url] if isinstance(url, str) else url)]
     if not nodes:

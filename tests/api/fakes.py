@@ -126,7 +126,7 @@ class FakeNode(AnyType):
                 return await self.fail_callback(op.token, error)
             case cluster.PutQueue():
                 queue = Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key, op.fair)
-                return await self.set_queue(queue, request=op.request)
+                return await self.put_queue(queue, request=op.request)
             case cluster.ShowClock():
                 return ClockView(9_000)
             case definitions.Definition():
@@ -270,7 +270,13 @@ class FakeNode(AnyType):
         )
 
     async def fork(
-        self, id: str, position: int, *, new_id: str | None = None, version: int | None = None
+        self,
+        id: str,
+        position: int,
+        *,
+        new_id: str | None = None,
+        version: int | None = None,
+        **_options: bool,
     ) -> Handle:
         """Give the copy another id."""
         view = await self.show(id)

@@ -191,7 +191,7 @@ BAD = [
     ("expires", lambda api: api.create_token("read", expires="0s")),
     ("serial", lambda api: api.revoke_certificate("node.crt")),
     ("state", lambda api: api.set_version("idle", 1, "off")),
-    ("queue", lambda api: api.set_queue("emails")),
+    ("name", lambda api: api.set_queue(Queue(name="emails"))),
     ("scopes", lambda api: api.create_token("root")),
     ("node", lambda api: api.remove_node(None)),
 ]
@@ -232,7 +232,9 @@ def test_a_request_has_no_field_that_is_at_its_default():
 
     with Client(transport=httpx.MockTransport(respond)) as api:
         api.pause("r", request="q")
-        api.set_queue(Queue("q", 0), request="q")
+        api.set_queue(
+            "q", concurrency=0, rate=None, per="1s", per_key=None, fair=False, request="q"
+        )
     assert sent[0] == ("/v1/runs/r/pause", {"request": "q"})
     assert sent[1][1]["concurrency"] == 0
 

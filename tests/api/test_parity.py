@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import Money, Queue, RaftoralError, WorkflowFailed
+from raftoral import Money, RaftoralError, WorkflowFailed
 from raftoral.interface.blocking import BlockingRun
 from raftoral.interface.facade import Calls
 from raftoral.interface.operations import OPERATIONS
@@ -107,7 +107,9 @@ def plausible(node):
         "update.id": [None, "m"], "update.run_id": [started("seat")], "update.payload": ["aisle", "a: b"],
         "retry.id": [started("text", "lost", ended=True)], "fork.id": [started("keep", 1, ended=True)],
         "follow.generation": [0], "migrate.version": [1, 2], "set_version.version": [1], "query.run_id": ended,
-        "set_queue.queue": [Queue("q", 5), Queue("q", None, 9, "1m", 1, fair=True)], "schedule.id": ["yearly"],
+        "set_queue.name": ["q"], "set_queue.rate": [9], "set_queue.per": ["1m"],
+        "set_queue.concurrency": [5, None], "set_queue.per_key": [1, None],
+        "schedule.id": ["yearly"],
         "signal.start": [None, "idle", "idle", "keep"], "signal.input": [None, None, [], {}, [1]],
         "put_schedule.id": [Own()], "revoke_token.id": [token.id, "rft_0"],
         "delete.id": [started("keep", 1, ended=True), started("idle")],
@@ -200,7 +202,6 @@ def stable(method, result):
 @pytest.mark.parametrize(
     ("seed", "examples"), [(1, 6), pytest.param(2, 30, marks=pytest.mark.long)]
 )
-@pytest.mark.filterwarnings("ignore:schedule .* ignores the zone:UserWarning")
 def test_every_path_gives_the_same(tmp_path, monkeypatch, seed, examples):
     """Errors are compared with their messages and fields, and each is a typed error of the library."""
     executed = set()

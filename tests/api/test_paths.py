@@ -172,8 +172,10 @@ SOME = Some()
         ),
         (lambda c: c.queues(), ("queues", (), {}), [QUEUE]),
         (
-            lambda c: c.set_queue(Queue("emails", 5, rate=9, per="1m"), request="q"),
-            ("set_queue", (Queue("emails", 5, rate=9, per="60s"),), {"request": "q"}),
+            lambda c: c.set_queue(
+                "emails", concurrency=5, rate=9, per="1m", per_key=None, fair=False, request="q"
+            ),
+            ("put_queue", (Queue("emails", 5, rate=9, per="60s"),), {"request": "q"}),
             None,
         ),
     ],

@@ -7,7 +7,7 @@ import grpc
 import httpx
 import pytest
 
-from raftoral import BlockingNode, Client, Forbidden, Queue, ReceiveSignal, Registry, durable
+from raftoral import BlockingNode, Client, Forbidden, ReceiveSignal, Registry, durable
 from raftoral.api import proto
 from raftoral.cli import main
 from raftoral.replay import history as h
@@ -74,7 +74,7 @@ def test_every_path_starts_the_next_generation(node, data, monkeypatch, caplog):
     def by(api):
         return lambda text: api.signal("r", "text", text, start=note, input=Parcel(text))
 
-    node.set_queue(Queue("q", concurrency=1))
+    node.set_queue("q", concurrency=1)
     with member(data) as worker, Client(node.url, token=token) as client:
         paths = [by(node), by(client), by(worker), by_http, by_grpc, by_command_line]
         for generation, send in enumerate(paths):

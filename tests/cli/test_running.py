@@ -83,7 +83,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
         (["queues"], ("queues", (), {}), "emails  10       590      10           100 in 1m"),
         (
             ["queues", "set", "emails", "--concurrency", "0", "--per-key", "none"],
-            ("set_queue", (Queue("emails", 0, 100, "1m"),), {}),
+            ("put_queue", (Queue("emails", 0, 100, "1m"),), {}),
             "queue emails has new limits",
         ),
     ],

@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from raftoral import BlockingNode, Queue, ReceiveSignal, Registry, durable
+from raftoral import BlockingNode, ReceiveSignal, Registry, durable
 from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.storage.disk_space import free_space_advice
@@ -40,19 +40,45 @@ def cli(node, tmp_path, capsys):
     return run
 
 
-def test_a_time_without_a_zone_and_a_duration_are_explained(cli):
-    """A timestamp with a zone needs no explanation."""
+@pytest.fixture
+def refusal(node, tmp_path, capsys):
+    """Return a function that runs a command which must be refused, and returns the reason."""
+
+    def run(line):
+        assert main([*shlex.split(line), "--node", str(tmp_path / "d")]) == 2
+        return " ".join(capsys.readouterr().err.split())
+
+    return run
+
+
+def test_a_time_that_would_be_a_guess_is_refused(cli, refusal):
+    """A duration is clear in a backfill, which has only past times."""
     put = "schedules put s metered --when @yearly --zone Asia/Tokyo"
     assert not cli(f"{put} --start 2021-03-01T00:00+09:00")[1]
-    assert "that long ago" in cli(f"{put} --start 2d")[1]
-    assert (
-        "--end 2100-01-01 is read as 2100-01-01T00:00:00+00:00" in cli(f"{put} --end 2100-01-01")[1]
+    for time in "2d", "2100-01-01", "2100-01-01T09:00":
+        assert "--start must be a timestamp with a zone" in refusal(f"{put} --start {time}")
+    assert "--to must be" in refusal(
+        "schedules backfill s --from 2021-01-01T00:00Z --to 2021-01-02"
     )
-    out, err = cli("schedules backfill s --from 2021-01-01T00:00 --to 2021-01-02")
-    assert not out
-    assert "--from 2021-01-01T00:00 is read as 2021-01-01T00:00:00+00:00: a time without" in err
-    assert "a date means the start of that day" in err
-    assert "has started nothing" in err
+    assert "has started nothing" in cli("schedules backfill s --from 2ms --to 1ms")[1]
+
+
+def test_a_put_drops_an_option_only_with_replace(node, cli, refusal):
+    """A refused put changes nothing."""
+    put = "schedules put s metered --when @yearly"
+    options = [
+        "--zone Asia/Tokyo", "--version 1", "--overlap allow", "--start 2021-03-01T00:00Z",
+        "--end 2100-03-01T00:00Z", "--catch-up 1h", "--label a=b", "--cancel-after 1h",
+    ]  # fmt: skip
+    for _ in range(2):
+        cli(" ".join([put, *options]))
+    before = node.schedule("s")
+    for omitted in options:
+        others = [each for each in options if each != omitted]
+        assert f"would drop {omitted.split()[0]} of" in refusal(" ".join([put, *others]))
+    assert node.schedule("s") == before
+    cli(f"{put} --replace")
+    assert node.schedule("s").spec.zone == "UTC"
 
 
 def test_a_paused_schedule_is_called_paused_and_the_last_due_time_is_not_called_a_run(node, cli):
@@ -69,7 +95,7 @@ def test_a_paused_schedule_is_called_paused_and_the_last_due_time_is_not_called_
 
 def test_a_limit_that_the_command_removes_by_name_needs_no_warning(node, cli):
     """The command keeps the other limits."""
-    node.set_queue(Queue("q", concurrency=1, rate=5, fair=True))
+    node.set_queue("q", concurrency=1, rate=5, fair=True)
     assert not cli("queues set q --rate none --no-fair")[1]
     assert [(each.concurrency, each.rate) for each in node.queues()] == [(1, None)]
 

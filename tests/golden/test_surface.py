@@ -36,6 +36,7 @@ REMOVED = {
     r"raftoral.testing.Tested.cells is gone": "`Tested.cells`",
     r"raftoral.testing.World.chance is gone": "`World.chance`",
     r"raftoral.testing.World.start.*": "`World.start`",
+    r"raftoral.\w+.set_queue: .*": "`set_queue`",
 }
 """Each break since the last release, with the words by which its upgrade step names it."""
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import BlockingNode, Queue, RaftoralError, UsageError
+from raftoral import BlockingNode, RaftoralError, UsageError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.apps import load_app
 from raftoral.runtime.history.rhx import write_rhx
@@ -218,7 +218,7 @@ def test_the_repl_says_what_it_cannot_know(node, session, monkeypatch):
     output = typed(session, "open r", 'resolve court returns "c-1"')
     assert output.startswith("cannot know what the node would do: the fork lacks the present time")
     assert "it has unread messages: signal pupils" in output
-    node.set_queue(Queue("courts", concurrency=1))
+    node.set_queue("courts", concurrency=1)
     node.start_run("invite", [10**8], id="first", queue="courts")
     node.start_run("invite", [10**8], id="second", queue="courts")
     until(lambda: node.show("second").queue)

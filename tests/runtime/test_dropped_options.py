@@ -25,6 +25,7 @@ from raftoral import (
 )
 from raftoral.advice import slips
 from raftoral.cli import main
+from raftoral.errors import UsageError
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.unused_settings import node_warnings
 from raftoral.testing import World
@@ -241,12 +242,13 @@ def test_a_script_is_told_what_it_ignores_and_leaves(monkeypatch, found, caplog)
     """A client does not read the command line's variable either."""
     monkeypatch.setenv("RAFTORAL_ZONE", "a")
     monkeypatch.setenv("RAFTORAL_NODE", "http://127.0.0.1:1")
-    Client().close()
+    with pytest.raises(UsageError, match="RAFTORAL_NODE names another node"):
+        Client()
     Client("http://127.0.0.1:2").close()
     with (
         caplog.at_level(logging.WARNING, "raftoral"),
         BlockingNode(Registry(activities=[ping]), groups=1) as one,
     ):
         one.start_run(ping.task, delay="1h")
-    assert has_only(found, "RAFTORAL_", 2)
+    assert has_only(found, "RAFTORAL_", 1)
     assert "stops with 1 live run; its runs are lost" in caplog.text

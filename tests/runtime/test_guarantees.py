@@ -8,7 +8,6 @@ import pytest
 
 from raftoral import (
     Compute,
-    Queue,
     ReceiveSignal,
     Registry,
     ResultExpired,
@@ -241,7 +240,7 @@ def test_a_waiting_run_needs_no_permit_to_be_resumed_or_to_clean_up():
     """The queue grants none. Only a run that has worked before its retry has anything to clean up."""
 
     async def story(node):
-        await node.set_queue(Queue("closed", concurrency=0))
+        await node.set_queue("closed", concurrency=0)
         await node.start_run(tidy, id="cancelled", queue="closed")
         await node.start_run(single, id="resumed", queue="closed")
         await asyncio.sleep(10)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -105,11 +105,7 @@ def set_(
 
     A concurrency of 0 blocks all calls. The new limits apply until the code declares different ones.
     """
-    from raftoral.interface.views import QueueView
-    from raftoral.registry.screening import caller_warnings
-    from raftoral.replay.effects import Queue
-
-    changes = {
+    changes: dict[str, Any] = {
         field: _parse_limit(option, text)
         for option, field, text in (
             ("--concurrency", "concurrency", concurrency),
@@ -118,30 +114,19 @@ def set_(
         )
         if text
     }
-    if not changes and not per and fair is None:
+    if per:
+        changes["per"] = per
+    if fair is not None:
+        changes["fair"] = fair
+    if not changes:
         refuse("give a limit to change: --concurrency, --rate, --per, --per-key or --fair")
     with client(node) as http:
-        views = {view.name: view for view in http.queues()}
-        old = views.get(name, QueueView(name))
-        limits = {
-            "concurrency": old.concurrency if old.declared else None,
-            "rate": old.rate,
-            "per_key": old.per_key,
-            **changes,
-        }
-        period, is_fair = per or _format_period(old.per_ms), old.fair if fair is None else fair
-        if per and limits["rate"] is None:
-            print_error("--per has no effect, because the queue has no rate; give --rate too")
-        # The node warns of each limit that returns to its default, but here the user has asked for every one.
-        token = caller_warnings.set([])
-        try:
-            http.set_queue(Queue(name, per=period, fair=is_fair, **limits), request=request)
-        finally:
-            caller_warnings.reset(token)
-    if name not in views:
+        names = [view.name for view in http.queues()]
+        http.set_queue(name, **changes, request=request)
+    if name not in names:
         from difflib import get_close_matches
 
-        advice = "".join(f"; did you mean {each}?" for each in get_close_matches(name, views, 1))
+        advice = "".join(f"; did you mean {each}?" for each in get_close_matches(name, names, 1))
         print_error(f"this has created the queue {name}, which nothing has used so far{advice}")
     report_success(f"queue {name} has new limits", as_json)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import timedelta
 
 from raftoral import WorkflowFailed
@@ -373,7 +373,7 @@ async def set_queue(player, action):
     queue = player.queues[action.get("queue", "steps")]
     limits = replace(queue, concurrency=0) if action.get("hold") else queue
     limits = replace(limits, fair=not queue.fair) if action.get("flip") else limits
-    call = player.node.set_queue(limits, request=action.get("id"))
+    call = player.node.set_queue(**asdict(limits), request=action.get("id"))
     request = await player.ask("set_queue", "", call, action=action)
     await accounting.check_queue(player, request, limits)
 

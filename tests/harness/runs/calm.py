@@ -7,6 +7,7 @@ node should have freed.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import asdict
 
 from raftoral.replay.history import CallbackOpened
 from tests.harness.runs import actions, verdicts
@@ -29,7 +30,7 @@ async def calm(player):
     record.calm_at = changed_at = now()
     if record.accepted(None, "set_queue"):
         for queue in player.queues.values():
-            await player.node.set_queue(queue)
+            await player.node.set_queue(**asdict(queue))
     fired = await _resume_schedule(player) if "schedule" in player.story else None
     last, delay, tried = None, 1, set()
     while now() - changed_at < QUIET_S * 1000 and now() - record.calm_at < CALM_MAX_S * 1000:

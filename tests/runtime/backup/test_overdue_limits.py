@@ -10,7 +10,6 @@ from raftoral import (
     Callback,
     CallWorkflow,
     Compute,
-    Queue,
     Race,
     ReceiveSignal,
     Registry,
@@ -87,7 +86,7 @@ def test_an_overdue_limit_starts_no_fallback(tmp_path, monkeypatch):
     """A step that waited in its queue is in doubt, and other work gets its turn before its timer."""
     runs = ["plain", "idempotent", "races-step", "races-child", "races-run", "heartbeat"]
     with node_of(tmp_path / "old") as node:
-        node.set_queue(Queue("cards", concurrency=0))
+        node.set_queue("cards", concurrency=0)
         node.start(signed, id="signed")
         for run in runs:
             node.start(pay, run, id=run)
@@ -112,7 +111,7 @@ def test_an_overdue_limit_starts_no_fallback(tmp_path, monkeypatch):
         node.advance_clock("2h")
         assert node.wait("new").result == "invoice"
 
-        node.set_queue(Queue("cards", concurrency=5))
+        node.set_queue("cards", concurrency=5)
         for each in node.list(name="signed"):
             node.signal(each.id, "signed")
         node.complete_callback(TOKENS[0], "done")

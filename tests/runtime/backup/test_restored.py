@@ -128,10 +128,10 @@ def test_none_of_the_code_of_a_run_takes_effect_while_it_is_paused_in_a_queue(tm
 
     async def story() -> None:
         async with node_of(tmp_path) as node:
-            await node.set_queue(Queue("imports", concurrency=0))
+            await node.set_queue("imports", concurrency=0)
             await node.start_run(stamp, id="s", queue="imports")
             await node.pause("s", reason="wrong file")
-            await node.set_queue(Queue("imports", concurrency=1))
+            await node.set_queue("imports", concurrency=1)
             await (await node.start_run(stamp, id="next", queue="imports")).result(20)
             view = await node.show("s")
             assert (view.status, view.reason, view.queue) == ("paused", "wrong file", "")

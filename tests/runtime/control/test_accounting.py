@@ -9,7 +9,6 @@ import pytest
 from raftoral import (
     Flow,
     Node,
-    Queue,
     ReceiveSignal,
     Registry,
     RunConflict,
@@ -70,13 +69,13 @@ def test_ids_refusals_and_unread_signals(encrypted, tmp_path):
                 assert await node.update("a", "deposit", {"cents": 5}, id="x") == 5
                 await node.pause("a", request="x")
                 await node.resume("a", request="y")
-                await node.set_queue(Queue("q", concurrency=1), request="x")
+                await node.set_queue("q", concurrency=1, request="x")
             for other in (
                 node.start(account, {"cents": 2}, id="a", request="x"),
                 node.update("a", "deposit", {"cents": 6}, id="x"),
                 node.pause("a", reason="another", request="x"),
                 node.terminate("a", request="x"),
-                node.set_queue(Queue("q", concurrency=2), request="x"),
+                node.set_queue("q", concurrency=2, request="x"),
             ):
                 with pytest.raises(RunConflict, match="id"):
                     await other

@@ -7,16 +7,22 @@ import pytest
 
 from raftoral import (
     CallWorkflow,
+    Compute,
     Registry,
     RunConflict,
+    Saga,
     Sleep,
     StartWorkflow,
     UsageError,
     WorkflowFailed,
+    activity,
+    current_attempt,
     durable,
 )
 from raftoral.errors import UnknownDefinition, UnknownRun
+from raftoral.replay.history import AttemptClaimed, AttemptFailed
 from raftoral.runtime.control.retry.fork_versions import ForkVersions
+from raftoral.runtime.control.retry.refusals import explain_copied_doubt
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 
@@ -110,3 +116,66 @@ async def test_a_fork_onto_code_that_no_node_has_is_refused(monkeypatch):
     async with completed() as node:
         with pytest.raises(RunConflict, match="no node has it"):
             await node.fork("r", 3, version=3)
+
+
+IN_DOUBT = ["TimeoutError", "", {"outcome": "unknown"}]
+NOT_DONE = ["Declined", "", {}]
+undone = []
+
+
+@activity(idempotent=True)
+async def book(what: str) -> None:
+    """Record a release."""
+    if what == "release":
+        undone.append(current_attempt().run_id)
+
+
+def booking():
+    """Keep a saga open for a day."""
+    yield from Compute("book", book, "book").compensate(book, "release")
+    yield from Sleep("1d")
+
+
+@durable
+def trip():
+    """Stay live after the saga."""
+    yield from Saga(booking())
+    yield from Sleep("1d")
+
+
+@run
+async def test_a_fork_shares_no_open_saga_with_a_live_source():
+    """With ``replace`` it takes the saga over, and only then is the source terminated."""
+    undone.clear()
+    async with virtual_node(Registry.of(trip, book)) as node:
+        await node.start("trip", id="r")
+        await node.start("trip", id="taken")
+        await asyncio.sleep(1)
+        end = (await node.show("r")).events
+        with pytest.raises(UsageError, match=r"can still compensate `book`.*--replace.*--at 1"):
+            await node.fork("r", end, new_id="f")
+        with pytest.raises(RunConflict):
+            await node.fork("r", end, new_id="taken", replace=True)
+        assert (await node.show("r")).status == "running"
+        for _ in range(2):
+            await node.fork("r", end, new_id="f", replace=True)
+        assert (await node.show("r")).status == "terminated"
+        await node.cancel("f")
+        await node.reaches("f", "cancelled")
+        assert undone == ["f"]
+        await asyncio.sleep(90_000)
+        await node.fork("taken", (await node.show("taken")).events, new_id="after-the-saga")
+
+
+@pytest.mark.parametrize(
+    "attempts",
+    [
+        [AttemptClaimed("pay", 1)],
+        [AttemptFailed("pay", 1, NOT_DONE, 0, lost=1)],
+        [AttemptFailed("pay", 1, IN_DOUBT, 0), AttemptFailed("pay", 2, NOT_DONE, 0)],
+    ],
+)
+def test_a_fork_copies_no_attempt_that_may_have_worked(attempts):
+    """A later attempt that did nothing does not remove the doubt."""
+    assert "fork at position 0" in explain_copied_doubt("r", attempts)
+    assert not explain_copied_doubt("r", [AttemptFailed("pay", 1, NOT_DONE, 0)])

@@ -203,7 +203,9 @@ def test_a_repeated_fork_joins_even_if_its_source_has_compensated_since(nodes):
     """The first request was accepted, so its duplicate must be too."""
     id = nodes[0].start(order, False).id
     until(lambda: nodes[0].show(id).events >= 3)
+    nodes[0].terminate(id)
     nodes[0].fork(id, 3, new_id="early")
+    nodes[0].retry(id)
     nodes[0].signal(id, "go")
     nodes[0].wait(id, 30)
     assert nodes[0].fork(id, 3, new_id="early").id == "early"
@@ -327,10 +329,13 @@ def test_a_schedule_counts_runs_from_before_its_rule(nodes):
 
 
 def test_an_interval_is_not_misread_silently(client):
-    """A zone is accepted with a warning."""
-    with pytest.warns(UserWarning, match="ignores the zone Asia/Tokyo"):
-        view = client.put_schedule("daily", idle, when="every 1d", zone="Asia/Tokyo")
-    assert view.next_at % 86_400_000 == 0
+    """A zone is accepted where it would change no time."""
+    with pytest.raises(UsageError, match="ignores the zone Asia/Tokyo"):
+        client.put_schedule("daily", idle, when="every 1d", zone="Asia/Tokyo")
+    with pytest.raises(UsageError, match="not an interval"):
+        client.put_schedule("daily", idle, when="*/90 * * * *")
+    client.put_schedule("hourly", idle, when="every 1h", zone="Asia/Tokyo", overlap="allow")
+    client.drop_schedule("hourly")
     with pytest.raises(UsageError, match="ambiguous"):
         client.put_schedule("monthly", idle, when="every 1M")
 

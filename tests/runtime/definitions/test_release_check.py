@@ -6,7 +6,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from raftoral import Queue, UsageError
+from raftoral import UsageError
 from raftoral.owner import capacity
 from raftoral.registry import accepted
 from raftoral.replay.history import AttemptFailed
@@ -307,7 +307,7 @@ async def test_an_evicted_run_that_fails_on_its_own_code_blocks_no_release(tmp_p
         executors = hotel.engines[0].executors.values()
         for executor in executors:
             executor.cached_runs_max = 0
-        await hotel.node().set_queue(Queue("desk", concurrency=1))
+        await hotel.node().set_queue("desk", concurrency=1)
         for guest in ("first", "late", "next"):
             await hotel.node().start_run("stay", [guest], id=guest, queue="desk")
             await asyncio.sleep(1)

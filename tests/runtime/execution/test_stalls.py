@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftoral import CallWorkflow, Compute, Queue, Registry, durable
+from raftoral import CallWorkflow, Compute, Registry, durable
 from raftoral.cli.runs.inspecting import _suggested_commands
 from raftoral.errors import ProposalDropped
 from raftoral.interface.explanations import why
@@ -59,26 +59,24 @@ async def test_a_generation_that_starts_with_a_checkpoint_continues_on_the_newes
         assert (await node.reaches("r", "completed")).result == 2
 
 
-@pytest.mark.warns("returned to their defaults")
 @pytest.mark.long
 @run
 async def test_a_rate_admits_all_queued_runs_also_if_it_is_set_while_they_wait():
     """A closed queue is no stall, and no later request is needed to admit them."""
     async with virtual_node(registry) as node:
-        await node.set_queue(Queue("slow", concurrency=0))
+        await node.set_queue("slow", concurrency=0)
         await start_jobs(node)
         await asyncio.sleep(PARKS_WITHIN_S)
         await node.reaches("r", "paused")
-        await node.set_queue(SLOW)
+        await node.set_queue("slow", concurrency=None)
         await node.reaches("last", "completed")
 
 
-@pytest.mark.warns("returned to their defaults")
 @run
 async def test_the_first_checkpoint_of_a_queued_run_is_no_work_in_flight():
     """So it delays neither a stop of the node nor a migration."""
     async with virtual_node(registry) as node:
-        await node.set_queue(Queue("slow", concurrency=0))
+        await node.set_queue("slow", concurrency=0)
         await start_jobs(node)
         await asyncio.sleep(1)
         (executor,) = node.engine.executors.values()
@@ -158,7 +156,6 @@ async def test_a_run_that_is_resumed_while_the_cause_remains_parks_again():
             await node.reaches("r", "parked", PARKS_WITHIN_S)
 
 
-@pytest.mark.warns("returned to their defaults")
 @pytest.mark.long
 @run
 async def test_a_parked_run_continues_by_itself_once_its_queue_admits_it():
@@ -167,7 +164,7 @@ async def test_a_parked_run_continues_by_itself_once_its_queue_admits_it():
         with planted(regressions.leader_forgets_queued_runs()):
             await start_jobs(node)
             await node.reaches("last", "parked", PARKS_WITHIN_S)
-        await node.set_queue(Queue("slow", concurrency=5))
+        await node.set_queue("slow", concurrency=5, rate=None)
         await node.reaches("last", "completed")
 
 

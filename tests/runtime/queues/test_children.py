@@ -94,7 +94,7 @@ async def started(how, *, closed=False, **options):
     registry = Registry(workflows=[part, part_2, whole], activities=[note], queues=[ONE] * closed)
     async with virtual_node(registry) as node:
         if closed:
-            await node.set_queue(Queue("one", concurrency=0))
+            await node.set_queue("one", concurrency=0)
         await node.start_run(whole, [how], id="p", **options)
         await asyncio.sleep(1)
         yield node
@@ -157,7 +157,7 @@ async def test_children_leave_the_queue_with_their_parent(end):
         assert (await node.show(A)).status == "cancelled"
         with pytest.raises(UsageError, match="never goes back past work"):
             await node.retry("p")
-        await node.set_queue(ONE)
+        await node.set_queue("one", concurrency=1)
         assert (await counts(node), STARTED) == ((0, 0), [])
 
 
@@ -169,7 +169,7 @@ async def test_a_failed_child_waits_again_when_its_parent_is_retried():
     async with started("one") as node:
         await node.signal(A, "go", "fail")
         assert await counts(node) == (0, 0)
-        await node.set_queue(Queue("one", concurrency=0))
+        await node.set_queue("one", concurrency=0)
         await node.retry("p")
         assert await counts(node) == (0, 1)
 
@@ -194,7 +194,7 @@ async def test_a_waiting_child_can_be_migrated_paused_and_resumed():
         await node.migrate(A, 2)
         await node.pause(B)
         assert await counts(node) == (0, 1)
-        await node.set_queue(ONE)
+        await node.set_queue("one", concurrency=1)
         assert (await node.reaches(A, "completed")).result == "second"
         await node.resume(B)
         assert (await counts(node), STARTED) == ((1, 0), ["a", "b"])

@@ -52,7 +52,7 @@ async def test_no_attempt_is_counted_and_a_retry_makes_the_call(name, once):
         error = (await node.reaches("r", "failed", 70)).error
         assert (error.message, error.attempts) == (message(1), 0)
         assert (error.where, error.traceback, error.details) == ("", "", {})
-        await node.set_queue(Queue("shop", concurrency=1))
+        await node.set_queue("shop", concurrency=1)
         await node.retry("r")
         await node.reaches("r", "completed")
 

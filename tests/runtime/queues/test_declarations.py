@@ -81,7 +81,7 @@ async def test_a_hold_survives_the_repeated_declarations_of_two_versions(order):
     async with virtual_node(REGISTRY) as node:
         services = node.engine.services
         assert await limit_after(node, *order) == 2
-        await node.set_queue(Queue("shop", concurrency=0))
+        await node.set_queue("shop", concurrency=0)
         services.declarations = Declarations(
             services.routing, services.queues, services.starts.loader
         )

@@ -64,7 +64,7 @@ async def has_waiting(node, count):
 
 async def open_queue(node):
     """Let the calls run one at a time."""
-    await node.set_queue(Queue("documents", concurrency=1))
+    await node.set_queue("documents", concurrency=1)
     await has_waiting(node, 0)
 
 

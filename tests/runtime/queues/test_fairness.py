@@ -70,7 +70,6 @@ async def test_a_third_customer_does_not_wait_for_the_backlog_of_two(backlog, co
         assert STARTED[:20].count("eve") == 5
 
 
-@pytest.mark.warns("returned to their defaults")
 @pytest.mark.long
 @run
 async def test_whole_runs_take_turns_in_a_queue_that_their_start_declares():
@@ -82,7 +81,7 @@ async def test_whole_runs_take_turns_in_a_queue_that_their_start_declares():
             await asyncio.sleep(0.01)
         assert (await node.queues())[0].fair
         await until(lambda: len(STARTED) == 4)
-        await node.set_queue(Queue("imports", concurrency=1))
+        await node.set_queue("imports", concurrency=1, fair=False)
         await until(lambda: len(STARTED) == 8)
         assert "".join(STARTED) == "aaba" + "aabb"
 

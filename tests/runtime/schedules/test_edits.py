@@ -7,7 +7,8 @@ import pytest
 
 from raftoral import Queue, ReceiveSignal, Registry, Sleep, durable
 from raftoral.advice import slips
-from raftoral.errors import Unavailable
+from raftoral.errors import InvalidInput, Unavailable, UsageError
+from raftoral.interface.operations.cluster import PutQueue
 from raftoral.machines.schedules.schedules import run_id_of
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import in_virtual_time
@@ -72,16 +73,17 @@ async def test_the_same_put_neither_waits_nor_warns_while_a_time_is_due():
 
 
 @in_virtual_time
-async def test_an_edit_of_a_schedule_that_does_not_fire_succeeds_and_names_the_lost_time():
-    """The wait is bounded."""
+async def test_an_edit_that_would_discard_a_due_time_changes_nothing():
+    """The wait is bounded, and a pause is the way on."""
     async with virtual_node(REGISTRY) as node:
         first = await node.put_schedule("s", billed, ["a"], when="@hourly")
         stop_firing(node)
         await shortly_before(node, first.next_at + 1000)
-        told = await told_by(node.put_schedule("s", billed, ["b"], when="@hourly"))
-        assert run_id_of("s", first.next_at)[2:-1] in told
-        assert "backfill" in told
-        assert (await node.schedule("s")).next_at == first.next_at + 3_600_000
+        with pytest.raises(Unavailable, match=run_id_of("s", first.next_at)[2:-1]):
+            await node.put_schedule("s", billed, ["b"], when="@hourly")
+        assert await node.schedule("s") == first
+        await node.pause_schedule("s")
+        assert (await node.put_schedule("s", billed, ["b"], when="@hourly")).spec.input == ["b"]
 
 
 @in_virtual_time
@@ -141,24 +143,30 @@ async def test_a_put_names_each_setting_that_returns_to_its_default():
 
 
 @in_virtual_time
-async def test_set_queue_names_each_setting_that_returns_to_its_default():
-    """A call that changes nothing draws no warning."""
+async def test_set_queue_changes_only_what_it_is_given():
+    """None removes a limit, and a period waits for the next rate."""
     settings = {"concurrency": 0, "rate": 5, "per": "1m", "per_key": 1, "fair": True}
     async with virtual_node(REGISTRY) as node:
-        for omitted in settings:
-            for _ in range(2):
-                assert not await told_by(node.set_queue(Queue("q", **settings)))
-            with slips.capture():
-                queue = Queue("q", **{k: v for k, v in settings.items() if k != omitted})
-            told = await told_by(node.set_queue(queue, request=omitted))
-            assert [name for name in settings if f" {name} (was" in told] == [omitted]
-        await node.set_queue(Queue("q", **settings))
-        assert not await told_by(node.set_queue(queue, request=omitted)), "a duplicate"
+
+        async def after(**changes):
+            assert not await told_by(node.set_queue("q", **changes))
+            (view,) = await node.queues()
+            return view.concurrency, view.rate, view.per_ms, view.per_key, view.fair
+
+        assert await after(**settings) == (0, 5, 60_000, 1, True)
+        assert await after(concurrency=4) == (4, 5, 60_000, 1, True)
+        assert await after(rate=None, fair=False) == (4, None, 60_000, 1, False)
+        with pytest.raises(InvalidInput, match="has no rate"):
+            await node.set_queue("q", per="1h")
+        assert await after(rate=2) == (4, 2, 60_000, 1, False)
+        with pytest.raises(InvalidInput, match="limits as keywords"):
+            await node.set_queue(Queue(name="q", concurrency=1))
+        assert "rate (was 2" in await told_by(node._perform(PutQueue("q", 1)))
 
 
 @in_virtual_time
-async def test_a_backfill_tells_of_an_empty_period_and_of_an_earlier_calendar():
-    """Its own runs and triggered ones draw no warning."""
+async def test_a_backfill_is_refused_beside_runs_of_an_earlier_calendar():
+    """Its own runs and triggered ones are no obstacle, and a single time can still be started."""
     async with virtual_node(REGISTRY) as node:
 
         def backfill(start, end):
@@ -172,14 +180,19 @@ async def test_a_backfill_tells_of_an_empty_period_and_of_an_earlier_calendar():
             assert not await backfill(may(1), may(3))
         await node.put_schedule("s", billed, when="0 3 * * *", zone="Europe/Paris")
         assert not await backfill(may(3), may(5))
-        told = await backfill(may(1), may(5))
-        assert "2 runs of an earlier calendar" in told
-        assert "s@2021-05-01T03:00:00Z" in told
+        before = len(await node.list())
+        with pytest.raises(
+            UsageError, match=r"2 runs of an earlier calendar.*s@2021-05-01T03:00:00Z"
+        ):
+            await backfill(may(1), may(5))
+        assert len(await node.list()) == before
+        at = may(1).replace(hour=1)
+        assert await node.backfill_schedule("s", at, at) == ["s@2021-05-01T01:00:00Z"]
 
 
 @in_virtual_time
-async def test_a_backfill_starts_its_runs_although_it_cannot_search_for_earlier_ones():
-    """The search only serves a warning."""
+async def test_a_backfill_that_cannot_search_for_earlier_runs_starts_none():
+    """A single time needs no search."""
 
     async def unavailable(*_arguments):
         raise Unavailable("group 2 is down")
@@ -187,7 +200,9 @@ async def test_a_backfill_starts_its_runs_although_it_cannot_search_for_earlier_
     async with virtual_node(REGISTRY) as node:
         await node.put_schedule("s", billed, when="@daily")
         node.engine.services.listing.page = unavailable
-        assert "cannot check" in await told_by(node.backfill_schedule("s", may(1), may(1)))
+        with pytest.raises(Unavailable, match="cannot check"):
+            await node.backfill_schedule("s", may(1), may(2))
+        await node.backfill_schedule("s", may(1), may(1))
         assert await node.show("s@2021-05-01T00:00:00Z")
 
 

@@ -10,7 +10,6 @@ from raftoral import (
     Checkpoint,
     Compute,
     InvalidInput,
-    Queue,
     ReceiveSignal,
     Registry,
     activity,
@@ -95,7 +94,7 @@ async def test_filters_read_only_the_runs_with_the_label(monkeypatch):
         "checkpoints": "y",
     }
     async with virtual_node(REGISTRY) as node:
-        await node.set_queue(Queue("q", concurrency=1))
+        await node.set_queue("q", concurrency=1)
         for run, labels in (("odd", odd), ("a", ACME), ("o", OTHER)):
             await node.start_run("parent", id=run, labels=labels, queue="q")
         await node.start("parent", labels="an argument", id="none")
