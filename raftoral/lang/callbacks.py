@@ -8,9 +8,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from raftoral.advice.unknown_keys import UnknownKey, describe_key
 from raftoral.errors import InvalidInput
 from raftoral.lang.boundary import Decoder, TypeMismatch, show
-from raftoral.lang.diagnostics import closest_match
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -19,8 +19,10 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-def check_callback(unit: Unit, name: str, given: object, *, checks_offsets: bool) -> list[str]:
-    """Validate the value for a callback, and describe a field of it that the run will ignore, if there is one.
+def check_callback(
+    unit: Unit, name: str, given: object, *, checks_offsets: bool
+) -> list[UnknownKey]:
+    """Validate the value for a callback, and describe the fields of it that the run will ignore.
 
     Raises `InvalidInput` if the value has another type, unless the workflow handles the resulting ``BadResult``.
     Callbacks in different blocks may share a name; then the value needs one of their types.
@@ -40,8 +42,8 @@ def check_callback(unit: Unit, name: str, given: object, *, checks_offsets: bool
     return min(matches, key=len, default=[])
 
 
-def unknown_in_result(unit: Unit, activity: str, given: object) -> list[str]:
-    """Describe a field of an activity's valid result that the run will ignore, if there is one."""
+def unknown_in_result(unit: Unit, activity: str, given: object) -> list[UnknownKey]:
+    """Describe the fields of an activity's valid result that the run will ignore."""
     decoder = _Screen(unit, "result", checks_offsets=False)
     with suppress(TypeMismatch):  # Only an `ActivityDecoder` takes money in both of its forms.
         decoder.value(
@@ -51,7 +53,7 @@ def unknown_in_result(unit: Unit, activity: str, given: object) -> list[str]:
 
 
 class _Screen(Decoder):
-    """Decodes as the run does, and describes the first undeclared field.
+    """Decodes as the run does, and describes the undeclared fields.
 
     The description has no path, since the keys of maps may be secret.
     """
@@ -59,16 +61,16 @@ class _Screen(Decoder):
     def __init__(self, unit: Unit, subject: str, *, checks_offsets: bool) -> None:
         super().__init__(dict(unit.records), dict(unit.enums), strict=False)
         self.checks_offsets = checks_offsets
-        self.unknown: list[str] = []
+        self.unknown: list[UnknownKey] = []
         self._subject = subject
 
     def fields(self, given: Mapping[Any, object], fields: Node, where: str) -> dict[str, Value]:
         decoded = super().fields(given, fields, where)
-        extra = next((str(key) for key in given if key not in decoded), None)
-        if extra is not None and not self.unknown:
-            suggestion = closest_match(extra, decoded)
-            hint = f"; did you mean {suggestion}?" if suggestion else ""
-            self.unknown.append(f"{self._subject}: {extra!r:.60} is not declared{hint}")
+        for key in given:
+            if key not in decoded:
+                omitted = tuple(name for name in decoded if name not in given)
+                problem = f"{self._subject}: {str(key)!r:.60} is not declared"
+                self.unknown.append(describe_key(problem, key, omitted))
         return decoded
 
 

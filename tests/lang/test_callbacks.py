@@ -91,15 +91,17 @@ def test_a_value_that_the_workflow_can_handle_is_accepted(body):
     assert send(body, "four") == "four"
 
 
-def test_an_unknown_field_is_refused_for_a_person_and_a_warning_for_a_program():
+def test_a_misspelt_field_is_refused_and_another_is_a_warning_for_a_program():
     """The message omits the keys of maps."""
-    body, value = "callback c: map<string, R> await c", {"secret": {"manaul": True}}
-    problem = "callback c: 'manaul' is not declared; did you mean manual?"
+    body, value = "callback c: map<string, R> await c", {"secret": {"origin": True}}
+    problem = "callback c: 'origin' is not declared"
     screening = Screening(warnings=[])
     assert send(body, value, screening) == value
     assert screening.warnings == [f"an unknown field is ignored in {problem}"]
-    with pytest.raises(InvalidInput, match="did you mean manual"):
+    with pytest.raises(InvalidInput, match="not declared"):
         send(body, value, Screening(rejects_unknown=True))
+    with pytest.raises(InvalidInput, match="did you mean manual"):
+        send(body, {"secret": {"origin": 1, "manaul": True}}, screening)
 
 
 @pytest.mark.parametrize(

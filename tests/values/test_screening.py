@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-import sys
+from contextlib import nullcontext
 from dataclasses import dataclass, field, make_dataclass
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -16,7 +16,7 @@ from raftoral import AsyncClient, Flow, InvalidInput, Node, ReceiveSignal, Regis
 from raftoral.api.server import serve
 from raftoral.cli.shared.options import client
 from raftoral.convert.screening import check_objects, unknown_fields
-from raftoral.registry.screening import UNKNOWN_FIELDS, log_once
+from raftoral.registry.screening import UNKNOWN_FIELDS, Screening, log_once
 
 
 @dataclass
@@ -76,7 +76,7 @@ class Options(TypedDict):
 )
 def test_unknown_fields_are_found_at_any_depth(kind, raw, found):
     """A class that allows or reads other keys has none."""
-    assert [*unknown_fields(raw, [kind], "x")] == found
+    assert [each.text for each in unknown_fields(raw, [kind], "x")] == found
 
 
 class Refund(pydantic.BaseModel):
@@ -163,7 +163,7 @@ def bill(plan: Plan, refund: Refund | None = None) -> Flow[int]:
 
 @pytest.mark.long
 def test_callers_of_a_node(caplog):
-    """A program is warned, a person is stopped, and a token does not get past a limit."""
+    """A typo is refused, another field only for a command, and a token does not get past a limit."""
     loose = make_dataclass("Refund", ["cents"])
 
     async def main():
@@ -174,7 +174,10 @@ def test_callers_of_a_node(caplog):
             token = await node.create_token("all")
             async with AsyncClient(url, token=token) as remote, httpx.AsyncClient() as http:
                 await node.start(bill, {"local": 5}, id="r")
-                await remote.start("bill", {"seat": 5})
+                for caller in node, remote:
+                    with pytest.raises(InvalidInput, match="did you mean seats"):
+                        await caller.start("bill", {"seat": 5})
+                await remote.start("bill", {"seat": 5, "seats": 2})
                 await remote.signal("r", "change", {"mailed": 5})
                 sent = await http.post(
                     f"{url}/v1/runs",
@@ -191,8 +194,8 @@ def test_callers_of_a_node(caplog):
                 with pytest.raises(InvalidInput, match=r"input\.refund\.cents: Expected"):
                     await remote.put_schedule("s", "bill", [Plan(), loose(-5)], when="@daily")
                 remote.headers[UNKNOWN_FIELDS] = "reject"
-                with pytest.raises(InvalidInput, match="did you mean seats"):
-                    await remote.start("bill", {"seat": 5})
+                with pytest.raises(InvalidInput, match="no field 'z'"):
+                    await remote.start("bill", {"z": 5})
                 with pytest.raises(InvalidInput, match="did you mean seats"):
                     await remote.signal("r", "change", {"seat": 5})
                 await remote.signal("r", "refund", Refund(scaled=50))
@@ -206,12 +209,25 @@ def test_callers_of_a_node(caplog):
     assert [each.split("'")[1] for each in logged] == ["local", "seat", "mailed"]
 
 
-@pytest.mark.parametrize("is_terminal", [True, False])
-def test_only_a_command_at_a_terminal_rejects_unknown_fields(is_terminal, monkeypatch):
-    """A script that captures the output keeps working, also if a person has started it."""
+def test_a_command_rejects_unknown_fields_in_a_script_too(monkeypatch):
+    """Its output is captured here."""
     monkeypatch.setattr("raftoral.cli.shared.logs.set_up", lambda _level: None)
-    for name in ("stdin", "stdout", "stderr"):
-        answer = is_terminal or name != "stdout"
-        monkeypatch.setattr(getattr(sys, name), "isatty", lambda answer=answer: answer)
     with client("http://127.0.0.1:1") as http:
-        assert (UNKNOWN_FIELDS in http.node.headers) == is_terminal
+        assert http.node.headers[UNKNOWN_FIELDS] == "reject"
+
+
+@pytest.mark.parametrize(
+    ("kind", "raw", "is_refused"),
+    [
+        (Plan, {"Seats": 5}, True),
+        (Options, {"saets": 5}, True),
+        (Account, {"all_plans": []}, True),
+        (list[Plan], [{f"other{n}": 1 for n in range(30)}, {"seat": 5}], True),
+        (Account, {"allPlans": [], "plan": 1}, False),
+        (Plan, {"status": "paid", "created": 1}, False),
+    ],
+)
+def test_a_program_is_refused_only_for_a_key_like_an_omitted_field(kind, raw, is_refused):
+    """Other unknown keys do not hide it."""
+    with pytest.raises(InvalidInput, match="did you mean") if is_refused else nullcontext():
+        Screening(warnings=[]).report_unknown(unknown_fields(raw, [kind], "x"))

@@ -5,17 +5,19 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, TypeAlias
 
-from raftoral.errors import InvalidInput
+from raftoral.errors import InvalidInput, RunConflict
 from raftoral.ids import Millis
 from raftoral.interface.operations.arguments import Kind, check_argument, check_time, expected
 from raftoral.replay.effects import as_span
-from raftoral.values import EPOCH, format_span, span_of
+from raftoral.values import EPOCH, format_span, instant_of, span_of
 
 if TYPE_CHECKING:
     from raftoral.replay.effects import Span
 
 SPAN_MAX: Final = timedelta(days=36_500)
 YEAR_MAX: Final = 2_200
+SAME_TIME_MS: Final = 5_000
+"""How much the time of a repeated start may differ, since its caller may have computed it from a clock."""
 _MILLISECOND: Final = timedelta(milliseconds=1)
 
 
@@ -47,6 +49,14 @@ TimeLimit: TypeAlias = Annotated[timedelta | str, Kind(_check_limit, str, format
 StartTime: TypeAlias = Annotated[datetime, Kind(_check_start_at, str, datetime.isoformat)]
 
 
+class PlannedStart(NamedTuple):
+    """When a run was requested, when it starts (0 once it has), and its ``start_at`` (0 without one)."""
+
+    asked_at: int
+    starts_at: int
+    start_date: int
+
+
 class StartTimes(NamedTuple):
     """The options in milliseconds, as `StartRun` has them; 0 for one that is not given."""
 
@@ -71,3 +81,29 @@ class StartTimes(NamedTuple):
             limit = check_argument("cancel_after", _check_limit, cancel_after)
             times = times._replace(cancel_after=_millis(limit))
         return times
+
+    def check_join(self, run_id: str, existing: PlannedStart, now: int) -> None:
+        """Raise `RunConflict` if these times ask for another start than an existing run has.
+
+        A duplicate has the same time, or the same distance from its call. A start without a time joins any run.
+        """
+        if not (self.delay or self.start_at):
+            return
+        wanted = self.start_at or now + self.delay
+        planned = existing.starts_at or existing.start_date
+        differences = [wanted - planned, (wanted - now) - (planned - existing.asked_at)]
+        if planned and min(map(abs, differences)) <= SAME_TIME_MS:
+            return
+        # A run forgets its delay once that has ended, so any delay that has passed by now may be the same.
+        due = existing.asked_at + self.delay if self.delay and not planned else wanted
+        if not existing.starts_at and due <= now + SAME_TIME_MS:
+            return
+        when = (
+            f"is set for {instant_of(planned).isoformat()}"
+            if existing.starts_at
+            else "has started already"
+        )
+        raise RunConflict(
+            f"run {run_id} {when}, so this start would not happen at {instant_of(wanted).isoformat()}. Use another "
+            "id; or, unless the run has completed, cancel it and start it with the policy `retry_failed`"
+        ).quoting("")

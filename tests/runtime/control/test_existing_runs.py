@@ -1,7 +1,7 @@
 """Starts and retries of runs that were cancelled, and the warnings of a join."""
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import timedelta
 
 import pytest
 
@@ -9,6 +9,7 @@ from raftoral import (
     Compute,
     Queue,
     Registry,
+    RunConflict,
     Sleep,
     UsageError,
     activity,
@@ -18,6 +19,7 @@ from raftoral import (
 from raftoral.advice import slips
 from raftoral.codec import pack, unpack
 from raftoral.interface.explanations import resolve_commands
+from raftoral.values import instant_of
 from tests.runtime.remote.rig import in_virtual_time
 from tests.runtime.virtual_node import virtual_node
 
@@ -81,12 +83,40 @@ async def test_a_long_cancellation_is_joined_with_a_warning():
         assert (await node.show("r")).generation == 1
 
 
+@in_virtual_time
+async def test_a_start_joins_only_a_run_with_its_time():
+    """A duplicate may have computed its time from the clock, or its delay from a date."""
+    async with virtual_node(REGISTRY) as node:
+
+        def after(seconds):
+            return instant_of(node.engine.services.times.now() + seconds * 1000)
+
+        def start(**options):
+            return node.start_run(lease, [1], id="r", **options)
+
+        date = after(600)
+        await start(start_at=date)
+        await asyncio.sleep(60)
+        for same in {"start_at": date}, {"start_at": after(600)}, {"delay": "10m"}, {"delay": "9m"}:
+            await start(**same)
+        for other in {"start_at": after(900)}, {"start_at": after(-5)}, {"delay": "1m"}:
+            with pytest.raises(RunConflict, match="is set for"):
+                await start(**other)
+        await node.cancel("r")
+        with pytest.raises(RunConflict, match="retry_failed"):
+            await start(delay="1m")
+        await start(delay="1m", policy="retry_failed")
+        await asyncio.sleep(120)
+        await start(delay="1m")
+        await start(start_at=date - timedelta(minutes=8))
+        with pytest.raises(RunConflict, match="has started already"):
+            await start(delay="1h")
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "option",
     [
-        {"delay": "1d"},
-        {"start_at": datetime(2100, 1, 1, tzinfo=UTC)},
         {"cancel_after": "1d"},
         {"labels": {"tenant": "a"}},
         {"queue": "q"},

@@ -99,7 +99,6 @@ async def now(node):
     return (await node.show_clock()).now
 
 
-@pytest.mark.warns("joined an existing run")
 @pytest.mark.long
 @pytest.mark.parametrize("queue", [None, one])
 @in_virtual_time
@@ -109,7 +108,7 @@ async def test_only_its_time_ends_a_delay(queue):
         due = await now(node) + 60_000
         await node.start_run(note.task, ["late"], id="r", delay="1m", queue=queue)
         await (await node.start_run(note.task, ["now"], queue=one)).result()
-        await node.start_run(note.task, ["late"], id="r", delay="1ms", queue=queue)
+        await node.start_run(note.task, ["late"], id="r", queue=queue)
         for request in (node.resume, node.pause, node.resume, node.resume, node.cancel, node.retry):
             await request("r")
         view = await after(55, node)

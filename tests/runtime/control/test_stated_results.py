@@ -82,7 +82,7 @@ async def held(pods, name):
 @pytest.mark.parametrize("name", ["by_name", "by_function", "in_rwf"])
 @run
 async def test_a_wrong_result_is_refused_and_a_misspelt_field_is_named(tmp_path, name):
-    """A person's request is refused, and a script's gets a warning."""
+    """A misspelt field is refused, and another gets a warning."""
     async with Hotel(tmp_path) as pods:
         node, step = await held(pods, name)
         for wrong in (None, "19.99", {"price": "much"}, {"price": "1e999999999"}):
@@ -90,9 +90,10 @@ async def test_a_wrong_result_is_refused_and_a_misspelt_field_is_named(tmp_path,
                 await node.resolve("r", step, "done", result=wrong)
         typo = Resolve("r", step, "done", {"price": "19.99", "fee_cent": 250})
         with pytest.raises(InvalidInput, match=r"'fee_cent'.*did you mean fee_cents"):
-            await node._perform(typo.replace(screening=Screening(rejects_unknown=True)))
-        await node._perform(typo.replace(screening=(script := Screening(warnings=[]))))
-        assert ["'fee_cent'" in each for each in script.warnings] == [True]
+            await node._perform(typo)
+        wider = Resolve("r", step, "done", {"price": "19.99", "origin": 250})
+        await node._perform(wider.replace(screening=(script := Screening(warnings=[]))))
+        assert ["'origin'" in each for each in script.warnings] == [True]
         assert (await node.reaches("r", "completed")).result == "39.98"
 
 
