@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import ast
 import operator
+import re
 from collections import Counter
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from glob import escape
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from raftoral.replay.effects import run_version
@@ -36,6 +40,20 @@ _COMPARISONS: Final[dict[type, Callable[[Any, Any], Any]]] = {
     ast.In: lambda item, items: item in items,
     ast.NotIn: lambda item, items: item not in items,
 }
+
+
+_PLACEHOLDERS: Final = {"%": r"%(?:\(\w+\))?[-+#0-9. ]*[a-zA-Z]", "format": r"\{.*?\}+"}
+
+
+@dataclass(frozen=True, slots=True)
+class Formatted:
+    """A string of which the source shows only some parts. ``pattern`` is a glob."""
+
+    pattern: str = "*"
+
+    def matches(self, text: str) -> bool:
+        """Return whether ``text`` could be this string."""
+        return fnmatchcase(text, self.pattern)
 
 
 class _Frame(NamedTuple):
@@ -206,6 +224,15 @@ class _Walk:
                 return self._tuple(items, frame)
             case ast.BinOp(left, ast.BitOr(), right):
                 return _apply(operator.or_, self._value(left, frame), self._value(right, frame))
+            case ast.JoinedStr(parts):
+                return _joined([self._value(each, frame) for each in parts])
+            case ast.FormattedValue(value, -1, None):
+                return self._value(value, frame)
+            case ast.BinOp(left, ast.Add(), right):
+                return _joined([self._value(left, frame), self._value(right, frame)])
+            case ast.BinOp(left, ast.Mod(), right):
+                self._value(right, frame)
+                return _filled(self._value(left, frame), "%")
             case ast.UnaryOp(ast.Not(), operand):
                 return (
                     not value if isinstance(value := self._value(operand, frame), int) else UNKNOWN
@@ -267,6 +294,8 @@ class _Walk:
         if (receiver := self._receivers.get(node)) is not None:
             self.found.append((receiver, values.get(receiver.name), values.get(receiver.kind, Any)))
         result: Any = UNKNOWN
+        if isinstance(node.func, ast.Attribute) and node.func.attr == "format":
+            result = _filled(self._value(node.func.value, frame), "format")
         for callee in self._uses.get(node, ()):
             variables = self._closure(callee.outer, frame)
             if (arguments := _arguments(node, callee)) is None:
@@ -308,6 +337,28 @@ def _apply(function: Callable[..., Any], *arguments: Any) -> Any:
         return function(*arguments)
     except Exception:  # Application types may raise anything.
         return UNKNOWN
+
+
+def _joined(parts: list[Any]) -> Any:
+    """Return what is known of the concatenation of ``parts``; `UNKNOWN` unless some of them are strings."""
+    if not any(type(each) in (str, Formatted) for each in parts):
+        return UNKNOWN
+    return Formatted("".join(map(_pattern_of, parts)))
+
+
+def _pattern_of(part: Any) -> str:
+    if type(part) is Formatted:
+        return part.pattern
+    return escape(part) if type(part) is str else "*"
+
+
+def _filled(template: Any, style: str) -> Any:
+    """Return what is known of a ``template`` once ``%`` or ``format`` has filled its placeholders."""
+    if type(template) is not str or "{{" in template or "}}" in template:
+        return UNKNOWN
+    pieces = template.split("%%") if style == "%" else [template]
+    patterns = ("*".join(map(escape, re.split(_PLACEHOLDERS[style], each))) for each in pieces)
+    return Formatted("%".join(patterns))
 
 
 def _arguments(call: ast.Call, callee: Function) -> dict[str, ast.expr] | None:

@@ -103,8 +103,9 @@ def start(cluster, flow):
 
 
 @executors.run
-async def test_an_invalid_signal_does_not_hide_an_older_valid_one():
-    """The other mailboxes wait until it is set aside."""
+async def test_an_invalid_signal_does_not_hide_an_older_valid_one(monkeypatch):
+    """The other mailboxes wait until it is set aside, as it is in `.rwf`."""
+    monkeypatch.setattr("raftoral.runtime.execution.driver.executor.why_kept", lambda *_: "")
     async with executors.cluster(executors.registry(ordered)) as cluster:
         start(cluster, ordered)
         sent = [("a", "invalid"), ("a", 1), ("b", 1), ("a", 1), ("b", 1), ("open", 1)]

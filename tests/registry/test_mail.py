@@ -48,7 +48,7 @@ def registered() -> Registry:
         yield from approvals.approval()
         yield from ReceiveSignal("late", Late)
         yield from ReceiveSignal("level", approvals.Level)
-        yield from Race("race", ReceiveSignal("either", int), ReceiveSignal("either", str))
+        yield from Race("race", ReceiveSignal("either", int | str), Sleep("1s"))
         yield from Parallel("all", a=Saga(ReceiveSignal("pause", timedelta)), b=Sleep("1s"))
         yield from ForEach("each", [1, 2], lambda _: ReceiveSignal("many", list[int | None]))
         yield from Update("add", kind=int)
@@ -69,7 +69,20 @@ def registered() -> Registry:
         yield from ReceiveSignal("typed", int)
         yield from ReceiveSignal(f"approve-{name}", Any)
 
-    registry = Registry(workflows=[plain, computed, handed, said])
+    def receive(name: str) -> Flow[int]:
+        return (yield from ReceiveSignal(name, int))
+
+    @durable
+    def formatted(n: int) -> Flow[None]:
+        name = f"a-{n}"
+        yield from receive(name)
+        yield from ReceiveSignal(f"{n}-b", str)
+        yield from ReceiveSignal("sum[" + str(n) + "]", int)
+        yield from ReceiveSignal("%02d%%" % n, int)  # noqa: UP031
+        yield from ReceiveSignal("x{}".format(n), int)  # noqa: UP032
+        yield from Update(f"u:{n}", int)
+
+    registry = Registry(workflows=[plain, computed, handed, said, formatted])
 
     class Late(approvals.Approval):
         """A type that is there later than the workflow."""
@@ -97,7 +110,10 @@ def checked(place: str, payload: object) -> object:
         ("plain signal either", "1s", "1s"),
         ("plain signal pause", "1m30s", timedelta(seconds=90)),
         ("plain signal many", (1, None), [1, None]),
-        ("computed signal approve-1", "whatever", "whatever"),
+        ("computed signal approve-1", ANN, ANN),
+        ("formatted signal other", "whatever", "whatever"),
+        ("formatted signal a-1-b", 1, 1),
+        ("formatted signal a-1-b", "1", "1"),
         ("handed signal any", 1, 1),
         ("handed update any", 1, 1),
     ],
@@ -120,7 +136,7 @@ def test_what_fits_is_stored_plain(place: str, payload: object, stored: object) 
         ),
         ("plain signal late", {"by": 1}, r"takes Late\(by: str, level: Level\)"),
         ("plain signal level", "top", r"takes Level\('low', 'high'\)"),
-        ("plain signal either", None, "takes int or str"),
+        ("plain signal either", None, r"takes int \| str"),
         ("plain signal pause", "soon", "duration such as '1h30m', not 'soon'; .*takes timedelta"),
         ("plain signal many", [1, "2"], r"takes list\[int \| None\]"),
         ("plain signal aprove", ANN, "takes no signal aprove; did you mean approve"),
@@ -128,6 +144,11 @@ def test_what_fits_is_stored_plain(place: str, payload: object, stored: object) 
         ("plain update add", "1", "update add: Expected `int`, got `str`; .* takes int"),
         ("plain update approve", ANN, "takes no update approve; it takes add"),
         ("computed signal typed", "1", "takes int"),
+        ("computed signal approve-1", "whatever", "takes Approval"),
+        *(
+            (f"formatted {place}", "1", "takes int")
+            for place in ("signal a-1", "signal sum[1]", "signal 07%", "signal x1", "update u:1")
+        ),
         ("computed update any", 1, "takes no update any; it takes none"),
         ("said signal typed", "1", "takes int"),
         ("said signal approve-1", 1, "takes Approval"),

@@ -15,7 +15,7 @@ import pytest
 from raftoral import AsyncClient, Flow, InvalidInput, Node, ReceiveSignal, Registry, durable
 from raftoral.api.server import serve
 from raftoral.cli.shared.options import client
-from raftoral.convert.screening import check_objects, unknown_fields
+from raftoral.convert.screening import check_bytes, check_objects, unknown_fields
 from raftoral.registry.screening import UNKNOWN_FIELDS, Screening, log_once
 
 
@@ -231,3 +231,23 @@ def test_a_program_is_refused_only_for_a_key_like_an_omitted_field(kind, raw, is
     """Other unknown keys do not hide it."""
     with pytest.raises(InvalidInput, match="did you mean") if is_refused else nullcontext():
         Screening(warnings=[]).report_unknown(unknown_fields(raw, [kind], "x"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "raw", "config", "is_refused"),
+    [
+        (bytes, "JVBERi0x", {}, True),
+        (list[bytes] | None, ["JQ=="], {}, True),
+        (bytes, "plain text", {}, False),
+        (bytes | str, "JVBERi0x", {}, False),
+        (pydantic.Base64Bytes, "JVBERi0x", {}, False),
+        (bytes, "JVBERi0x", {"val_json_bytes": "base64"}, False),
+        (bytes, "JVBERi0x", {"val_json_bytes": "utf8"}, False),
+    ],
+)
+def test_base64_is_not_taken_for_text_unless_the_model_says_so(kind, raw, config, is_refused):
+    """A dataclass always reads base64."""
+    model = pydantic.create_model("Scan", __config__=config, pdf=(kind, ...))
+    with pytest.raises(InvalidInput, match="val_json_bytes") if is_refused else nullcontext():
+        check_bytes([{"pdf": raw}], [list[model]], "x")
+    check_bytes({"pdf": raw}, [make_dataclass("Plain", [("pdf", kind)])], "x")
