@@ -16,7 +16,7 @@ Source: at-least-once delivery with a watermark for each sender, as in sliding-w
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -73,6 +73,8 @@ class Begin:
     reports_waits: bool = False
     parameters: str = ""
     """As in a schedule's `Spec`."""
+    raises: str = ""
+    """As in `history.ChildRequested`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +115,8 @@ def encode(message: Message) -> bytes:
         case Begin(run_id, parent, name, version, run_input, then, policy, restored):
             fields = ["begin", run_id, parent, name, version, run_input, then, policy]
             place = message.queue, message.key, message.priority, message.limits
+            if message.raises:
+                return pack_record(["begin", *astuple(message)])
             if message.cancel_after or message.reports_waits or message.parameters:
                 times = message.cancel_after, message.reports_waits
                 names = [message.parameters] if message.parameters else []

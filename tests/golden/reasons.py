@@ -38,6 +38,7 @@ PARKS = [
     ("missing_rows", 0, LOST_SQL),
     ("missing_rows", 0, LOST_SQL.replace("`a`", "`undo/a`")),
     ("missing_rows", 0, "activity pay (step `a`) is not attempted: its database lacks the row of"),
+    ("refused_start", 0, "it cannot start: no workflow named fare is deployed"),
     ("unassigned", 0, "no member of the group is up yet"),
     ("lost_field", 1, "its next generation would lose the stored field `a`"),
     ("target_version", 1, "the target of a message is on a version that refuses it: `add`"),

@@ -149,15 +149,16 @@ def _failure_lines(view: ComparisonView) -> Iterator[str]:
     from shlex import quote
 
     from raftoral.interface.explanations import plural
+    from raftoral.machines.retry.refused_children import START_REFUSED
 
     for failure_group in view.only_in_canary[:10]:
         cause = (failure_group.error or "parked") + (
             f" at `{failure_group.step}`" if failure_group.step else ""
         )
-        yield (
-            f"only in {view.name}@{view.canary.version}: {cause}, {plural(failure_group.runs, 'run')}: "
-            f"raftoral repl {quote(failure_group.example)}"
-        )
+        example = f"raftoral repl {quote(failure_group.example)}"
+        if failure_group.error == START_REFUSED:  # It has no history on the canary.
+            example = f"version {view.baseline.version} accepts their input, as of {failure_group.example}"
+        yield f"only in {view.name}@{view.canary.version}: {cause}, {plural(failure_group.runs, 'run')}: {example}"
 
 
 def parse_name_and_version(text: str) -> tuple[str, int]:

@@ -165,11 +165,16 @@ def on_refused(context: CommandContext, begin: Begin, parent: children.Parent) -
     run = runs.find(context.txn, RunId(parent.id))
     if run is None or run.keys != parent.generation or begin.policy == commands.REVIVE:
         return
-    key = keyspace.earlier_child_key(run.id, parent.path)
+    mark_never_started(context, run, parent.path, parent.asked)
+
+
+def mark_never_started(context: CommandContext, run: Run, path: str, asked: Index) -> None:
+    """Note that the child which a step requested at the index ``asked`` has never run."""
+    key = keyspace.earlier_child_key(run.id, path)
     record = _decode(context.txn.get(key))
     if record is None:
         context.txn.put(key, _NEVER_STARTED)
-    elif record.since > parent.asked:  # The parent was retried while this start was in flight.
+    elif record.since > asked:  # The parent was retried while this start was in flight.
         context.txn.delete(key)
 
 

@@ -40,6 +40,7 @@ class Kind(StrEnum):
     MISSING_FIELD = auto()
     MISSING_ACTIVITY = auto()
     MISSING_COMPENSATION = auto()
+    REFUSED_START = auto()
 
 
 HARMFUL_TO_REPLAY: Final = frozenset({Kind.SLOW_CODE, Kind.CRASHING_CODE})
@@ -58,6 +59,7 @@ _BY_PREFIX: Final = {
     "its next generation would lose the stored field ": Kind.LOST_FIELD,
     "a step computes for ": Kind.SLOW_CODE,
     "its workflow code may be what ends the nodes' processes: ": Kind.CRASHING_CODE,
+    "it cannot start: ": Kind.REFUSED_START,
     "it has stalled: ": Kind.STALLED,
 }
 """The first prefix that matches applies."""

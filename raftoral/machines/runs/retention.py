@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.ids import Millis, RunId
 from raftoral.machines import group_time, keyspace, outbox
 from raftoral.machines.children import lineage
+from raftoral.machines.children.children import parent_of
 from raftoral.machines.context import Refused
 from raftoral.machines.events import Forgotten
 from raftoral.machines.records import (
@@ -36,6 +37,10 @@ AGEING_MAX: Final = 60_000
 
 Leaders propose one every ten seconds. Setting the clock forward by a week thus ages the group by only a minute.
 """
+
+
+KEPT_MAX: Final = 86_400_000
+"""The longest time after which a child that is kept for its parent expires again."""
 
 
 def age(context: CommandContext) -> Millis:
@@ -123,10 +128,17 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     due = takewhile(
         lambda each: each[0] <= now, islice(runs.expiring_histories(context.txn), max(budget, 0))
     )
+    kept, released = {*command.kept}, {*command.released}
     for at, generation, run_id in list(due):
         if budget <= 0:
             break
         is_valid = is_valid_expiry(context.txn, at, generation, run_id)
+        may_be_spared = is_valid and command.spares_children and run_id not in released
+        if may_be_spared and (child := _ended_child(context.txn, run_id, generation)):
+            if run_id in kept:
+                runs.keep_until(context.txn, child, Millis(now + min(child.retention, KEPT_MAX)))
+                budget -= 1
+            continue
         context.txn.delete(keyspace.removable_key(at, generation, run_id))
         budget -= _remove(context, run_id, generation, budget) if is_valid else 1
     budget -= purged_runs.release_expired(context.txn, now, max(budget, 0))
@@ -134,6 +146,31 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     budget -= staged_forks.drop_expired(context.txn, now, max(budget, 0))
     budget -= pieces.drop_expired(context.txn, now)
     return ["ok", command.limit - budget]
+
+
+def _ended_child(reader: Reader, run_id: RunId, generation: int) -> Run | None:
+    """Return the run that an expired history ends, if it is a child."""
+    run = runs.find(reader, run_id) if "/" in run_id else None
+    return run if run is not None and run.generation == generation else None
+
+
+def due_children(
+    reader: Reader, log_time: Millis, limit: int
+) -> dict[RunId, list[tuple[RunId, int]]]:
+    """Return the children among the next ``limit`` expired histories, with the runs that keep each while they live.
+
+    Those are its parent and its top-level run, each with the `Run.keys` under which it has started that branch. So a
+    run that continues as new forever does not keep all its children.
+    """
+    now, due = _age_at(reader, log_time), {}
+    for at, generation, run_id in islice(runs.expiring_histories(reader), limit):
+        if at > now:
+            break
+        child = _ended_child(reader, run_id, generation)
+        if child is not None and (parent := parent_of(child.parent)) is not None:
+            top_level, keys, *_ = run_id.split("/")
+            due[run_id] = [(RunId(parent.id), parent.generation), (RunId(top_level), int(keys))]
+    return due
 
 
 def record_survey(context: CommandContext, command: commands.SurveyedCounters) -> Result:

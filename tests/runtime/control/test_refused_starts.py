@@ -30,23 +30,6 @@ def node():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("name", "to", "cause"), [("absent", "a", "UnknownDefinition"), ("notify", 5, "InvalidInput")]
-)
-def test_a_refused_child_is_a_failed_run(node, name, to, cause):
-    """It needs attention, and nothing can continue it."""
-    child = node.run(parent, name, to)
-    until(lambda: child in [each for row in node.attention().causes for each in row.examples])
-    view = node.show(child)
-    assert (view.error.name, view.error.details) == ("StartRefused", {"cause": cause})
-    assert len(node.history(child).events) == 2
-    with pytest.raises(UsageError, match="its start was refused"):
-        node.retry(child)
-    with pytest.raises(UsageError, match="its start was refused"):
-        node.fork(child, 1, new_id="copy")
-
-
-@pytest.mark.long
 def test_a_schedule_says_why_it_starts_nothing(node):
     """Once the cause is corrected, the refused time can be started after all."""
     node.deploy('workflow sum version 1 (a: int) { log "1" }')
@@ -60,6 +43,10 @@ def test_a_schedule_says_why_it_starts_nothing(node):
     with pytest.raises(InvalidInput, match="no longer fits"):
         node.trigger_schedule("often")
     refused = node.list(where='workflow == "sum" and status == "failed"')[0].id
+    with pytest.raises(UsageError, match="its start was refused"):
+        node.retry(refused)
+    with pytest.raises(UsageError, match="its start was refused"):
+        node.fork(refused, 1, new_id="copy")
     node.deploy('workflow sum version 3 (a: int) { log "3" }')
     at = datetime.fromisoformat(refused.partition("@")[2])
     assert node.backfill_schedule("often", at, at) == [refused]

@@ -27,7 +27,7 @@ class PassiveExecutor(Executor):
     def applied(self, events: Sequence[execution.Event]) -> None:
         """Note which runs are live, and who owns them."""
         for run in (each.run for each in events if isinstance(each, _WITH_RUN)):
-            if run.live:
+            if run.live and not run.unstarted:
                 self.evicted[run.id] = evicted_run(run.owner)
             else:
                 self.evicted.pop(run.id, None)

@@ -1,0 +1,45 @@
+"""The request of a parked start (`raftoral.machines.starts.parked_starts`): its `StartRun`, without the input."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftoral.errors import UsageError
+from raftoral.ids import NO_NODE, Epoch, Version
+from raftoral.machines import commands, keyspace
+from raftoral.machines.records import runs
+from raftoral.machines.records.park_kinds import Kind
+
+if TYPE_CHECKING:
+    from raftoral.ids import RunId
+    from raftoral.kv import Reader, Transaction
+    from raftoral.machines.records.runs import Run
+
+
+def park(txn: Transaction, run: Run, request: commands.StartRun) -> Run:
+    """Store a refused request, and return its run as parked for that refusal."""
+    if len(request.refusal) != 2:
+        raise UsageError("a refusal is the name of an error, and its message")
+    txn.put(keyspace.start_request_key(run.id), replace(request, input=b"").encode())
+    return run._replace(
+        version=Version(0),
+        unstarted=True,
+        owner=NO_NODE,
+        epoch=Epoch(0),
+        status=runs.PARKED,
+        reason=f"it cannot start: {request.refusal[1]}",
+        refusal_kind=Kind.REFUSED_START,
+    )
+
+
+def get(reader: Reader, run_id: RunId) -> commands.StartRun:
+    """Return the request of a run that is a parked start, or has ended as one."""
+    request = commands.decode(reader.get(keyspace.start_request_key(run_id)) or b"")
+    assert isinstance(request, commands.StartRun), "a parked start keeps its request"
+    return request
+
+
+def remove(txn: Transaction, run_id: RunId) -> None:
+    """Delete the request of a run that has started."""
+    txn.delete(keyspace.start_request_key(run_id))

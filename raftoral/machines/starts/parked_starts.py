@@ -1,0 +1,112 @@
+"""A *parked start*: a child that no deployed version accepts yet, because its workflow is missing or refuses its input.
+
+That is a mismatch between deployed code, so the parent must not take it for a failure. The child exists as a parked
+run with version 0, and has no code, owner or permit. It collects messages like any other run. The group's leader gives
+it a version once one accepts it (`raftoral.runtime.control.sweeps.parked_starts`).
+
+If it is cancelled or terminated before that, it ends at once, and a parent that awaits it gets the refusal.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import InvalidInput, UnknownDefinition, UsageError
+from raftoral.ids import Index, Version
+from raftoral.machines import commands
+from raftoral.machines.context import check_sealed, unpack_value
+from raftoral.machines.events import AlarmSet, RunCreated
+from raftoral.machines.queues import queued_runs
+from raftoral.machines.records import runs, search, start_requests
+from raftoral.machines.runs import owners
+from raftoral.machines.starts import starting
+from raftoral.replay import history
+from raftoral.replay.errors.failures import failure_of
+from raftoral.replay.rules import CURRENT
+from raftoral.replay.stored_failures import failure_message
+
+if TYPE_CHECKING:
+    from raftoral.errors import RaftoralError
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+    from raftoral.machines.outbox import Begin
+
+MESSAGE_LENGTH_MAX: Final = 1_800
+
+
+def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
+    """Return the `StartRun.refusal` for an error."""
+    kind = InvalidInput if isinstance(error, InvalidInput) else UnknownDefinition
+    return [kind.__name__, failure_message(failure_of(error))[:MESSAGE_LENGTH_MAX]]
+
+
+def command_for(begin: Begin, error: RaftoralError) -> commands.StartRun | None:
+    """Return the start that parks the run of ``begin``; None if it is no child, or if other code would not help.
+
+    It is also None for an error that the parent has declared.
+    """
+    if not isinstance(error, InvalidInput | UnknownDefinition) or "/" not in begin.run_id:
+        return None
+    refusal = refusal_of(error)
+    if refusal[0] in begin.raises.split() or begin.policy == commands.REVIVE:
+        return None
+    return commands.StartRun(
+        begin.run_id,
+        begin.name,
+        Version(begin.version),
+        "",
+        begin.input,
+        Index(0),
+        begin.policy,
+        begin.parent,
+        rules=CURRENT.number,
+        thorough=begin.policy != commands.JOIN,
+        refusal=refusal,
+    )
+
+
+def start(context: CommandContext, command: commands.StartParked) -> Result:
+    """Give a parked start its version and its validated input, or store the new reason for which it waits."""
+    accepted = commands.decode(command.start)
+    if not isinstance(accepted, commands.StartRun):
+        raise UsageError("a parked start is completed by a start")
+    old = runs.find(context.txn, accepted.run_id)
+    is_waiting = old is not None and old.live and old.unstarted and old.paused is None
+    if old is None or not is_waiting or old.generation != command.generation:
+        return ["ok", "dropped"]
+    request = start_requests.get(context.txn, old.id)
+    if accepted.refusal:
+        parked = start_requests.park(context.txn, old, replace(request, refusal=accepted.refusal))
+        runs.put(context.txn, parked, old)
+        return ["ok", "parked"]
+
+    given = unpack_value(accepted.input)
+    check_sealed(old, given)
+    search.check_names(accepted.search)
+    start_requests.remove(context.txn, old.id)
+    run = old._replace(
+        version=accepted.version,
+        meaning_hash=accepted.meaning_hash,
+        input_hash=starting.input_hash(accepted),
+        catalog_index=accepted.catalog_index,
+        search=tuple(accepted.search),
+        retention=max(accepted.retention, old.retention) if old.generation else accepted.retention,
+        id_retention=accepted.id_retention,
+        unstarted=False,
+        refusal_kind="",
+        **owners.owner_fields(context, owners.choose_owner(context.txn, accepted)),
+    )
+    first = starting.first_event(context, run, given, starting.check_rules(accepted.rules))
+    events = [history.encode(first, floats=True)]
+    if request.queue:
+        place = request.queue, request.key, request.priority
+        run = starting.enqueue(context, run, *place, ordered=True)
+        events.append(history.encode(history.Paused(queued_runs.reason_of(run))))
+    runs.clear_history(context.txn, old)
+    run = runs.put_history(context.txn, run, events, [context.time_of(run)] * len(events))
+    runs.put(context.txn, run, old)
+    if run.alarm:
+        context.events.append(AlarmSet())
+    context.events.append(RunCreated(run, events[0]))
+    return ["ok", "started"]

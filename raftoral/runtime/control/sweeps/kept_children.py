@@ -1,0 +1,77 @@
+"""Finds out which expired children a purge must keep, because their parent or their top-level run is live.
+
+The leader of a child's group asks only when the child's retention is over, so a run that ends sooner costs nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from raftoral.errors import RaftoralError
+from raftoral.ids import RunId
+from raftoral.machines.commands import Forget
+from raftoral.machines.records import runs
+from raftoral.machines.runs import retention
+from raftoral.system.loggers import OwnLogger
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.ids import GroupId, Millis
+    from raftoral.runtime.base.routing import Routing
+
+log = OwnLogger("raftoral.node")
+
+
+class KeptChildren:
+    """Builds the `Forget` commands of one node. ``log_time`` returns the timestamp of a group's next entry."""
+
+    def __init__(self, routing: Routing, log_time: Callable[[GroupId], Millis]) -> None:
+        self._routing = routing
+        self._log_time = log_time
+        self._live_method = routing.serve_plain("run.live_keys", self._serve_live_keys)
+
+    async def command(self, group: GroupId, limit: int) -> Forget:
+        """Return the next purge of a local group. A child whose ancestors cannot be read is left for a later one."""
+        if not self._routing.supports("kept_children"):
+            return Forget(limit)
+        due = retention.due_children(self._routing.state(group), self._log_time(group), limit)
+        known = await self._live_keys({run_id for each in due.values() for run_id, _ in each})
+        kept: list[RunId] = []
+        released: list[RunId] = []
+        for child, ancestors in due.items():
+            if any(known.get(run_id) == generation for run_id, generation in ancestors):
+                kept.append(child)
+            elif all(run_id in known for run_id, _ in ancestors):
+                released.append(child)
+        return Forget(limit, spares_children=True, kept=kept, released=released)
+
+    async def _live_keys(self, run_ids: Iterable[RunId]) -> dict[RunId, int | None]:
+        """Return `Run.keys` of each live run, and None for the others. It omits those that cannot be read now."""
+        by_group: defaultdict[GroupId, list[RunId]] = defaultdict(list)
+        found: dict[RunId, int | None] = {}
+
+        async def fetch(group: GroupId, ids: list[RunId]) -> None:
+            try:
+                found.update(
+                    zip(ids, await self._live_method.on_group(group, group, ids), strict=True)
+                )
+            except RaftoralError as error:
+                log.debug("cannot read the parents in group %d: %s", group, error)
+
+        try:
+            for run_id in sorted(run_ids):
+                by_group[await self._routing.find_group(run_id)].append(run_id)
+        except RaftoralError as error:
+            log.debug("cannot locate the parents of expired children: %s", error)
+        await asyncio.gather(*(fetch(*each) for each in by_group.items()))
+        return found
+
+    async def _serve_live_keys(self, group: GroupId, run_ids: list[str]) -> list[int | None]:
+        self._routing.check_here([group])
+        await self._routing.barrier(group)
+        self._routing.check_here([group])
+        found = (runs.find(self._routing.state(group), RunId(each)) for each in run_ids)
+        return [run.keys if run is not None and run.live else None for run in found]
