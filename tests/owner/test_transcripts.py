@@ -67,6 +67,10 @@ class Story:
         """Return no chance at all."""
         return below // 2
 
+    def repetition(self, wait):
+        """Return what the call declares."""
+        return wait.effect.call.repetition
+
     def is_limited(self, wait: ComputeWait) -> bool:
         """Return whether a step has a queue."""
         return wait.effect.options.place is not None

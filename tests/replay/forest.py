@@ -470,6 +470,10 @@ class Gambler:
         """Tell whether an attempt goes on, or is taken for ended now."""
         return path in self.running and self.chooser.random() < 0.5
 
+    def repetition(self, wait):
+        """Return what the call declares."""
+        return wait.effect.call.repetition
+
     def is_limited(self, _wait: ComputeWait) -> bool:
         """Tell that no step waits in a queue."""
         return False

@@ -153,8 +153,10 @@ HTTP = {
     "429": "busy",
     "garbage": "lost",
     "cut": "lost",
-    "303": "unproven",
-    "see 429": "unproven",
+    "303": "lost",
+    "see 429": "lost",
+    "see 404": "lost",
+    "see 400": "lost",
 }
 
 
@@ -174,13 +176,14 @@ def test_a_retry_adapter_hides_neither_the_status_nor_its_resend():
     from urllib3 import Retry
 
     retry = Retry(2, status_forcelist=[429, 503])
-    expected = {"429": "unproven", "503": "lost", "crash": "unproven", "reset 408": "unproven"}
+    expected = {"429": "lost", "503": "lost", "crash": "lost", "reset 408": "lost"}
+    expected |= {"reset 412": "lost", "412": "denied"}
     assert kinds_by_script(partial(_by_requests, retry=retry), expected) == expected
 
 
 def test_aiohttp_repeats_a_put():
     """It does so once after a broken connection."""
-    expected = {"crash": "unproven", "refused": "unsent"}
+    expected = {"crash": "lost", "refused": "unsent"}
     assert kinds_by_script(partial(_by_aiohttp, method="PUT"), expected) == expected
 
 
@@ -189,7 +192,24 @@ def test_a_library_that_passes_an_error_on_may_have_resent():
     import tenacity
 
     retrying = tenacity.Retrying(stop=tenacity.stop_after_attempt(2), reraise=True)
-    assert kinds_by_script(partial(retrying, _by_httpx), ["crash"]) == {"crash": "unproven"}
+    expected = {"crash": "lost", "reset 412": "lost", "reset 400": "lost"}
+    assert kinds_by_script(partial(retrying, _by_httpx), expected) == expected
+    once = tenacity.Retrying(stop=tenacity.stop_after_attempt(1), reraise=True)
+    assert kinds_by_script(partial(once, _by_httpx), ["412"]) == {"412": "denied"}
+
+
+def test_a_redirect_adds_doubt_only_after_a_request_that_can_work():
+    """By default httpx follows none, and reports it as an error."""
+    import httpx
+    import requests
+
+    def read(url):
+        requests.get(url, timeout=PATIENT).raise_for_status()
+
+    expected = {"see 404": "denied", "see 429": "busy", "303": "unsent"}
+    assert kinds_by_script(read, expected) == expected
+    unfollowed = kinds_by_script(lambda url: httpx.post(url).raise_for_status(), ["see"])
+    assert unfollowed == {"see": "bug"}
 
 
 def test_a_second_provider_does_not_inherit_the_first_ones_refusal():
@@ -246,8 +266,8 @@ def _by_model(name, url, retries=1, stream=False):
 
 
 SDKS = {
-    "stripe": (_by_stripe, {"refused": "unproven", "429": "unproven", "cut": "lost"}),
-    "botocore": (_by_botocore, {"refused": "unproven", "429": "busy"}),
+    "stripe": (_by_stripe, {"refused": "lost", "429": "lost", "cut": "lost"}),
+    "botocore": (_by_botocore, {"refused": "lost", "429": "busy"}),
     "openai": (partial(_by_model, "openai"), {"refused": "unsent", "429": "busy", "cut": "lost"}),
     "anthropic": (partial(_by_model, "anthropic"), {"refused": "unsent", "429": "busy", "cut": "lost"}),
 }  # fmt: skip
@@ -259,8 +279,27 @@ def test_an_sdk_proves_a_refusal_only_by_its_count_of_resends(name):
     """A resend may follow a lost response. Without retries, that response is what the SDK reports."""
     client, own = SDKS[name]
     assert kinds_by_script(partial(client, retries=0), ONE_REQUEST | own) == ONE_REQUEST | own
-    resent = dict.fromkeys(["crash", "reset 429"], "unproven")
+    resent = dict.fromkeys(["crash", "reset 429"], "lost")
+    if name != "stripe":  # It keeps no count, but sends an idempotency key of its own.
+        resent |= dict.fromkeys(["reset 400", "reset 412"], "lost")
     assert kinds_by_script(client, resent) == resent
+
+
+def test_a_response_that_botocore_cannot_parse_is_lost():
+    """A gateway sends a page where the service would send XML."""
+    import botocore.config
+    import botocore.session
+
+    def publish(url):
+        config = botocore.config.Config(retries={"total_max_attempts": 1})
+        keys = {"aws_access_key_id": "dummy", "aws_secret_access_key": "dummy"}
+        session = botocore.session.get_session()
+        with closing(
+            session.create_client("sns", "eu-west-1", endpoint_url=url, config=config, **keys)
+        ) as client:
+            client.publish(TopicArn="topic", Message="text")
+
+    assert kinds_by_script(publish, ["cut"]) == {"cut": "lost"}
 
 
 @pytest.mark.parametrize(
@@ -304,7 +343,7 @@ def _tunnel(port, client, _listener):
 
 @pytest.mark.parametrize(
     ("client", "refusal"),
-    [(_by_requests, "unsent"), (partial(_by_botocore, retries=0), "unproven")],
+    [(_by_requests, "unsent"), (partial(_by_botocore, retries=0), "lost")],
     ids=["requests", "botocore"],
 )
 def test_a_wrapper_does_not_overrule_a_lost_response(certificate, client, refusal):
@@ -335,7 +374,7 @@ def test_grpc_tells_its_own_limits_from_throttling():
         if request == b"trailers":
             context.set_trailing_metadata([("note", "x" * 100_000)])
         elif request != b"response":
-            context.abort(grpc.StatusCode[request.decode()], "no")
+            context.abort(grpc.StatusCode[request.decode()], "failed to connect to all addresses")
         return bytes(2000 if request == b"response" else 0)
 
     def limits(receive, send=-1):
@@ -347,8 +386,9 @@ def test_grpc_tells_its_own_limits_from_throttling():
     expected = {
         b"response": "lost",
         b"trailers": "lost",
-        bytes(1500): "other",
-        bytes(3000): "other",
+        bytes(1500): "bug",
+        bytes(3000): "bug",
+        b"UNAVAILABLE": "lost",
     }
     expected |= {b"RESOURCE_EXHAUSTED": "busy", b"INTERNAL": "lost", b"NOT_FOUND": "denied"}
     expected |= {b"ABORTED": "conflict", b"INVALID_ARGUMENT": "other"}
@@ -384,14 +424,14 @@ def test_redis_and_valkey(name):
                 client.pipeline(transaction=False).set("a", 1).incr("b").execute()
             client.incr("b")
 
-    expected = dict.fromkeys(["BUSY", "CLUSTERDOWN", "LOADING", "READONLY", "TRYAGAIN"], "unproven")
+    expected = dict.fromkeys(["BUSY", "CLUSTERDOWN", "LOADING", "READONLY", "TRYAGAIN"], "lost")
     for reply, kind in (expected | {"": "lost", "WRONGTYPE": "other"}).items():
         with listening(partial(handle, reply)) as port:
             assert kind_of(increment, port) == kind, reply
     with listening(partial(handle, "TRYAGAIN")) as port:
         assert kind_of(partial(increment, port, in_pipeline=True)) == "other"
     with refusing() as port:
-        assert kind_of(increment, port) == "unproven"
+        assert kind_of(increment, port) == "lost"
 
 
 def test_pymongo():
@@ -399,7 +439,7 @@ def test_pymongo():
     import pymongo
 
     with refusing() as port, pymongo.MongoClient("127.0.0.1", port, timeoutMS=50) as client:
-        assert kind_of(client.shop.orders.insert_one, {}) == "unproven"
+        assert kind_of(client.shop.orders.insert_one, {}) == "lost"
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """A policy of your own: a declared error is retried with growing, randomized delays, and another is final.
 
-An outage needs no policy. Without one, the step is retried for a day.
-A policy also retries after a lost response, so `payments.charge` must send its idempotency key.
+An outage needs no policy. Without one, an `idempotent` activity is retried for a day.
+After a lost response, a policy too retries only such an activity.
 """
 
 from datetime import timedelta

@@ -10,10 +10,11 @@ from __future__ import annotations
 import errno
 import re
 from contextlib import suppress
+from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from types import FrameType
 
 UNKNOWN: Final = "unknown"
@@ -31,6 +32,9 @@ INDETERMINATE: Final = "indeterminate"
 FAILED: Final = "failed"
 """The attempt did not take effect."""
 
+UNEXPLAINED: Final = "unexplained"
+"""The attempt may have taken effect, and another one would fail in the same way. Only `Client.kind_rows` have it."""
+
 Finding: TypeAlias = str | int
 """One of those verdicts, or an HTTP status, which the reader of the table judges. Empty if a row does not apply."""
 
@@ -40,12 +44,26 @@ Rows: TypeAlias = "Mapping[str, Finding | Callable[[Any], Finding]]"
 _NO_ROWS: Final[Rows] = {}
 
 
-def _always(_error: Any, _frames: Sequence[FrameType]) -> bool:
-    return True
+class Resend(IntEnum):
+    """Whether an earlier request, which may have done the work, has preceded the one that failed."""
+
+    NONE = 0
+    POSSIBLE = 1
+    """The library does not say. A temporary refusal then proves nothing, since libraries resend during outages."""
+    RECORDED = 2
+    """No refusal proves anything, since it may be a consequence of the earlier request."""
 
 
-def _never(_error: Any, _frames: Sequence[FrameType]) -> bool:
-    return False
+def _unrecorded(_error: Any, _frames: Sequence[FrameType]) -> Resend:
+    return Resend.POSSIBLE
+
+
+def _never(_error: Any, _frames: Sequence[FrameType]) -> Resend:
+    return Resend.NONE
+
+
+def _recorded_if(has_resent: object) -> Resend:
+    return Resend.RECORDED if has_resent else Resend.NONE
 
 
 class Client(NamedTuple):
@@ -55,8 +73,8 @@ class Client(NamedTuple):
     """For the outcome, which a stored failure has and workflow code can read, and for the kind."""
     kind_rows: Rows = _NO_ROWS
     """Only for the kind. They are tried first."""
-    may_have_resent: Callable[[Any, Sequence[FrameType]], bool] = _always
-    """Whether an earlier request may precede an error that has passed through these frames."""
+    resend: Callable[[Any, Sequence[FrameType]], Resend] = _unrecorded
+    """Whether an earlier request has preceded an error that has passed through these frames."""
     readers: tuple[str, ...] = ()
     """The functions that run only after a request was sent. Any error inside them is *lost*."""
 
@@ -98,41 +116,94 @@ def _last_retried_status(error: Any) -> Finding:
     return int(found[1]) if found else ""
 
 
-def _httpx_has_resent(error: Any, frames: Sequence[FrameType]) -> bool:
-    """Return whether httpx has followed a redirect, or repeated the request to authenticate."""
+_SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
+_REDIRECTS_AFTER_WORK: Final = (301, 302, 303)
+"""With these, a server may point to the result of a request that it has carried out."""
+
+
+def _resend_after(responses: Iterable[tuple[str, int]]) -> Resend:
+    """Judge the method and the status of each response that a client has followed, or answered with credentials."""
+    statuses = {status for method, status in responses if method.upper() not in _SAFE_METHODS}
+    if not statuses.isdisjoint(_REDIRECTS_AFTER_WORK):
+        return Resend.RECORDED
+    return Resend.POSSIBLE if statuses else Resend.NONE
+
+
+def _locals_of(frames: Sequence[FrameType], *functions: str) -> list[Mapping[str, Any]]:
+    return [each.f_locals for each in frames if name_of(each) in functions]
+
+
+def _unfollowed_redirect(error: Any) -> Finding:
+    """Classify a redirect that httpx, which follows none by default, reports as an error."""
+    response = error.response
+    is_after_work = _resend_after([(response.request.method, response.status_code)])
+    return UNEXPLAINED if is_after_work is Resend.RECORDED else ""
+
+
+def _httpx_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
     senders = (each for each in frames if each.f_code.co_name == "_send_handling_redirects")
-    has_history = getattr(getattr(error, "response", None), "history", None)
-    return bool(has_history) or any(each.f_locals.get("history") for each in senders)
+    histories = [each.f_locals.get("history") for each in senders]
+    histories.append(getattr(getattr(error, "response", None), "history", None))
+    return _resend_after(
+        (each.request.method, each.status_code) for history in histories for each in history or ()
+    )
 
 
-def _aiohttp_has_resent(error: Any, frames: Sequence[FrameType]) -> bool:
-    """Return whether aiohttp has followed a redirect, or repeated a PUT or a DELETE after a broken connection."""
-    calls = (each.f_locals for each in frames if name_of(each) == "aiohttp.client._request")
-    return bool(getattr(error, "history", None)) or any(
-        each.get("history")
-        or (each.get("method") in ("PUT", "DELETE") and not each.get("retry_persistent_connection"))
+def _aiohttp_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
+    """Besides redirects, aiohttp repeats a PUT or a DELETE after a broken connection."""
+    calls = _locals_of(frames, "aiohttp.client._request")
+    histories = [getattr(error, "history", None), *(each.get("history") for each in calls)]
+    redirects = ((each.method, each.status) for history in histories for each in history or ())
+    may_have_repeated = any(
+        each.get("method") in ("PUT", "DELETE") and not each.get("retry_persistent_connection")
         for each in calls
     )
+    return max(_resend_after(redirects), Resend.POSSIBLE if may_have_repeated else Resend.NONE)
 
 
-def _requests_has_resent(error: Any, frames: Sequence[FrameType]) -> bool:
-    """Return whether requests has followed a redirect, or got its response from a ``Retry`` adapter's resend."""
+def _requests_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
+    """Besides redirects, requests may have got its response from the resend of a ``Retry`` adapter."""
+    responses = [*getattr(getattr(error, "response", None), "history", ())]
+    for each in _locals_of(frames, "requests.sessions.resolve_redirects"):
+        responses += each["hist"]
+    retries = ()
     with suppress(AttributeError):  # It has no response, or one that was not received.
-        if error.response.history or error.response.raw.retries.history:
-            return True
-    return "requests.sessions.resolve_redirects" in map(name_of, frames)
+        retries = error.response.raw.retries.history
+    redirects = ((each.request.method, each.status_code) for each in responses)
+    return max(_resend_after(redirects), _resend_of_retries(retries))
 
 
-def _urllib3_has_resent(_error: Any, frames: Sequence[FrameType]) -> bool:
-    """Return whether urllib3 has retried or followed a redirect. For either, ``urlopen`` calls itself."""
-    names = [*map(name_of, frames)]
-    return any(
-        names.count(f"urllib3.{each}.urlopen") > 1 for each in ("connectionpool", "poolmanager")
+def _urllib3_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    """For a retry or a redirect, ``urlopen`` calls itself with a ``Retry`` that has the history."""
+    calls = _locals_of(frames, "urllib3.connectionpool.urlopen")
+    histories = (getattr(each.get("retries"), "history", ()) for each in calls)
+    return _resend_of_retries([entry for history in histories for entry in history])
+
+
+def _resend_of_retries(history: Sequence[Any]) -> Resend:
+    """Judge the history of urllib3's ``Retry``."""
+    redirects = ((each.method, each.status) for each in history if each.redirect_location)
+    has_retried = any(
+        not each.redirect_location and each.method not in _SAFE_METHODS for each in history
     )
+    return max(_resend_after(redirects), _recorded_if(has_retried))
 
 
-def _urllib_has_resent(_error: Any, frames: Sequence[FrameType]) -> bool:
-    return "urllib.request.http_error_302" in map(name_of, frames)
+def _urllib_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    calls = _locals_of(frames, "urllib.request.http_error_302")
+    return _resend_after((each["req"].get_method(), each["code"]) for each in calls)
+
+
+# ------------------------------------------------------------------ libraries that retry a function
+def _tenacity_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    own = (each.f_locals for each in frames if name_of(each).startswith("tenacity"))
+    attempts = [each["retry_state"].attempt_number for each in own if "retry_state" in each]
+    return _recorded_if(max(attempts) > 1) if attempts else Resend.POSSIBLE
+
+
+def _backoff_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
+    calls = _locals_of(frames, "backoff._sync.retry", "backoff._async.retry")
+    return _recorded_if(any(each.get("tries", 1) > 1 for each in calls)) or Resend.POSSIBLE
 
 
 # ------------------------------------------------------------------ SDKs
@@ -149,11 +220,11 @@ def _classify_aws(error: Any) -> Finding:
     )
 
 
-def _aws_has_resent(error: Any, _frames: Sequence[FrameType]) -> bool:
-    """Return whether botocore may have resent a request. It counts its resends only in a response."""
+def _aws_resend(error: Any, _frames: Sequence[FrameType]) -> Resend:
+    """Only a response has the count of resends."""
     with suppress(AttributeError, KeyError, TypeError):
-        return bool(error.response["ResponseMetadata"]["RetryAttempts"])
-    return True
+        return _recorded_if(error.response["ResponseMetadata"]["RetryAttempts"])
+    return Resend.POSSIBLE
 
 
 def _classify_stripe(error: Any) -> Finding:
@@ -174,11 +245,11 @@ def _model_stream_error(error: Any) -> str:
     return UNKNOWN if kind in ("api_error", "overloaded_error", "server_error") else ""
 
 
-def _model_api_has_resent(error: Any, _frames: Sequence[FrameType]) -> bool:
-    """Return whether the SDK of OpenAI or Anthropic may have resent a request. It counts that in a header."""
+def _model_api_resend(error: Any, _frames: Sequence[FrameType]) -> Resend:
+    """The SDKs of OpenAI and Anthropic count their resends in a header."""
     with suppress(AttributeError, KeyError, RuntimeError):
-        return bool(error.request.headers["x-stainless-retry-count"] != "0")
-    return True
+        return _recorded_if(error.request.headers["x-stainless-retry-count"] != "0")
+    return Resend.POSSIBLE
 
 
 # ------------------------------------------------------------------ gRPC
@@ -195,9 +266,8 @@ _GRPC_STATUSES: Final = {
 
 def _classify_grpc(error: Any) -> str:
     code, details = error.code().name, error.details() or ""
-    if code == "UNAVAILABLE":
-        return _message_rule("failed to connect|resol(ution|ving)|lookup failed")(details)
-    if code in ("DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details:
+    # A server can pass on the status and the text of its own failure to connect.
+    if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details:
         return UNKNOWN
     if code in ("ABORTED", "ALREADY_EXISTS", "INTERNAL", "UNKNOWN"):
         return INCONCLUSIVE
@@ -208,7 +278,7 @@ def _grpc_status(error: Any) -> Finding:
     """Classify a code of gRPC. The library itself reports a message that is too large as ``RESOURCE_EXHAUSTED``."""
     details = error.details() or ""
     if re.search("(CLIENT: Sent|SERVER: Received) message larger", details):
-        return 413  # It is the request, so no attempt can succeed.
+        return UNEXPLAINED  # It is a request, but perhaps one that the server has made.
     if re.search("RST_STREAM|message larger than max|metadata size exceeds", details):
         return UNKNOWN
     return _GRPC_STATUSES.get(error.code().name, "")
@@ -281,14 +351,20 @@ _HTTPX: Final = Client(
         "ConnectError ConnectTimeout PoolTimeout ProxyError",
         HTTPStatusError=_classify_response,
     ),
-    may_have_resent=_httpx_has_resent,
+    _rows(HTTPStatusError=_unfollowed_redirect),
+    resend=_httpx_resend,
     readers=("httpx._models.json", "httpx2._models.json"),
 )
 _MODEL_API: Final = Client(
     # A timeout is classified by its cause, which shows whether a connection was made.
     _rows(APIStatusError=_classify_response, APITimeoutError=lambda _: FAILED),
     _rows(APIError=_model_stream_error),
-    _model_api_has_resent,
+    _model_api_resend,
+    tuple(
+        f"{package}._response.{function}"
+        for package in ("anthropic", "openai")
+        for function in ("_parse", "json")
+    ),
 )
 _MYSQL: Final = Client(
     _rows(OperationalError=_classify_mysql), _rows(OperationalError=_mysql_conflict), _never
@@ -298,7 +374,7 @@ _REDIS: Final = _rows(
     ConnectionError=_message_rule("connecting to|No connection available"),
     TimeoutError=_message_rule("connecting to"),
 )
-_PASSES_THROUGH: Final = Client(may_have_resent=_never)
+_PASSES_THROUGH: Final = Client(resend=_never)
 
 CLIENTS: Final[Mapping[str, Client]] = {
     # The standard library. Its modules without a row resend nothing.
@@ -309,16 +385,16 @@ CLIENTS: Final[Mapping[str, Client]] = {
             ConnectionError=lambda error: UNREACHED if type(error) is ConnectionError else "",
             OSError=_classify_os_error,
         ),
-        may_have_resent=_never,
+        resend=_never,
     ),
-    "asyncio": Client(_rows("IncompleteReadError"), may_have_resent=_never),
-    "concurrent": Client(_rows("BrokenProcessPool"), may_have_resent=_never),
+    "asyncio": Client(_rows("IncompleteReadError"), resend=_never),
+    "concurrent": Client(_rows("BrokenProcessPool"), resend=_never),
     "http": Client(
         _rows("BadStatusLine IncompleteRead"),
-        may_have_resent=_never,
+        resend=_never,
         readers=("http.client.getresponse",),
     ),
-    "imaplib": Client(_rows("abort"), may_have_resent=_never),
+    "imaplib": Client(_rows("abort"), resend=_never),
     "smtplib": Client(
         _rows("SMTPServerDisconnected", "SMTPConnectError"),
         # Not their base class, which is also raised for a reply to QUIT, after the mail is sent.
@@ -331,21 +407,21 @@ CLIENTS: Final[Mapping[str, Client]] = {
         ),
         _never,
     ),
-    "socket": Client(_rows(unreached="gaierror herror"), may_have_resent=_never),
-    "sqlite3": Client(kind_rows=_rows(OperationalError=_sqlite_conflict), may_have_resent=_never),
+    "socket": Client(_rows(unreached="gaierror herror"), resend=_never),
+    "sqlite3": Client(kind_rows=_rows(OperationalError=_sqlite_conflict), resend=_never),
     "ssl": Client(
         _rows("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
-        may_have_resent=_never,
+        resend=_never,
     ),
-    "subprocess": Client(_rows("TimeoutExpired"), may_have_resent=_never),
+    "subprocess": Client(_rows("TimeoutExpired"), resend=_never),
     # `urlopen` wraps only errors that occur before the request is fully sent.
     "urllib": Client(
         _rows(
             "ContentTooShortError", "URLError", HTTPError=lambda error: status_finding(error.code)
         ),
-        may_have_resent=_urllib_has_resent,
+        resend=_urllib_resend,
     ),
-    "raftoral": Client(_rows("ProposalUnknown NodeStopped", "Unavailable"), may_have_resent=_never),
+    "raftoral": Client(_rows("ProposalUnknown NodeStopped", "Unavailable"), resend=_never),
     # HTTP and gRPC
     "aiohttp": Client(
         _rows(
@@ -353,12 +429,10 @@ CLIENTS: Final[Mapping[str, Client]] = {
             "ClientConnectorError ClientSSLError ConnectionTimeoutError",
             ClientResponseError=lambda error: status_finding(error.status),
         ),
-        may_have_resent=_aiohttp_has_resent,
+        resend=_aiohttp_resend,
         readers=("aiohttp.client_reqrep.json", "aiohttp.client_reqrep.start"),
     ),
-    "anyio": Client(
-        _rows("BrokenResourceError EndOfStream IncompleteRead"), may_have_resent=_never
-    ),
+    "anyio": Client(_rows("BrokenResourceError EndOfStream IncompleteRead"), resend=_never),
     "grpc": Client(_rows(RpcError=_classify_grpc), _rows(RpcError=_grpc_status), _never),
     **dict.fromkeys(("httpcore", "httpcore2", "httpx", "httpx2"), _HTTPX),
     # Its ConnectionError wraps an error of urllib3, which decides the verdict.
@@ -368,21 +442,22 @@ CLIENTS: Final[Mapping[str, Client]] = {
             "ConnectTimeout ProxyError",
             HTTPError=_classify_response,
         ),
-        may_have_resent=_requests_has_resent,
+        resend=_requests_resend,
         readers=("requests.models.json",),
     ),
     # It reports a connection that breaks behind a proxy as a ProxyError, so its readers decide.
     "urllib3": Client(
         _rows("TimeoutError ProtocolError", "ConnectTimeoutError EmptyPoolError ProxyError"),
         _rows(ResponseError=_last_retried_status),
-        _urllib3_has_resent,
+        _urllib3_resend,
         ("urllib3.connection.getresponse", "urllib3.response._raw_read", "urllib3.response.json"),
     ),
     # SDKs
     **dict.fromkeys(("anthropic", "openai"), _MODEL_API),
     "botocore": Client(
         _rows("HTTPClientError IncompleteReadError", "ConnectionError", ClientError=_classify_aws),
-        may_have_resent=_aws_has_resent,
+        resend=_aws_resend,
+        readers=("botocore.parsers.parse",),
     ),
     "stripe": Client(_rows(StripeError=_classify_stripe), _rows(APIError=_stripe_unreadable)),
     # Databases
@@ -403,7 +478,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
         _rows(OperationalError=_classify_postgres), _rows(Error=_postgres_conflict), _never
     ),
     "psycopg_pool": Client(
-        _rows(unreached="PoolClosed PoolTimeout TooManyRequests"), may_have_resent=_never
+        _rows(unreached="PoolClosed PoolTimeout TooManyRequests"), resend=_never
     ),
     "pymongo": Client(
         _rows("AutoReconnect WTimeoutError", "ServerSelectionTimeoutError WaitQueueTimeoutError")
@@ -411,7 +486,9 @@ CLIENTS: Final[Mapping[str, Client]] = {
     "redis": Client(_REDIS, _rows(ResponseError=_redis_refusal)),
     "valkey": Client(kind_rows={**_REDIS, "ResponseError": _redis_refusal}),
     # Libraries between an activity and its client
-    **dict.fromkeys(("backoff", "stamina", "tenacity"), Client()),
+    "backoff": Client(resend=_backoff_resend),
+    "stamina": Client(),
+    "tenacity": Client(resend=_tenacity_resend),
     **dict.fromkeys(("aiohappyeyeballs", "aiosqlite", "asgiref", "boto3"), _PASSES_THROUGH),
     **dict.fromkeys(("ddtrace", "opentelemetry", "sentry_sdk", "wrapt"), _PASSES_THROUGH),
     **dict.fromkeys(("django", "sqlalchemy", "sqlmodel", "uvloop"), _PASSES_THROUGH),

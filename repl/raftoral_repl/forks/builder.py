@@ -31,15 +31,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.replay.waits import Wait
-    from raftoral_repl.forks.fork_run import Candidate, Choose, Find, Timeouts
+    from raftoral_repl.forks.fork_run import Candidate, Choose, Find, FindActivity, Timeouts
     from raftoral_repl.history import History, Route
 
 
 class Lookups(TypedDict):
-    """How a `ForkBuilder` finds the code and the version of a child."""
+    """How a `ForkBuilder` finds the code and the version of a child, and an activity."""
 
     find: Find
     choose: Choose
+    activity: FindActivity
 
 
 class ForkBuilder:
@@ -57,6 +58,7 @@ class ForkBuilder:
         *,
         find: Find | None = None,
         choose: Choose | None = None,
+        activity: FindActivity | None = None,
     ) -> None:
         self._base, target = base, base.at(route)
         is_end = cut == len(target.times)
@@ -76,6 +78,7 @@ class ForkBuilder:
             now,
             find,
             choose,
+            activity,
         )
         cut_of = (lambda each: len(each.times)) if is_end else cut_points(base, route, cut, clock)
         self._top = self.run = ForkRun(self._shared, base, cut_of)

@@ -83,7 +83,8 @@ def _flat(lists):
 # ------------------------------------------------------------------ steps
 def activity_name(service, options):
     """Return the name of the activity that calls a service for a step with these options."""
-    return f"service.{service}" + "_plain" * bool(options.get("plain"))
+    suffix = "_bare" if options.get("bare") else "_plain" * bool(options.get("plain"))
+    return f"service.{service}{suffix}"
 
 
 def _with_effort(effect, options):
@@ -93,7 +94,7 @@ def _with_effort(effect, options):
 def _step(name, activity, options):
     """Return a call of a service, which gets the options too and behaves as they say."""
     step = _with_effort(Compute(name, activity_name(activity, options), options=options), options)
-    # A call by name lacks what `@activity` declares, and each story has its own activities.
+    # A call by name lacks `raises`, and each story has its own activities.
     step.call = replace(step.call, raises=("No",), idempotent="idempotent" in options)
     if "raises" in options:
         step = step.raises(*options["raises"])

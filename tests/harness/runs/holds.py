@@ -8,13 +8,14 @@ from tests.harness.runs.story import trees
 
 FAULTS = (
     *("no", "busy", "limited", "lost", "lost", "hang", "bug", "bug"),
-    *("401", "409", "429", "500", "503", "resent", "late_bug"),
+    *("401", "409", "429", "500", "503", "late_429", "late_busy", "late_bug"),
 )
+LATE_REFUSALS = {"late_429": "429", "late_busy": "busy"}
 DECLARATIONS = (["Exception"], ["StatusError"], ["TimeoutError", "ConnectionRefusedError"])
 OPTIONS = (
     *({"idempotent": True}, {"best_effort": True}, {"once": True}),
     *({"tries": 1}, {"tries": 3}, {"deadline": 2.6}, {"timeout": 1.6}),
-    *({"plain": True}, {"part": "same"}),
+    *({"plain": True}, {"part": "same"}, {"bare": True}, {"bare": True}),
     *({"raises": each} for each in DECLARATIONS),
 )
 INTERRUPTIONS = ("cancel", "cancel", "terminate", "pause", "crash", "crash", "restart", "look")
@@ -104,8 +105,11 @@ def _add_faults(story, random, share):
             options.pop("best_effort", None)
         if kind == "undo":
             options.pop("part", None)
-        if kind != "book":
-            options["script"] = [each.replace("resent", "429") for each in options["script"]]
+        if options.get("bare"):
+            options.pop("plain", None)
+        if not options.get("bare") or {"tries", "idempotent"} & {*options}:
+            # Its author has said that no work precedes a refusal.
+            options["script"] = [LATE_REFUSALS.get(each, each) for each in options["script"]]
 
 
 def let_rivals_lose(story):

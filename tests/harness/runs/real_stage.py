@@ -28,7 +28,7 @@ SOCKET = "RAFTORAL_TEST_SERVICES"
 """The environment variable that tells workers where the services listen."""
 
 
-@activity("service.work_plain", process=True)
+@activity("service.work_plain", process=True, retry=True)
 def work_in_process(options: Any, booking: Any = None) -> Any:
     """Run the service ``work`` in a worker process. The test's process records the call while it is connected."""
 

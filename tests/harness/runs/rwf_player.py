@@ -68,7 +68,7 @@ class _Services(Services):
             return function(json.loads(options), booking)
 
         parsing = awaited if iscoroutinefunction(function) else plain
-        return activity(declared.name)(wraps(function)(parsing))
+        return activity(declared.name, retry=declared.retry)(wraps(function)(parsing))
 
     @contextmanager
     def calling(self, service, options):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 
 from tests.harness.runs.flows import ASKED, FIRST_RETRY_S, FLOW, activity_name, ask_payload
-from tests.harness.runs.services import SERVICES
+from tests.harness.runs.services import SERVICES, SUFFIXES
 from tests.harness.runs.story import trees
 
 UNSAYABLE = {
@@ -86,7 +86,7 @@ def printed(story, version, *, amended=False):
         f" -> {'json' if name == 'work' else 'string'}"
         + _declaration(declared.get(f"service.{name}{suffix}", {}))
         for name in SERVICES
-        for suffix in ("", "_plain")
+        for suffix in SUFFIXES
     ]
     others = sorted(printer.children - {(FLOW, version)})
     workflow = _block(

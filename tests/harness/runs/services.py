@@ -6,8 +6,11 @@ The options of a step say how its service behaves:
     One word for each of the first calls of the step; later ones succeed. ``no`` refuses and ``busy`` is unreachable,
     both without doing the work. ``lost`` does it and loses the response, ``hang`` responds very late, and ``big``
     returns more than can be stored. ``limited`` refuses and states a retry delay.
-    Of the HTTP statuses, only ``500`` follows the work; ``resent`` is a 429 after the work.
-    The activity has a ``bug`` before the work, or a ``late_bug`` after it.
+    Of the HTTP statuses, only ``500`` follows the work. With ``late_429`` and ``late_busy``, a second request is
+    refused after the work. The activity raises an error that it does not declare before the work (``bug``), or has a
+    ``late_bug`` after it.
+``bare``
+    The activity declares nothing. All others have ``retry=True``.
 ``takes``, ``beats``
     The duration in seconds, and whether the activity sends a heartbeat first.
 ``plain``, ``firm``
@@ -36,6 +39,7 @@ from tests.harness.runs.flows import cargo
 from tests.harness.runs.reading import booking_key
 
 SERVICES = ("work", "book", "unbook", "open", "close")
+SUFFIXES = ("", "_plain", "_bare")
 SECRET = "secret-"
 """The prefix of every payload."""
 HANG_S = 12
@@ -54,13 +58,15 @@ class StatusError(Exception):
 
     def __init__(self, behavior):
         super().__init__(behavior)
-        self.status_code = int(behavior.replace("resent", "429"))
+        self.status_code = int(behavior.removeprefix("late_"))
 
 
 WITHOUT_WORK = ("no", "busy", "limited", "bug", "401", "409", "429", "503")
 ERRORS = {
-    **dict.fromkeys(("401", "409", "429", "500", "503", "resent"), StatusError),
-    **dict.fromkeys(("bug", "late_bug"), ValueError),
+    **dict.fromkeys(("401", "409", "429", "500", "503", "late_429"), StatusError),
+    "bug": ValueError,
+    "late_bug": KeyError,
+    "late_busy": ConnectionRefusedError,
     "limited": LimitedError,
     "no": WorkflowFailed,
     "busy": ConnectionRefusedError,
@@ -168,7 +174,7 @@ class Services:
         """Set while a crashed node is being stopped, so that it starts nothing after its crash."""
 
     def activities(self):
-        """Return an async and a plain activity for each service, and the one that publishes tokens."""
+        """Return an async, a plain and a bare activity for each service, and the one that publishes tokens."""
 
         async def publish(token: str) -> None:
             attempt = current_attempt()
@@ -206,8 +212,9 @@ class Services:
                 call.speak("end")
                 return self.respond(call)
 
-        yield activity(f"service.{service}")(awaited)
-        yield activity(f"service.{service}_plain")(plain)
+        yield activity(f"service.{service}", retry=True)(awaited)
+        yield activity(f"service.{service}_plain", retry=True)(plain)
+        yield activity(f"service.{service}_bare")(awaited)
 
     @contextmanager
     def calling(self, service, options):
@@ -239,10 +246,13 @@ class Services:
         return behavior in WITHOUT_WORK
 
     def is_hidden(self, key):
-        """Return whether each call that worked under a key then raised an error that implies no doubt."""
-        return {each.behavior for each in self.calls if each.key == key and each.has_worked} == {
-            "late_bug"
-        }
+        """Return whether each call that worked under a key then raised an error that its step wrongly declares."""
+        worked = [each for each in self.calls if each.key == key and each.has_worked]
+        return bool(worked) and all(
+            each.behavior.startswith("late_")
+            and {"Exception", ERRORS[each.behavior].__name__} & {*each.options.get("raises", ())}
+            for each in worked
+        )
 
     def speaking_part(self, call) -> str:
         """Do the part of a call, in its attempt."""
@@ -272,6 +282,8 @@ class Services:
 
     def respond(self, call):
         """Return the result of a call, usually its key, or raise its error."""
+        if call.behavior == "late_bug":
+            return call.options["no such field"]
         if error := ERRORS.get(call.behavior):
             raise error(call.behavior if error is StatusError else "No")
         call.returned = True

@@ -33,8 +33,15 @@ STORIES = {
     "take no conflict for busy": story("lost 409", idempotent=True),
     "ignore idempotent": story("500", idempotent=True),
     "raise an undeclared error": story("bug"),
-    "trust a busy response": story("resent", kind="book", tries=1),
-    "end doubt by an unsent request": story("lost busy", tries=2),
+    "trust a refusal without a word": story("late_429", bare=True),
+    "take a bug for no work": story("late_bug"),
+    "give a compensation up": story(
+        "ok", {"do": "cancel"}, kind="book", takes=2, undo={"script": ["no"]}
+    ),
+    "retry any activity": story("late_busy", bare=True),
+    "take a count for a promise": story("lost", tries=3),
+    "let a saga repeat any step": story("lost", {"do": "cancel"}, kind="book"),
+    "end doubt by an unsent request": story("lost busy", tries=2, idempotent=True),
     "end doubt by a denial": story("lost 401", idempotent=True),
     "end doubt by any other error": story("lost bug", idempotent=True),
     "keep doubt after a named error": story("503 no", idempotent=True),
@@ -48,7 +55,9 @@ STORIES = {
         "bug bug", {"do": "resolve", "again": True, "late": True, "who": 1}
     ),
     "keep the record of a step that has ended": story("bug", {"do": "look"}, deadline=0.5),
-    "ignore the outcome that a saga finds": story("lost bug", {"do": "cancel"}, kind="book"),
+    "ignore the outcome that a saga finds": story(
+        "lost bug", {"do": "cancel"}, kind="book", idempotent=True
+    ),
     "start a fork outside its source's queue": {
         "run_queue": {"concurrency": 1},
         "runs": [{"generations": [["generation", "g", {}, *SLOW_STEPS]], "queue": "k"}],

@@ -25,7 +25,7 @@ from tests.harness.runs import checks
 from tests.harness.runs.calm import calm
 from tests.harness.runs.player import Player
 from tests.harness.runs.record import History
-from tests.harness.runs.services import ERRORS, SERVICES, Token
+from tests.harness.runs.services import ERRORS, SERVICES, SUFFIXES, Token
 from tests.harness.runs.virtual_stage import EPOCH_MS, VirtualStage
 
 ACTIONS = (
@@ -68,7 +68,7 @@ class _Calls:
         mocks = {
             f"service.{service}{suffix}": partial(self._attempt, service)
             for service in SERVICES
-            for suffix in ("", "_plain")
+            for suffix in SUFFIXES
         }
         world = World(registry, mocks={**mocks, "service.publish": self._publish}, start=EPOCH_MS)
         world.settled = self._settled

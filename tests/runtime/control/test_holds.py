@@ -440,36 +440,3 @@ async def test_a_step_that_its_saga_retries_needs_no_verdict(end):
         FAULTS.clear()
         assert await state(node, after=60) == "cancelled"
         assert ([*DONE.values()], await causes(node)) == (["card", "revert card"], [])
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("step", "error", "is_retried"),
-    [
-        ("Compute('a', 'book', 1).compensate('undo', 'bad')", KeyError, False),
-        ("Compute('a', 'book', 1).compensate('undo', 'bad')", ConnectionRefusedError, True),
-        (
-            "Compute('a', 'book', 1).undone_by(lambda _: Compute('u', 'undo', 'bad').retry(3))",
-            KeyError,
-            True,
-        ),
-        ("Parallel('no_undo', Compute('a', 'send', 'bad').retry(3))", KeyError, True),
-    ],
-)
-def test_the_log_says_whether_a_compensation_will_be_retried(
-    tmp_path, caplog, step, error, is_retried
-):
-    """A step's own policy counts, and its name does not."""
-    app = Project(tmp_path)
-
-    @app.play
-    async def _():
-        app.fail("bad", error=error)
-        body = f"yield from {step}\nraise WorkflowFailed('Chosen')"
-        await app.release(body)
-        await app.start()
-        await app.view(after=10)
-
-    first = next(each for each in caplog.messages if "attempt 1 of" in each)
-    attempts = sum("bad" in each for each in app.calls)
-    assert ("will be retried" in first, attempts > 1) == (is_retried, is_retried)

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import math
 from collections import defaultdict, deque
+from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -275,6 +276,7 @@ class Link:
         self._until = sent_at + self._lease_s
         if is_encrypted:
             self.taker.on_encrypted()
+        await self._declare()
         self._spawn(self._listen())
         state = "open"
         for number in count(1):
@@ -291,6 +293,13 @@ class Link:
             if not self._receive(response, sent_at):
                 self.reserved = (0, 0)
             self.taker.wake()
+
+    async def _declare(self) -> None:
+        """Say which activities may be attempted again, for the steps that call them by name."""
+        activities = self.taker.activities.items()
+        if repetitions := {name: each.repetition for name, each in activities if each.repetition}:
+            with suppress(InvalidInput):  # A node of 1.2 neither knows nor needs this request.
+                await self._call("declare", protocol.Declare(self.session, repetitions))
 
     def _next_exchange(self, number: int, last_state: str) -> protocol.Exchange | None:
         """Build the next exchange and reserve its slots, or return None if there is no reason for one."""

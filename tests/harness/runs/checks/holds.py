@@ -118,15 +118,22 @@ def listed_steps_are_in_doubt(record):
                 yield "agreement/a step with a known outcome stays listed", f"{run} {path}"
 
 
+def _may_be_repeated(options):
+    """Return whether a step's author has said that an attempt may follow one that has worked."""
+    is_best_effort = {"best_effort", "tries"} <= {*options}
+    return ("idempotent" in options or is_best_effort) and "once" not in options
+
+
 def only_repeatable_work_is_repeated(record):
-    """A service that ignores keys would do the work of any other step once, unless its node is lost."""
+    """By the services' own ledger, no other step works twice, unless its node is lost or a verdict says so."""
     for step in steps_of(record):
         first = step.calls[0]
-        allows = {"idempotent", "tries"} & {*first.options} or first.service in ("book", "unbook")
-        if first.service == "close" or (allows and "once" not in first.options):
+        if first.service == "close" or _may_be_repeated(first.options):
             continue
         verdicts = [
-            each for each in record.accepted(first.run, "resolve") if each.name == first.path
+            each
+            for each in record.accepted(first.run, "resolve")
+            if subject_of(each.name) == first.path
         ]
         for one, other in pairwise([*step.calls, None]):
             if not one.has_worked:
@@ -144,7 +151,7 @@ def only_repeatable_work_is_repeated(record):
                 ),
                 run_retried=len(step.histories) > 1
                 and (
-                    one.behavior == "late_bug"
+                    record.services.is_hidden(one.key)
                     or _is_terminated_unheld(step)
                     or first.service == "unbook"
                 ),

@@ -1,0 +1,22 @@
+"""What the author of an activity has said about attempting it again."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+
+class Repetition(IntEnum):
+    """When an activity may be attempted again after an error. Each value allows what the one before it allows."""
+
+    NEVER = 0
+    AFTER_REFUSAL = 1
+    """``retry=True``: after a temporary refusal, which shows that the attempt has done nothing."""
+    ALWAYS = 2
+    """``idempotent=True``: also after an attempt that may have done the work."""
+
+    @classmethod
+    def of(cls, *, retry: bool, idempotent: bool) -> Repetition:
+        """Return the meaning of the options of `activity`."""
+        if idempotent:
+            return cls.ALWAYS
+        return cls.AFTER_REFUSAL if retry else cls.NEVER

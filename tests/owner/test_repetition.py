@@ -1,0 +1,190 @@
+"""A step is attempted again only if its author has said so. Each test counts the work in a ledger of its own."""
+
+import json
+
+import pytest
+
+from raftoral import (
+    RESULT,
+    Compute,
+    Registry,
+    Saga,
+    Sleep,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    durable,
+)
+from raftoral.testing import World
+
+
+def raising(error):
+    """Return a function that raises an error on purpose."""
+
+    def fault():
+        raise error
+
+    return fault
+
+
+def failed_assertion():
+    """Fail as a check of a response does."""
+    assert not "paid"
+
+
+class Refused(Exception):
+    """An error of the application."""
+
+
+LOST, REFUSAL, OWN = map(raising, (TimeoutError(), ConnectionRefusedError(), Refused()))
+BUGS = (lambda: {}["id"], lambda: json.loads("<html>"), lambda: int("x"), failed_assertion)
+
+
+def play(fault, option=lambda step: step, *, by_name=False, cancels=False, **declared):
+    """Run a saga whose first charge has a fault after its work. Return the world and the ledger."""
+    ledger = []
+
+    @activity("charge", **declared)
+    def charge() -> str:
+        ledger.append("charge")
+        if current_attempt().attempt == 1:
+            fault()
+        return "p-1"
+
+    @activity("refund")
+    def refund(payment: str) -> None:
+        ledger.append(f"refund {payment}")
+
+    def steps():
+        step = Compute("pay", "charge" if by_name else charge)
+        yield from option(step.compensate(refund, RESULT) if cancels else step)
+        yield from Sleep("1h")
+
+    @durable("order")
+    def order():
+        try:
+            yield from Saga(steps())
+        except WorkflowFailed:
+            return "fell back"
+        return "paid"
+
+    world = World(
+        Registry.of(order, charge, refund),
+        mocks={"charge": charge.function, "refund": refund.function},
+    )
+    world.start("order", run_id="r")
+    if cancels:
+        world.at("100ms", lambda: world.cancel("r"))
+    world.run()
+    return world, ledger
+
+
+def holds(world):
+    """Return the path and the doubt of each open step that is held."""
+    return [(each.path, each.in_doubt) for each in world.holds("r") if not each.ended]
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize(
+    ("fault", "declared", "charges"),
+    [
+        (LOST, {}, 1),
+        (LOST, {"retry": True}, 1),
+        (LOST, {"idempotent": True}, 2),
+        (REFUSAL, {}, 1),
+        (REFUSAL, {"retry": True}, 2),
+        (REFUSAL, {"idempotent": True}, 2),
+        (BUGS[0], {"idempotent": True}, 1),
+    ],
+)
+def test_the_activity_says_what_is_retried(fault, declared, charges, by_name):
+    """That holds for a call by name too."""
+    world, ledger = play(fault, by_name=by_name, **declared)
+    assert ledger == ["charge"] * charges
+    assert holds(world) == [("pay", True)] * (charges == 1)
+
+
+@pytest.mark.parametrize(
+    ("fault", "option", "charges"),
+    [
+        (LOST, lambda step: step.retry(3), 1),
+        (LOST, lambda step: step.retry(3, only=TimeoutError), 2),
+        (LOST, lambda step: step.retry(3).best_effort(), 2),
+        (REFUSAL, lambda step: step.retry(3), 2),
+        (OWN, lambda step: step.retry(3), 2),
+        *((bug, lambda step: step.retry(3), 1) for bug in BUGS),
+    ],
+)
+def test_a_count_of_attempts_is_no_promise_that_they_are_safe(fault, option, charges):
+    """After a lost response or a bug, it needs a further word."""
+    assert play(fault, option)[1] == ["charge"] * charges
+
+
+@pytest.mark.parametrize("fault", [LOST, REFUSAL, *BUGS])
+def test_no_fallback_follows_work_that_may_be_done(fault):
+    """The deadline does not end such a step."""
+    world, _ = play(fault, lambda step: step.deadline("1m"))
+    assert (world.status("r"), holds(world)) == ("running", [("pay", True)])
+
+
+@pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize("fault", [LOST, REFUSAL, BUGS[0]])
+@pytest.mark.parametrize(
+    ("verdict", "result", "refunds"), [("done", "p-7", ["refund p-7"]), ("fail", None, [])]
+)
+def test_a_cancelled_saga_asks_an_operator_whether_its_step_was_done(
+    fault, once, verdict, result, refunds
+):
+    """A result is then compensated."""
+    world, ledger = play(fault, lambda step: step.at_most_once() if once else step, cancels=True)
+    assert (ledger, holds(world)) == (["charge"], [("undo/pay#outcome", True)])
+    world.resolve("r", "undo/pay#outcome", verdict, result=result)
+    world.run()
+    assert (world.status("r"), ledger[1:], world.holds("r")) == ("cancelled", refunds, [])
+
+
+@pytest.mark.parametrize(
+    ("option", "declared"),
+    [
+        (lambda step: step, {"idempotent": True}),
+        (lambda step: step.retry(3, only=TimeoutError), {}),
+    ],
+)
+def test_a_cancelled_saga_repeats_a_step_that_allows_it(option, declared):
+    """It needs no operator."""
+    world, ledger = play(LOST, option, by_name=True, cancels=True, **declared)
+    assert (world.status("r"), ledger) == ("cancelled", ["charge", "charge", "refund p-1"])
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_a_refund_that_fails_stays_listed_although_the_code_catches_it(is_given_up):
+    """Only its own step can give it up."""
+
+    @activity("transfer", raises=Refused, idempotent=True)
+    def transfer(cents: int) -> None:
+        if cents < 0:
+            raise Refused
+
+    def steps():
+        errors = [Refused] * is_given_up
+        yield from Compute("pay", transfer, 900).undone_by(
+            lambda _: Compute(None, transfer, -900).raises(*errors)
+        )
+        raise WorkflowFailed("SoldOut")
+
+    @durable("order")
+    def order():
+        try:
+            yield from Saga(steps())
+        except WorkflowFailed:
+            return "refunded"
+
+    world = World(Registry.of(order, transfer), mocks={"transfer": transfer.function})
+    world.start("order", run_id="r")
+    world.run()
+    [hold] = world.holds("r")
+    assert (hold.path, hold.error, hold.ended) == ("undo/pay", "Refused", is_given_up)
+    assert world.status("r") == ("completed" if is_given_up else "running")
+    world.resolve("r", "undo/pay", "done")
+    world.run()
+    assert (world.status("r"), world.holds("r")) == ("completed", [])
