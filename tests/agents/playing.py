@@ -28,7 +28,7 @@ with_and_without_by = pytest.mark.parametrize("by", ["prompt", None])
 def world_of(function, attempts=3):
     """Return a world in which a run has started that calls the async ``function`` as its only step."""
 
-    @activity("work")
+    @activity("work", idempotent=True)
     async def work() -> object:
         return await function()
 

@@ -4,7 +4,6 @@ import httpx
 import pytest
 
 from raftoral import Compute, Flow, Registry, RunHeld, WorkflowFailed, activity, durable
-from raftoral.advice import slips
 from raftoral.testing import InTurn, Takes, World, run
 from tests.docs.check import ROOT
 
@@ -27,11 +26,18 @@ def safe() -> str:
     return "ok"
 
 
+@activity(retry=True)
+def single() -> str:
+    """Stand for one that makes a single request."""
+    return "ok"
+
+
 def step_of(form):
     """Return a step, by the words of the guide or of a test."""
     return {
         "nothing": lambda: Compute("step", plain),
         "`idempotent=True`": lambda: Compute("step", safe),
+        "`retry=True`": lambda: Compute("step", single),
         "`.best_effort()`": lambda: Compute("step", plain).best_effort(),
         "`.at_most_once()`": lambda: Compute("step", plain).at_most_once(),
         "declared": lambda: Compute("step", plain).raises(Declined),
@@ -56,7 +62,7 @@ def ending(form, *attempts):
     """Return how a step ends whose first attempts have these outcomes."""
     mock = InTurn(*attempts, "retried")
     try:
-        return run(flow, form, mocks={plain: mock, safe: mock}).result
+        return run(flow, form, mocks={plain: mock, safe: mock, single: mock}).result
     except RunHeld:
         return "held"
 
@@ -96,7 +102,7 @@ def test_a_step_meets_trouble(form, trouble, expected):
         assert ending(form, error) == (type(error).__name__ if expected == "raised" else expected)
         return
     mock = Takes("10s", "retried")
-    world = World(Registry.of(flow), mocks={plain: mock, safe: mock})
+    world = World(Registry.of(flow), mocks={plain: mock, safe: mock, single: mock})
     world.start("flow", [form])
     world.at("5s", world.crash)
     world.run()
@@ -127,24 +133,17 @@ def test_a_used_up_policy_holds_the_step():
 
 def test_the_header_retry_after_is_not_read():
     """Only the exception's attribute delays a retry."""
-    at_once = run(flow, "nothing", mocks={plain: "ok"}).clock
-    after_429 = run(flow, "nothing", mocks={plain: InTurn(_status(429), "ok")}).clock
+    at_once = run(flow, "`retry=True`", mocks={single: "ok"}).clock
+    after_429 = run(flow, "`retry=True`", mocks={single: InTurn(_status(429), "ok")}).clock
     assert (after_429 - at_once).total_seconds() < 5
 
 
 @pytest.mark.parametrize(
-    ("outcome", "expected", "advice"),
-    [
-        ("unknown", "held", []),
-        ("won", "Declined", []),
-        ("lost", "Declined", ["unknown"]),
-        ("unsent", "Declined", ["unreached"]),
-    ],
+    ("outcome", "expected"),
+    [("unknown", "held"), ("lost", "held"), ("won", "Declined"), ("unsent", "Declined")],
 )
-def test_the_name_of_a_kind_is_no_outcome(outcome, expected, advice):
-    """It has no effect, and a warning has the right word."""
+def test_an_outcome_may_name_a_kind(outcome, expected):
+    """Any other word has no effect."""
     error = Declined()
     error.outcome = outcome
-    with slips.capture() as found:
-        assert ending("declared", error) == expected
-    assert [each.message.split('"')[-2] for each in found] == advice
+    assert ending("declared", error) == expected

@@ -7,6 +7,7 @@ from raftoral import (
     Compute,
     Registry,
     WorkflowFailed,
+    activity,
     durable,
 )
 from raftoral.machines.commands import RetryRun
@@ -57,7 +58,9 @@ class Shipping:
     def __init__(self, body, down, silent=""):
         flow = durable("main")(body)
         self.down, self.silent, self.done = down.split(), silent.split(), []
-        self.world = World(Registry(workflows=[flow, errand]), mocks={"serve": self._serve})
+        serve = activity("serve", idempotent=bool(silent))(lambda *_: None)
+        registry = Registry(workflows=[flow, errand], activities=[serve])
+        self.world = World(registry, mocks={"serve": self._serve})
         self.world.start(flow)
         self.world.run()
         assert self.world.status("run") == "failed"

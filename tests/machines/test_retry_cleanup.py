@@ -188,7 +188,7 @@ def test_new_keys_spare_a_step_that_was_in_doubt_at_terminate():
     """Only its first key can lead to what it may have booked."""
 
     def body():
-        hold = call("slow-hold").timeout("10m").retry(3, first="1h", longest="1h")
+        hold = call("slow-hold").timeout("10m").retry(3, first="1h", longest="1h", only="Timeout")
         yield from Saga(hold.compensate("call", "free", RESULT))
 
     service = Service(body)

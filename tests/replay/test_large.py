@@ -32,7 +32,7 @@ from raftoral.values.limits import LARGE_BYTES_MAX
 LARGE = b"x" * LARGE_BYTES_MAX
 
 
-@activity("book")
+@activity("book", idempotent=True)
 def book() -> bytes:
     return LARGE
 
@@ -65,7 +65,7 @@ def trip(how: str) -> Flow[None]:
 
 
 def given_up(flow, *arguments, mocks) -> tuple[str, list[str]]:
-    """Cancel a run whose step is held for its result. Return the name of its error, and its calls."""
+    """Cancel a run whose step is held for its result. Return its error or "held", and its calls."""
     is_python = isinstance(flow, Workflow)
     registry, definitions = (Registry.of(flow), []) if is_python else (Registry(), [flow])
     world = World(registry, definitions=definitions, mocks=mocks)
@@ -74,7 +74,8 @@ def given_up(flow, *arguments, mocks) -> tuple[str, list[str]]:
     assert ["BadResult" in each.error for each in world.holds()] == [True]
     world.cancel("run")
     world.run()
-    return world.events()[-1].value[0], [name for name, _ in world.attempts_made]
+    ending = "held" if world.status("run") == "running" else world.events()[-1].value[0]
+    return ending, [name for name, _ in world.attempts_made]
 
 
 @pytest.mark.sampled
@@ -83,11 +84,11 @@ def given_up(flow, *arguments, mocks) -> tuple[str, list[str]]:
     [
         ("plain", LARGE, "Cancelled", "book book cancel"),
         ("plain", object(), "Cancelled", "book book cancel"),
-        ("once", LARGE, "CompensationFailed", "book"),
+        ("once", LARGE, "held", "book"),
         ("function", LARGE, "Cancelled", "book book cancel"),
         ("only", LARGE, "Cancelled", "book book book book cancel"),
         ("late", InTurn(Takes("1m"), LARGE), "Cancelled", "book book book cancel"),
-        ("result", LARGE, "CompensationFailed", "book book"),
+        ("result", LARGE, "held", "book book"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -152,7 +153,7 @@ def test_the_language_knows_whether_a_compensation_reads_the_result(file):
     mocks = {"seats.book": "x" * LARGE_BYTES_MAX, "seats.free": None}
     assert given_up(rwf(file, "by_name"), mocks=mocks) == ("Cancelled", ["seats.book", *mocks])
     assert given_up(rwf(file, "by_result"), mocks=mocks) == (
-        "CompensationFailed",
+        "held",
         ["seats.book"] * 2,
     )
 

@@ -168,7 +168,7 @@ def test_grpc():
         service.start()
         seen = [call(port, b"decline"), call(port, b"wait", IMPATIENT), call(port, b"stop")]
     with server("refuses") as port:
-        assert [*seen, call(port, b"")] == [FAILED, UNKNOWN, UNKNOWN, UNREACHED]
+        assert [*seen, call(port, b"")] == [FAILED, UNKNOWN, UNKNOWN, UNKNOWN]
 
 
 def _chain(outer, inner, how):
@@ -241,7 +241,7 @@ def test_a_saga_refunds_a_charge_whose_response_was_lost(attempts, responses, re
     """When its held run is cancelled, it asks again until the provider says which it was."""
     left, refunded = [*responses], []
 
-    @activity("charge")
+    @activity("charge", idempotent=True)
     def charge() -> None:
         if (how := left.pop(0)) == "402":
             raise WorkflowFailed("Declined")

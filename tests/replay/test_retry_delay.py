@@ -95,8 +95,9 @@ def test_a_request_to_wait_keeps_the_doubt_about_an_earlier_attempt(delay, last)
 
     @durable
     def w():
-        yield from Saga(twice(Compute("seat", "hold")).raises(BusyError).compensate("free"))
+        yield from Saga(twice(Compute("seat", seat)).raises(BusyError).compensate("free"))
 
+    seat = activity("hold", idempotent=True)(lambda: None)
     hold = InTurn(TimeoutError(), BusyError(delay), BusyError(delay), "12A")
     world = World(Registry.of(w), mocks={"hold": hold, "free": None})
     world.start(w)

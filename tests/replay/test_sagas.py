@@ -66,13 +66,13 @@ class Gateway:
         return sum(self.charged.values()) - sum(self.refunded.values())
 
 
-@activity("charge", raises="Declined")
+@activity("charge", raises="Declined", idempotent=True)
 def charge(amount: int) -> str:
     """Take money."""
     raise NotImplementedError
 
 
-@activity("refund")
+@activity("refund", idempotent=True)
 def refund(payment: str) -> None:
     """Give it back."""
     raise NotImplementedError
@@ -354,10 +354,9 @@ def test_a_result_that_cannot_be_used_is_no_sign_that_nothing_was_done() -> None
     one.run()
     one.cancel("run")
     one.run()
-    failed = failure(one)
-    assert failed.name == "CompensationFailed"
-    assert "`payment` is not taken back: OutcomeUnknown" in failed.message
-    assert "BadResult" in failed.message
+    assert [(each.path, each.error) for each in one.holds()] == [
+        ("undo/payment#outcome", "BadResult")
+    ]
     one.close()
 
 
@@ -408,7 +407,7 @@ def test_what_was_never_begun_is_not_done_to_be_taken_back() -> None:
 
 
 def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
-    """The step may not be repeated, so the failure names it for an operator."""
+    """The step may not be repeated, so its saga waits for an operator."""
 
     @durable
     def once() -> Flow[Any]:
@@ -421,10 +420,7 @@ def test_what_may_be_attempted_once_is_told_to_be_unknown() -> None:
     one.start("once")
     one.run()
     give_up(one)
-    failed = failure(one)
-    assert failed.name == "CompensationFailed"
-    assert "`payment`" in failed.message
-    assert "outcome unknown" in failed.message
+    assert [(each.path, each.in_doubt) for each in one.holds()] == [("undo/payment#outcome", True)]
     assert gateway.keys == ["run/0/payment"]
     one.close()
 

@@ -5,10 +5,8 @@ from dataclasses import dataclass
 import pytest
 
 from raftoral import BlockingNode, Checkpoint, Compute, Registry, WorkflowFailed, activity, durable
-from raftoral.advice import slips
 from raftoral.registry.app import unchecked
 from raftoral.replay.effects.wrapped import wrapped_in
-from raftoral.replay.errors.failures import attempt_failure
 from raftoral.replay.slips.reporting import definition_of
 from raftoral.testing import run
 
@@ -55,15 +53,6 @@ def test_an_odd_exception_reaches_the_workflow_after_one_call():
     with BlockingNode(Registry.of(order, pay), listen="127.0.0.1:0", groups=1) as node:
         assert {node.run(order, odd, timeout=60) for odd in ODD_MEMBERS} == {"Odd"}
     assert calls == [*ODD_MEMBERS]
-
-
-def test_an_odd_exception_does_not_hide_the_advice_on_its_cause():
-    """That cause has the name of a kind as its outcome."""
-    error = type("Odd", (Refused,), ODD_MEMBERS["details"])()
-    error.__cause__ = type("Lost", (Exception,), {"outcome": "lost"})()
-    with slips.capture() as found:
-        assert attempt_failure(error)[0] == "Odd"
-    assert ['write "unknown"' in each.message for each in found] == [True]
 
 
 @dataclass

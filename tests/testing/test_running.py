@@ -47,7 +47,7 @@ def test_input_by_name() -> None:
 
 def test_a_mock_is_a_value_an_error_a_function_or_takes_time() -> None:
     """Whatever a mock is, retries, timeouts and failures are the engine's own."""
-    failing = InTurn(WorkflowFailed("Busy"), TimeoutError("slow"), "p-1")
+    failing = InTurn(WorkflowFailed("Busy"), ConnectionRefusedError("down"), "p-1")
     assert run(flows.gives_up, mocks={"shop.charge": failing}).result == "Busy"
     tested = run(flows.order, "o", mocks={flows.charge: failing, flows.ship: "t"})
     assert [name for name, _ in tested.calls] == ["shop.charge"] * 3 + ["shop.ship"]

@@ -42,7 +42,7 @@ def test_a_mock_can_emit_and_emit_needs_no_mock():
     def mock(words):
         emit(f"attempt {current_attempt().attempt}")
         if current_attempt().attempt == 1 and len(words) == 2:
-            raise ConnectionResetError
+            raise ConnectionRefusedError
         return 0
 
     tested = run(turns, 0, mocks={say: mock}, children=[speech])

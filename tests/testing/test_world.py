@@ -12,7 +12,7 @@ from raftoral.ids import RunId
 from raftoral.machines import commands
 from raftoral.registry.app import Registry
 from raftoral.replay.display.describe import describe
-from raftoral.replay.effects import Compute, Flow, Saga, durable
+from raftoral.replay.effects import Compute, Flow, Saga, activity, durable
 from raftoral.testing import Takes, World
 from tests.replay import forest
 from tests.replay.forest import FOREST
@@ -148,7 +148,8 @@ def test_older_compensations_wait_for_three_failures_also_if_an_attempt_is_lost(
     def trip() -> Flow[None]:
         yield from Saga(body())
 
-    one = World(Registry(workflows=[trip]))
+    undo = activity("undo.new", retry=True)(lambda: None)
+    one = World(Registry(workflows=[trip], activities=[undo]))
     refused = Takes("1s", ConnectionRefusedError())
     tries = iter([refused] * 5)
     one.mocks = {"undo.old": None, "undo.new": lambda: next(tries, None)}

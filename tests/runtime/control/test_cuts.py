@@ -193,7 +193,7 @@ workflow refunds version 1 () -> int {
     compute pack = serve("pack") %s
     try {
       saga {
-        compute deposit = serve("deposit") compensate serve("air") at_most_once
+        compute deposit = serve("deposit") compensate serve("air") best_effort
         undo
       }
     } catch CompensationFailed {
@@ -208,7 +208,9 @@ workflow refunds version 1 () -> int {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("release", ["RELEASE_0_5", "CURRENT"])
-@pytest.mark.parametrize("unpack", ["", 'compensate serve("bill") retry 2'], ids=["none", "fails"])
+@pytest.mark.parametrize(
+    "unpack", ["", 'compensate serve("bill") retry 2 best_effort'], ids=["none", "fails"]
+)
 @run
 async def test_a_failed_compensation_with_a_fallback_stays(monkeypatch, release, unpack):
     """If an outer compensation has failed too, a retry attempts only that."""

@@ -131,7 +131,7 @@ async def test_a_result_is_checked_recorded_once_and_compensated():
             ("ops", "seen")
         ]
         assert [each.what for each in (await node.show("r")).actions] == ["resolve card done"]
-    assert CALLS == ["card", "card", "ship", "revert x"]
+    assert CALLS == ["card", "ship", "revert x"]
 
 
 @virtual

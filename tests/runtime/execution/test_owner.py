@@ -388,7 +388,7 @@ async def test_an_attempt_that_is_silent_too_long_fails_and_the_next_knows_how_f
     """``HeartbeatTimeout``; the last details reach the next attempt, on another node as well."""
     known: list[Any] = []
 
-    @activity("copy")
+    @activity("copy", idempotent=True)
     async def copy() -> int:
         known.append(current().last_heartbeat)
         if current().attempt == 3:

@@ -150,7 +150,7 @@ def test_an_attempt_lost_in_the_millisecond_of_its_request_is_compensated():
 def test_cancel_reports_a_compensation_that_has_a_bug():
     """The step is not compensated, so the run must not end as merely cancelled."""
 
-    @activity("seat.take")
+    @activity("seat.take", idempotent=True)
     async def take() -> dict[str, str]:
         if not calls:
             calls.append("take")

@@ -19,7 +19,7 @@ workflow whole version 1 () {
 """
 
 
-@activity
+@activity(idempotent=True)
 async def load(how: str) -> None:
     """Fail."""
     raise TimeoutError if how == "lost" else KeyError

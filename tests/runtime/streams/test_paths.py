@@ -44,7 +44,7 @@ def stutter() -> None:
 @durable
 def stuttering():
     """Have two sources, of which the first starts again."""
-    yield from Compute("talk", stutter).retry(2, first="1ms")
+    yield from Compute("talk", stutter).retry(2, first="1ms", only=ConnectionResetError)
     yield from Compute("end", emit, "bye")
 
 
