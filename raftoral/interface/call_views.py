@@ -27,7 +27,11 @@ class CallerView:
 
 @dataclass(frozen=True, slots=True)
 class CallWarningView:
-    """Why a call of ``target`` (``NAME@VERSION``, or an activity) may fail. It is empty if some calls are unchecked."""
+    """Why a call of ``target`` (``NAME@VERSION``, or an activity) may fail. It is empty if some calls are unchecked.
+
+    ``refuses`` is the caller, as ``NAME@VERSION``, if the difference forbids deploying that as new code.
+    """
 
     target: Public[str]
     message: Public[str]
+    refuses: Public[str] = ""

@@ -63,6 +63,16 @@ def comment_for(code: str) -> str:
     return f"# raftoral: allow {code} because ..."
 
 
+def slips_as_errors(diagnostics: Iterable[Diagnostic]) -> tuple[Diagnostic, ...]:
+    """Return the diagnostics that `Allows.filter` has kept, as they count for new code."""
+    return tuple(_as_error(each) if each.is_slip else each for each in diagnostics)
+
+
+def _as_error(slip: Diagnostic) -> Diagnostic:
+    advice = f"if the code is right, write `{comment_for(slip.code)}`"
+    return copy_with(slip, severity="error", help=(*slip.help, advice))
+
+
 def without_allows(source: Source) -> Source:
     """Return a clean source as it was before its allow comments were added."""
     text = source.text

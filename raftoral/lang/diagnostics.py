@@ -106,6 +106,9 @@ class Diagnostic:
 
     ``message`` says what is wrong, and ``label`` is printed next to the caret. ``labels`` mark related locations,
     ``help`` says what to write, ``notes`` say why, and ``fixes`` are edits that a tool can apply.
+
+    A warning that ``is_slip`` reports code that is wrong unless a comment allows it. `check` and a deploy treat it as
+    an error. It still compiles, because stored versions may have it.
     """
 
     code: str
@@ -117,6 +120,7 @@ class Diagnostic:
     notes: tuple[str, ...] = ()
     severity: Severity = "error"
     fixes: tuple[Fix, ...] = ()
+    is_slip: bool = False
 
 
 class Diagnostics:
@@ -124,7 +128,7 @@ class Diagnostics:
 
     def __init__(self) -> None:
         self._by_location: dict[tuple[str, int], Diagnostic] = {}
-        self._warnings = 0
+        self._errors = self._warnings = 0
         self.filter: Callable[[Iterable[Diagnostic]], Iterable[Diagnostic]] = iter
         """Drops the warnings that the source allows, before they count towards the limit."""
 
@@ -132,7 +136,7 @@ class Diagnostics:
         """Add a diagnostic, unless one with the same code starts at the same offset.
 
         Raises `TooManyErrors` after adding the last of `DIAGNOSTICS_MAX` errors, to stop the checker.
-        Warnings beyond that limit are dropped.
+        Warnings beyond that limit are dropped, except for slips.
         """
         if isinstance(diagnostic.label, Suggestion) and not diagnostic.fixes:
             diagnostic = copy_with(
@@ -143,10 +147,11 @@ class Diagnostics:
             return
         if diagnostic.severity == "warning":
             self._warnings += 1
-            if self._warnings > DIAGNOSTICS_MAX:
+            if self._warnings > DIAGNOSTICS_MAX and not diagnostic.is_slip:
                 return
         self._by_location[key] = kept[0]
-        if len(self._by_location) - min(self._warnings, DIAGNOSTICS_MAX) >= DIAGNOSTICS_MAX:
+        self._errors += diagnostic.severity == "error"
+        if self._errors >= DIAGNOSTICS_MAX:
             raise TooManyErrors
 
     def error(
@@ -173,9 +178,10 @@ class Diagnostics:
         *,
         help: tuple[str, ...] = (),
         fixes: tuple[Fix, ...] = (),
+        is_slip: bool = False,
     ) -> None:
         """Add a warning. Warnings do not prevent compilation."""
-        self.add(Diagnostic(code, message, span, label, (), help, (), "warning", fixes))
+        self.add(Diagnostic(code, message, span, label, (), help, (), "warning", fixes, is_slip))
 
     def explain_optional(self, cause: Label, end: int) -> None:
         """Add a label to the first error about an optional type between that label and the offset ``end``."""

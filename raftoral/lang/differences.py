@@ -25,6 +25,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.lang.boundary import show
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from raftoral.lang.ir import Node, Unit
 
 
@@ -48,6 +50,31 @@ def unrefused_breaks(old: Unit, new: Unit) -> list[str]:
     return sorted(text for text, level in _compare(old, new).items() if level == _Level.WARNED)
 
 
+def moved_parameters(old: Unit, new: Unit) -> list[str]:
+    """Describe each parameter of the input or of a message that has another position. A list binds by that."""
+    lists = [("input", old.inputs, new.inputs)]
+    for noun, before, after in (
+        ("signal", old.signals, new.signals),
+        ("update", old.updates, new.updates),
+    ):
+        kept = _by_name(after)
+        lists += [(f"{noun} {row[0]}", row[1], kept[row[0]][1]) for row in before if row[0] in kept]
+    return [
+        f"{owner}: {text}"
+        for owner, before, after in lists
+        for text in moved_names([*_by_name(before)], [*_by_name(after)])
+    ]
+
+
+def moved_names(old: Sequence[str], new: Sequence[str]) -> list[str]:
+    """Describe each name that two lists of parameters have at different positions."""
+    return [
+        f"{name} has moved from position {at + 1} to {new.index(name) + 1}"
+        for at, name in enumerate(old)
+        if name in new and new.index(name) != at
+    ]
+
+
 class _Level(IntEnum):
     SAFE = 0
     WARNED = 1
@@ -58,6 +85,8 @@ def _compare(old: Unit, new: Unit) -> dict[str, _Level]:
     sent, read = _Comparison(old, new, is_sent=True), _Comparison(old, new, is_sent=False)
     sent.fields("input", old.inputs, new.inputs)
     read.type("the result", old.output, new.output)
+    for text in moved_parameters(old, new):
+        sent.add(text, breaks=True)
     for before, after in sent.names("signal", old.signals, new.signals):
         sent.fields(f"signal {before[0]}", before[1], after[1])
     for before, after in sent.names("update", old.updates, new.updates):
@@ -181,6 +210,7 @@ def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
     The change may be in a record or an enum that the payload contains.
     """
     breaking = {each.text for each in differences(old, new) if each.breaks}
+    breaking.difference_update(moved_parameters(old, new))  # A stored payload is a map.
     tables = _by_name([*old.records, *old.enums])
     names = []
     kept = {"signal": _by_name(new.signals), "update": _by_name(new.updates)}

@@ -13,7 +13,7 @@ from raftoral.lang.diagnostics import Diagnostic
 from raftoral.lang.read import parse_and_check
 from raftoral.lang.source import Source
 from raftoral.registry import earlier_served
-from raftoral.registry.child_calls import differences, unknown_target
+from raftoral.registry.child_calls import Absent, differences, unknown_target
 from raftoral.registry.files import import_loader
 from raftoral.registry.pyproject import find_application
 from raftoral.registry.targets import rwf_files
@@ -36,7 +36,7 @@ def call_diagnostics(
     ``units_named`` returns the versions of a workflow in the application's other files. Without a ``registry``, a
     target that is not among them may be a Python workflow, and passes.
     """
-    found: dict[tuple[str, Span], None] = {}
+    found: dict[tuple[str, Span], bool] = {}
     allowed = file.allowed(CONTRACT_DIFFERS)
     for unit, workflow in zip(file.units, file.workflows, strict=False):
         contracts = workflow.children | workflow.targets
@@ -56,8 +56,13 @@ def call_diagnostics(
             is_imported = contract.origin is not workflow.definitions
             span = file.import_span(contract.origin.path) if is_imported else contract.name.span
             for text in _compare(call, units, registry):
-                found[f"the contract of `{call.name}` does not match: {text}", span] = None
-    return [Diagnostic(CONTRACT_DIFFERS, *each, severity="warning") for each in found]
+                found[
+                    f"the contract of `{call.name}` does not match: {text}", span
+                ] = not isinstance(text, Absent)
+    return [
+        Diagnostic(CONTRACT_DIFFERS, *each, severity="warning", is_slip=is_slip)
+        for each, is_slip in found.items()
+    ]
 
 
 def project_units(
@@ -92,7 +97,7 @@ def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> li
         function = functions[call.target].declared
         if call.version not in (function.version, *earlier_served.versions_of(function)):
             gap = f"a new cluster gets only the {earlier_served.VERSIONS_MAX} versions below the newest"
-            return [f"{gap}; call version {function.version}", *differences(call, registry)]
+            return [Absent(f"{gap}; call version {function.version}"), *differences(call, registry)]
         return differences(call, registry)
     # The cluster keeps the earlier versions of a file, but not the code of those of a function.
     if call.version < max(in_rwf, default=0) or not (registry or in_rwf):

@@ -1,10 +1,11 @@
 """`check`, `deploy`, `amend` and `versions` report the calls between workflows that may fail."""
 
 import json
+import re
 
 import pytest
 
-from raftoral import Client
+from raftoral import Client, DefinitionRefused
 from raftoral.advice import slips
 from raftoral.cli import main
 from raftoral.errors import Unavailable
@@ -44,30 +45,26 @@ def caller(name, child, slip=None):
 
 @pytest.mark.parametrize("child", ["fine", "notice"])
 def test_each_slip_is_reported_before_a_run_meets_it(library, child):
-    """It is a warning, unless the command is strict. Each of these slips does fail its run."""
+    """A difference is refused on every path. A missing child is a warning, since the call waits for it."""
     for slip in (None, *SLIPS):
         name, text = f"loan_{slip}".lower(), SLIPS[slip][2] if slip else "no such text"
-        source = caller(name, child, slip)
-        file = library.write(source)
+        source, is_missing = caller(name, child, slip), slip in ("name", "version")
+        file, is_refused = library.write(source), bool(slip) and not is_missing
         for command in (
             ("check", file, library.notice, "--with", library.app),
             ("deploy", file, "--dry-run"),
         ):
             code, printed = library.run(*command)
-            assert (code, text in printed, "warning" in printed) == (0, bool(slip), bool(slip)), (
-                printed
-            )
-        assert library.run("check", file, library.notice, "--with", library.app, "--strict")[
-            0
-        ] == bool(slip)
-        assert library.run("deploy", file, "--strict")[0] == bool(slip)
-        assert (name in {each.name for each in library.node.definitions()}) == (not slip)
+            assert (code, text in printed) == (is_refused, bool(slip)), printed
+            assert library.run(*command, "--strict")[0] == bool(slip)
+        if is_refused:
+            with pytest.raises(DefinitionRefused, match=re.escape(text)):
+                library.node.deploy(source)
+            assert name not in {each.name for each in library.node.definitions()}
+            continue
         with slips.capture() as warnings:
             library.node.deploy(source)
-        assert any(text in each.message for each in warnings) == bool(slip)
-        library.node.start(name, id=name)
-        library.node.signal(name, "go")
-        assert library.node.wait(name, 30).status == ("failed" if slip else "completed")
+        assert any(text in each.message for each in warnings) == is_missing
 
 
 def test_a_child_in_the_same_deploy_is_compared_with_its_new_code(library):

@@ -536,8 +536,8 @@ def test_the_failure_of_a_child_has_its_name_and_fields() -> None:
     assert made.result() == -3
 
 
-def test_a_result_that_is_not_as_the_contract_says_is_bad() -> None:
-    """What a child of another team gives is checked against the contract that was written."""
+def test_a_contract_without_its_workflow_waits() -> None:
+    """Another team may deploy the child later."""
     text = """
     workflow other version 1 () -> string { return "text" }
     workflow w version 1 () -> int {
@@ -547,8 +547,7 @@ def test_a_result_that_is_not_as_the_contract_says_is_bad() -> None:
     workflow child version 1 () -> int"""
     contract = world(text.replace("workflow other", "workflow child2"), name="w")
     contract.run()
-    with pytest.raises(WorkflowFailed):
-        contract.result()
+    assert contract.status("run/0/r") == "parked"
 
 
 def test_restart_begins_anew_and_keeps_the_mailbox() -> None:

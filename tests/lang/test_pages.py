@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import raftoral
-from raftoral.cli.deploy.plan import VERSION_DIFFERS
+from raftoral.lang.calls import VERSION_DIFFERS
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.differences import unrefused_breaks
 from raftoral.lang.format import format_source

@@ -12,7 +12,7 @@ import msgspec
 import pydantic
 import pytest
 
-from raftoral import Flow, Registry, activity, durable, register_type
+from raftoral import Flow, Registry, UsageError, WorkflowFailed, activity, durable, register_type
 from raftoral.lang.calls import checked_calls
 from raftoral.lang.read import parse_and_check
 from raftoral.lang.source import Source
@@ -181,19 +181,23 @@ def check_and_run(folder, kind, hint, value, is_sent):
     (path := folder / "parent.rwf").write_text(text)
     read = parse_and_check(Source("parent.rwf", text), None)
     (call,) = checked_calls(read.units[0], read.workflows[0])
-    tested = run(rwf(path), registry=registry, allow_held=True)
-    return differences(call, registry), tested.status == "completed"
+    try:
+        completes = run(rwf(path), registry=registry, allow_held=True).status == "completed"
+    except (UsageError, WorkflowFailed):  # The child or the parent would park.
+        completes = False
+    return differences(call, registry), completes
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("hint", "value"), CLASSES, ids=lambda each: getattr(each, "__name__", ""))
 def test_a_call_has_a_difference_only_if_it_can_fail(tmp_path, hint, value):
-    """A map may have other keys than the one that is tried here."""
+    """A map or an open class may have other keys than the one that is tried here."""
     is_undecided = hint in (Open, Slots) or isinstance(value, pydantic.RootModel)
     for kind, is_sent in product(VALUES, (True, False)):
         found, completes = check_and_run(tmp_path, kind, hint, value, is_sent)
         if completes:
-            assert not found or (is_sent and kind.startswith("map")), (kind, is_sent)
+            may_lack = kind.startswith("map") if is_sent else hint is Open
+            assert not found or may_lack, (kind, is_sent, found)
         else:
             assert found or is_undecided, (kind, is_sent)
 

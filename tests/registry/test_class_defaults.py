@@ -13,6 +13,7 @@ from raftoral import (
     BlockingNode,
     CallWorkflow,
     Flow,
+    InvalidInput,
     ReceiveSignal,
     Registry,
     RunRef,
@@ -96,7 +97,7 @@ def caller(case: str) -> Flow[Any]:
     """Return the result of one of the calls, or its refusal."""
     name, box, _ = CALLS[case]
     try:
-        return (yield from CallWorkflow("child", name, box=box))
+        return (yield from CallWorkflow("child", name, box=box).raises(InvalidInput))
     except WorkflowFailed as error:
         return error.message
 
@@ -116,7 +117,8 @@ def patient() -> Flow[Any]:
     results = []
     for key in ("before", "after"):
         try:
-            results.append((yield from CallWorkflow(key, "one", box=Data("a"))))
+            call = CallWorkflow(key, "one", box=Data("a")).raises(InvalidInput)
+            results.append((yield from call))
         except WorkflowFailed as error:
             results.append(error.name)
         if key == "before":

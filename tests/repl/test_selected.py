@@ -12,7 +12,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.long
 
 APP = """
-from raftoral import CallWorkflow, Flow, ReceiveSignal, Registry, durable, run_version
+from raftoral import CallWorkflow, Flow, ReceiveSignal, Registry, UnknownDefinition, durable, run_version
 
 @durable(version=2)
 def levy() -> Flow[int]:
@@ -22,7 +22,7 @@ def levy() -> Flow[int]:
 @durable
 def sale() -> Flow[int]:
     name = yield from ReceiveSignal("go", str)
-    return (yield from CallWorkflow("told", name))
+    return (yield from CallWorkflow("told", name).raises(UnknownDefinition))
 
 registry = Registry.of(__name__)
 """

@@ -156,6 +156,6 @@ def restart(checker: Body, node: ast.Restart) -> Any:
             else "`restart` drops the compensations of the enclosing saga"
         )
         help_ = ("restart after the block, unless the next generation cleans up instead",)
-        checker.diagnostics.warning("RWF0509", message, node.span, help=help_)
+        checker.diagnostics.warning("RWF0509", message, node.span, help=help_, is_slip=True)
     operation = "restart" if node.version is None else "renew"
     return [operation, [[name, ir] for name, ir in zip(checker.inputs, given, strict=False)]]

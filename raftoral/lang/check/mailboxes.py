@@ -30,6 +30,7 @@ def warn_of_discarded_signals(body: ast.Block, diagnostics: Diagnostics) -> None
                     help=(
                         "give each branch its own `callback`, or `call` a child for each and signal that",
                     ),
+                    is_slip=True,
                 )
 
 

@@ -136,8 +136,13 @@ class CallChecks:
             raise Unavailable(f"the comparison {error.reason}") from None
 
     # -------------------------------------------------------------- comparisons
-    async def check(self, definitions: Sequence[Definition]) -> list[CallWarningView]:
-        """Compare the calls of workflows that are about to be deployed, and the calls that others make of them."""
+    async def check(
+        self, definitions: Sequence[Definition], trusts_peers: bool = True
+    ) -> list[CallWarningView]:
+        """Compare the calls of workflows that are about to be deployed, and the calls that others make of them.
+
+        Unless it ``trusts_peers``, the functions of other nodes refuse nothing, since a rollout may be replacing them.
+        """
         given = {(each.name, each.version): each for each in definitions}
         topology, warnings = self._routing.topology, list[CallWarningView]()
         changed = {
@@ -149,9 +154,11 @@ class CallChecks:
         try:
             arriving = _reached(given, lambda key: given.get(key) or catalog.find(topology, *key))
             callers = await self._with_calls([(each, None) for each in arriving.values()])
-            warnings += await self._compare(callers, given, lambda _: True)
+            warnings += await self._compare(
+                callers, given, lambda _: True, trusts_peers=trusts_peers
+            )
             warnings += await self._compare_activities(
-                [each for each in definitions if each.kind == "rwf"]
+                [each for each in definitions if each.kind == "rwf"], trusts_peers=trusts_peers
             )
             in_use = await self._in_use({name for name, _ in changed})
             others = [each for each in in_use if (each[0].name, each[0].version) not in arriving]
@@ -161,7 +168,9 @@ class CallChecks:
             warnings.append(CallWarningView("", f"not all calls are checked: {error}"))
         return warnings
 
-    async def _compare_activities(self, definitions: Sequence[Definition]) -> list[CallWarningView]:
+    async def _compare_activities(
+        self, definitions: Sequence[Definition], *, trusts_peers: bool
+    ) -> list[CallWarningView]:
         """Compare the activities that `.rwf` workflows declare with this node's functions, or else a peer's."""
 
         def read(code: Definition) -> Caller:
@@ -171,9 +180,11 @@ class CallChecks:
         callers = await self._in_job(read, definitions)
         distinct = [*{call: None for caller in callers for call in caller.calls}]
         results = dict(zip(distinct, await self._in_job(self._compare_here, distinct), strict=True))
-        results |= await self._ask_peers([call for call in distinct if results[call] is None])
+        of_peers = await self._ask_peers([call for call in distinct if results[call] is None])
+        results |= of_peers
+        doubtful = () if trusts_peers else of_peers
         return [
-            CallWarningView(call.name, caller.warning(call, found))
+            _view(call.name, caller, call, found, is_doubtful=call in doubtful)
             for caller in callers
             for call in caller.calls
             if (found := results[call])
@@ -208,6 +219,8 @@ class CallChecks:
         callers: Iterable[Caller],
         given: Mapping[Key, Definition],
         select: Callable[[Key], bool],
+        *,
+        trusts_peers: bool = True,
     ) -> list[CallWarningView]:
         """Return the warnings for the calls whose targets are selected. ``given`` replaces deployed code."""
         topology = self._routing.topology
@@ -237,9 +250,11 @@ class CallChecks:
             return [] if call.target in given else self._compare_here(call)
 
         results = dict(zip(distinct, await self._in_job(compare, distinct), strict=True))
-        results |= await self._ask_peers([call for call in distinct if results[call] is None])
+        of_peers = await self._ask_peers([call for call in distinct if results[call] is None])
+        results |= of_peers
+        doubtful = () if trusts_peers else of_peers
         return [
-            CallWarningView(f"{call.name}@{call.version}", caller.warning(call, found))
+            _view(f"{call.name}@{call.version}", caller, call, found, is_doubtful=call in doubtful)
             for caller, call in calls
             if (found := results.get(call))
         ]
@@ -272,6 +287,8 @@ class CallChecks:
 
     async def _ask_peers(self, calls: Sequence[Call]) -> dict[Call, list[str]]:
         """Compare calls on the nodes that have their targets. While a node is silent, it may have a missing one."""
+        from raftoral.registry.child_calls import Absent
+
         if not calls:
             return {}
         responses = await self._calls_method.on_all([*map(asdict, calls)])
@@ -282,10 +299,23 @@ class CallChecks:
             is_draft = catalog.state_of(self._routing.topology, *call.target).state == catalog.DRAFT
             if not known and is_complete and not is_draft and call.verb != "compute":
                 known = [
-                    ["no node has its code, so those runs park; keep that version in the registry"]
+                    [
+                        Absent(
+                            "no node has its code, so those runs park; keep that version in the registry"
+                        )
+                    ]
                 ]
             results[call] = max(known, key=len, default=[])
         return results
+
+
+def _view(
+    target: str, caller: Caller, call: Call, found: list[str], *, is_doubtful: bool
+) -> CallWarningView:
+    from raftoral.registry.child_calls import Absent
+
+    is_refused = not (is_doubtful or any(isinstance(each, Absent) for each in found))
+    return CallWarningView(target, caller.warning(call, found), caller.label if is_refused else "")
 
 
 def _reached(

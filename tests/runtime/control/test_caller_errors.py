@@ -11,7 +11,7 @@ from raftoral import (
     Sleep,
     durable,
 )
-from raftoral.errors import InvalidInput, UnknownRun, WorkflowFailed
+from raftoral.errors import InvalidInput, UnknownDefinition, UnknownRun, WorkflowFailed
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
 
@@ -39,7 +39,7 @@ def moved() -> Flow[str]:
 @durable
 def parent() -> Flow[None]:
     """Call a workflow that does not exist."""
-    yield from CallWorkflow("child", "missing")
+    yield from CallWorkflow("child", "missing").raises(UnknownDefinition)
 
 
 def on_node(test):
@@ -76,7 +76,7 @@ def test_a_result_of_another_type_names_the_version_and_the_way_to_read_it():
 
 
 def test_a_child_that_was_refused_is_not_only_described_as_deleted():
-    """Its parent has the reason."""
+    """Its parent has declared the refusal, and has the reason."""
 
     async def test(node):
         with pytest.raises(WorkflowFailed):

@@ -2,13 +2,13 @@
 
 import asyncio
 import re
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
 from raftoral import CallWorkflow, Compute, Flow, Registry, activity, durable
 from raftoral.advice import slips
-from raftoral.errors import RunConflict, UsageError
+from raftoral.errors import RunConflict, RunEnded
 from tests.runtime.virtual_node import compiled, virtual_node
 from tests.virtual import run
 
@@ -68,6 +68,7 @@ def loan(contract, shape="plain", version=1):
     body = BODIES[shape][0].replace("CHILD", contract.split()[0])
     return f"""
 activity note(text: string) -> string timeout 5s idempotent
+# raftoral: allow RWF0707 because the slip must reach a run
 workflow {contract} -> string
 workflow other version 1 (patron: string) -> string
 workflow loan version {version} () {{
@@ -75,6 +76,15 @@ workflow loan version {version} () {{
   {body}
 }}
 """
+
+
+async def give_up(node):
+    """Cancel the children that cannot start, and return the view of the run ``r`` that has failed for it."""
+    await asyncio.sleep(5)
+    for child in await node.list("parked"):
+        with suppress(RunEnded):  # The first failure has ended the other branches.
+            await node.cancel(child.id)
+    return await node.reaches("r", "failed")
 
 
 @asynccontextmanager
@@ -88,7 +98,7 @@ async def failed(source=None):
             if source:
                 await node.deploy(source)
             await node.start_run("loan" if source else "by_python", id="r", version=1)
-            await node.reaches("r", "failed")
+            await give_up(node)
             await asyncio.sleep(60)
             warnings.clear()
             yield node, warnings
@@ -139,7 +149,7 @@ def test_a_python_call_is_made_anew_after_a_futile_retry():
     async def main():
         async with failed() as (node, _):
             await node.retry("r")
-            await node.reaches("r", "failed")
+            await give_up(node)
             await node.retry("r", version=2)
             assert (await node.reaches("r", "completed")).result == "ann"
             assert LEDGER == ["first", "ann"]
@@ -170,7 +180,7 @@ def test_a_refused_call_stays_if_another_child_was_requested_later():
         async with failed(loan(SLIPS["parameter"], "sibling")) as (node, _):
             await node.deploy(loan(RIGHT, "sibling", version=2))
             with pytest.raises(
-                UsageError, match=r"b/d` may have had an effect.*raftoral fork r --at"
+                RunConflict, match=r"later step may have done work.*raftoral fork r --at"
             ):
                 await node.retry("r", version=2)
 
@@ -189,37 +199,12 @@ def test_a_request_that_must_stay_is_corrected_by_a_fork():
                 await node.retry("r", version=2)
             await amend(node, loan(RIGHT))
             await node.retry("r")
-            assert (await node.reaches("r", "failed")).generation == 1
+            assert (await give_up(node)).generation == 1
             assert done == LEDGER
             (warning,) = warnings
             position = int(re.search(r"raftoral fork r --at (\d+)", warning.message)[1])
             await node.fork("r", position, new_id="copy")
             await node.reaches("copy", "completed")
             assert [*done, "ann"] == LEDGER
-
-    run(main())
-
-
-@pytest.mark.long
-def test_a_retry_names_the_fork_that_starts_a_refused_detached_child():
-    """Nothing marks such a child, so the retry only reads its refusal again."""
-    source = """
-workflow late version 1 (patron: string) -> string
-workflow loan version 1 () -> string {
-  start id = late("ann")
-  await late(id) as text
-  return text
-}
-"""
-
-    async def main():
-        async with failed(source) as (node, warnings):
-            await node.deploy('workflow late version 1 (patron: string) -> string { return "" }')
-            await node.retry("r")
-            await node.reaches("r", "failed")
-            (warning,) = warnings
-            position = int(re.search(r"raftoral fork r --at (\d+)", warning.message)[1])
-            await node.fork("r", position, new_id="copy")
-            await node.reaches("copy", "completed")
 
     run(main())

@@ -1,0 +1,32 @@
+"""What refuses a new `.rwf` version although it compiles, because its runs would continue with a wrong value."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.lang.allows import comment_for
+from raftoral.lang.calls import VERSION_DIFFERS, allowed_in
+from raftoral.lang.differences import moved_parameters
+from raftoral.lang.read import read_bundle
+from raftoral.lang.verify import decode
+
+if TYPE_CHECKING:
+    from raftoral.registry.definition import Definition
+
+
+def find(new: Definition, old: Definition | None = None) -> list[str]:
+    """Describe each slip in the source of a `.rwf` version, and each parameter that it has moved since ``old``."""
+    found = [
+        f"line {new.source.count(chr(10), 0, each.span.start) + 1}: {each.message} [{each.code}]; correct it, "
+        f"or write `{comment_for(each.code)}`"
+        for each in read_bundle(new.source).diagnostics.all()
+        if each.is_slip
+    ]
+    is_allowed = (new.name, new.version) in allowed_in(new.source, VERSION_DIFFERS)
+    if old is None or old.kind != "rwf" or is_allowed:
+        return found
+    return found + [
+        f"{text}, so a caller of version {old.version} that passes values by position would fill another parameter; "
+        f"add new parameters at the end, or write `{comment_for(VERSION_DIFFERS)}` at the workflow"
+        for text in moved_parameters(decode(old.ir), decode(new.ir))
+    ]
