@@ -20,7 +20,7 @@ from raftoral.values.tagged import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from raftoral.convert.layouts import Layout
 
@@ -32,7 +32,7 @@ StoredObject: TypeAlias = "tuple[Layout, dict[str, Any], Callable[[], Any]]"
 class LeftOut:
     """The filled fields that reads have left out. A field is named like ``Order.fax``."""
 
-    __slots__ = ("defaulted", "has_any", "lost", "may_leave_out", "undeclared")
+    __slots__ = ("defaulted", "has_any", "may_leave_out", "undeclared")
 
     def __init__(self, *, may_leave_out: bool = False) -> None:
         self.has_any = False
@@ -42,14 +42,6 @@ class LeftOut:
         """Whether a reader may leave out an undeclared field. Only the second attempt of `read` may."""
         self.defaulted = ""
         """A field that a class has, and the value lacks."""
-        self.lost = ""
-        """An undeclared field of a class that is in the input of the next generation."""
-
-    def note_next_input(self, stored: Any) -> None:
-        """Set `lost`."""
-        tags = {*_tags(stored)} if self.undeclared else ()
-        lost = (each for each in self.undeclared if RECORD + each.partition(".")[0] in tags)
-        self.lost = next(lost, "")
 
     def add(self, field: str) -> None:
         """Note that an undeclared field was left out."""
@@ -80,13 +72,6 @@ current: Final = ContextVar[LeftOut | None]("left_out", default=None)
 """Set during `LeftOut.read`, for the reader of records."""
 collected: Final = ContextVar[list[StoredObject] | None]("collected", default=None)
 """Set by the release check. `LeftOut.read` then adds the objects that may lack a computed attribute."""
-
-
-def _tags(stored: Any) -> Iterator[str]:
-    if isinstance(stored, dict | list):
-        yield outer_tag(stored)
-        for item in stored.values() if isinstance(stored, dict) else stored:
-            yield from _tags(item)
 
 
 def _maybe_renamed(old: str, new: str) -> str:

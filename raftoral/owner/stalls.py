@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 REASON: Final = "it has stalled: "
 """The prefix of the reason of every stalled run."""
 
-LOST_FIELD_REASON: Final = "its next generation would lose the stored field "
 
 SLOW_REASON: Final = "a step computes for "
 

@@ -13,7 +13,8 @@ from raftoral.lang.diagnostics import Diagnostic
 from raftoral.lang.read import parse_and_check
 from raftoral.lang.source import Source
 from raftoral.registry import earlier_served
-from raftoral.registry.child_calls import Absent, differences, unknown_target
+from raftoral.registry.child_calls import differences, unknown_target
+from raftoral.registry.child_types import Caution
 from raftoral.registry.files import import_loader
 from raftoral.registry.pyproject import find_application
 from raftoral.registry.targets import rwf_files
@@ -58,7 +59,7 @@ def call_diagnostics(
             for text in _compare(call, units, registry):
                 found[
                     f"the contract of `{call.name}` does not match: {text}", span
-                ] = not isinstance(text, Absent)
+                ] = not isinstance(text, Caution)
     return [
         Diagnostic(CONTRACT_DIFFERS, *each, severity="warning", is_slip=is_slip)
         for each, is_slip in found.items()
@@ -97,7 +98,10 @@ def _compare(call: Call, units: Sequence[Unit], registry: Registry | None) -> li
         function = functions[call.target].declared
         if call.version not in (function.version, *earlier_served.versions_of(function)):
             gap = f"a new cluster gets only the {earlier_served.VERSIONS_MAX} versions below the newest"
-            return [Absent(f"{gap}; call version {function.version}"), *differences(call, registry)]
+            return [
+                Caution(f"{gap}; call version {function.version}"),
+                *differences(call, registry),
+            ]
         return differences(call, registry)
     # The cluster keeps the earlier versions of a file, but not the code of those of a function.
     if call.version < max(in_rwf, default=0) or not (registry or in_rwf):

@@ -83,8 +83,8 @@ def test_the_example_of_every_warning_can_be_silenced_at_its_line(library):  # n
         text, files = page.wrong, page.examples[0].files
         app = ["--with", library.write(files["app.py"], ".py")] if "app.py" in files else []
         status, printed = library.run("check", library.write(text), *app)
-        places = re.findall(rf"warning\[{code}\].*\n *--> .*:(\d+):\d+", printed)
-        if status or not places:
+        places = re.findall(rf"(?:warning|error)\[{code}\].*\n *--> .*:(\d+):\d+", printed)
+        if not places or (status and f"allow {code}" not in printed):
             continue
         lines = text.split("\n")
         for number in {*map(int, places)}:

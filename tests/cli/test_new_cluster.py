@@ -8,6 +8,7 @@ import pytest
 from raftoral import BlockingNode, Registry
 from raftoral.cli import main
 from raftoral.errors import DefinitionRefused, WorkflowFailed
+from raftoral.machines.starts import parked_starts
 from raftoral.registry.apps import load_app
 from raftoral.runtime.definitions.stand_ins import StandIns
 from tests.waiting import until
@@ -221,8 +222,9 @@ def test_a_deploy_compares_the_activities_of_the_nodes(site):
         assert site.run("deploy", "--strict", site.write(allowed))[0] == 0
 
 
-def test_show_names_the_fork_for_an_awaited_child_that_never_started(site):
-    """A retry would read the same refusal again."""
+def test_show_names_the_fork_for_an_awaited_child_that_never_started(site, monkeypatch):
+    """Release 1.2 has recorded such refusals, and a retry would read the same one again."""
+    monkeypatch.setattr(parked_starts, "command_for", lambda *_: None)
     text = "workflow late version 1 () -> int\nworkflow w version 1 () -> int {\n"
     with site.started() as node:
         site.run("deploy", site.write(text + "start id = late() await late(id) as n return n }"))
@@ -274,7 +276,7 @@ def test_a_caller_that_needs_an_edit_in_place_waits_for_the_restart(site):
         status, printed = site.run("deploy", "--strict", new, express)
         assert (status, "restart the nodes first" in printed) == (1, True), printed
         printed = site.run("deploy", "--dry-run", new, express, mistaken)[1]
-        (advice,) = (line for line in printed.splitlines() if "restart the nodes first" in line)
+        (advice,) = (line for line in printed.splitlines() if "; restart the nodes first" in line)
         assert "`Fast`" in advice
         assert "restart the nodes to release edits of ship" in printed
     with site.started(new) as node:

@@ -79,11 +79,9 @@ IN_ATTEMPT = "attempt"
 CONTINUE = "continue"
 NEW_VERSION = "runs of the new version park"
 NEW_VALUE = "runs that hold a new value park"
-ATTEMPTED = "continue, but a step that was attempted with the field parks"
 REASONS = {
     NEW_VERSION: "version 2",
-    NEW_VALUE: r"cannot be read: .*`Customer\.",
-    ATTEMPTED: r"has attempted .* lacks the stored field `Customer\.",
+    NEW_VALUE: r"(cannot be read: .*|lacks the stored field )`Customer\.",
 }
 """For the texts in the column on rollbacks, the reason of the runs that park."""
 
@@ -210,7 +208,7 @@ class Law(Hotel):
         parked, done = set(), {}
         for each, signals in self.unsent.items():
             rollback, view = self.edits[each.edit].rollback, await self.node().show(each.id)
-            parks = rollback != CONTINUE and (rollback != ATTEMPTED or each.stop == IN_ATTEMPT)
+            parks = rollback != CONTINUE
             if not signals:
                 assert view.status == "completed", each.id
             elif parks and each.is_new:
@@ -253,7 +251,7 @@ class Law(Hotel):
             assert only_new or done == sorted(new), each.id
             for path, arguments, *_ in calls[each.id]:
                 # While a node has a field, no run loses it.
-                keeps = only_new and self.edits[each.edit].rollback == ATTEMPTED
+                keeps = only_new and self.edits[each.edit].rollback == NEW_VALUE
                 allowed = [new[path]] if keeps else [old.get(path), new[path]]
                 assert arguments in allowed, (each.id, path)
             assert len({key for path, _, key, _ in calls[each.id] if path == "one"}) <= 1

@@ -15,11 +15,11 @@ from tests.docs.changes import (
     table_of_changes,
 )
 from tests.docs.check import ROOT
-from tests.docs.rollbacks import ATTEMPTED, CONTINUE, NEW_VALUE, NEW_VERSION, Edit, Law
+from tests.docs.rollbacks import CONTINUE, NEW_VALUE, NEW_VERSION, Edit, Law
 from tests.runtime.executors import run
 
 FAX, PLAN = '    fax: str = ""\n', "    plan: Plan = Plan.FREE\n"
-FIELD = Edit(({FAX: FAX + '    note: str = ""\n'},), ATTEMPTED, (("note", "gift"),))
+FIELD = Edit(({FAX: FAX + '    note: str = ""\n'},), NEW_VALUE, (("note", "gift"),))
 
 
 def in_new_class(members, **uses):

@@ -60,7 +60,6 @@ STORED = [
     (stalls.REASON, "it has stalled: "),
     (stalls.SLOW_REASON, "a step computes for "),
     (stalls.CRASH_REASON, "its workflow code may be what ends the nodes' processes: "),
-    (stalls.LOST_FIELD_REASON, "its next generation would lose the stored field "),
     (decisions.crash_loop_reason(WAIT, 0)[: len(LOST_OWNERS)], LOST_OWNERS),
     (obstacles.WITHHELD, "the reason is not stored, since the run is encrypted"),
     (calls.refusal("pay", "a", calls._NOT_REGISTERED), UNREGISTERED),

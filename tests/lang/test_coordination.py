@@ -8,7 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from raftoral import ReceiveSignal, Registry, Update, UsageError, WorkflowFailed, durable
+from raftoral import (
+    RaftoralError,
+    ReceiveSignal,
+    Registry,
+    Update,
+    UsageError,
+    WorkflowFailed,
+    durable,
+)
 from raftoral.errors import CorruptionError, Unanswered
 from raftoral.lang import verify
 from raftoral.lang.compile import Source, compile_source
@@ -126,12 +134,12 @@ def desk(size: int):
     ("declared", "argument", "result"),
     [
         ("string -> Seat", '"ann"', ["ann", "4"]),
-        ("int -> Seat", "1", ["InvalidInput"]),
-        ("string -> Other", '"ann"', ["CompensationFailed"]),
+        ("int -> Seat", "1", "would park run.*book"),
+        ("string -> Other", '"ann"', "result.row is missing"),
     ],
 )
 def test_a_contract_describes_a_python_workflow(declared, argument, result):
-    """One that is wrong fails the step, whether in the message or in the response that a compensation needs."""
+    """One that is wrong parks the run, whether in the message or in the response that a compensation needs."""
     text = f"""record Seat {{ number: int }}  record Other {{ number: int  row: int }}
     workflow desk version 1 (size: int) -> list<string> takes {{
       update book: {declared}  signal leave: Seat  signal close() }}
@@ -143,8 +151,12 @@ def test_a_contract_describes_a_python_workflow(declared, argument, result):
       send desk("d").close()  await desk("d") as last  return last }}"""
     made = World(Registry(workflows=[desk]), definitions=[rwf_definition(program(text).units[0])])
     made.start("w", {})
-    made.run()
-    assert made.result() == result
+    if isinstance(result, str):
+        with pytest.raises(RaftoralError, match=result):
+            made.run()
+    else:
+        made.run()
+        assert made.result() == result
 
 
 def test_an_imported_workflow_is_checked_only_if_it_gets_a_message():

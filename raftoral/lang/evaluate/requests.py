@@ -48,6 +48,7 @@ def ask(compiler: Compiler, key: str | None, request: Node) -> Callable[[Frame],
             check_size(begin.given)
         effect = DeclaredAsk(key, verb, target, name, "" if verb == "cancel" else value, Any, begin)
         effect.subject, effect.is_void = subject, kind == ["none"]
+        effect.refusals = tuple(name for names in frame[0].catches for name in names)
         return effect
 
     return step

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import pack, pack_record, unpack_record
+from raftoral.codec import pack, pack_record, unpack_record, unpack_trusted
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import RunId
 from raftoral.machines import commands, keyspace, outbox
@@ -18,8 +18,10 @@ from raftoral.machines.asks import waiters
 from raftoral.machines.context import Refused, is_too_large_for, unpack_value
 from raftoral.machines.events import Signalled
 from raftoral.machines.records import idle_runs, runs
+from raftoral.machines.retry.refused_children import START_ERRORS
 from raftoral.replay import history
 from raftoral.replay.history import AttemptOutcome
+from raftoral.replay.stored_failures import failure_name
 from raftoral.values.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -50,6 +52,14 @@ class OpenAsk(NamedTuple):
     ok: bool = False
     value: bytes = b""
     outcome: str = ""
+
+    @property
+    def refusal(self) -> str:
+        """The name of the error, if the reply says that the target's code does not take the message; else ""."""
+        if self.ok or not self.value or self.outcome != AttemptOutcome.NOT_STARTED:
+            return ""
+        name = failure_name(unpack_trusted(self.value))
+        return name if name in START_ERRORS and self.verb in ("signal", "update") else ""
 
 
 def find(reader: Reader, run_id: RunId, path: str) -> OpenAsk | None:
@@ -103,7 +113,8 @@ def resend_refused(context: CommandContext, run: Run) -> None:
     refused = {
         path: ask
         for path, ask in open_asks(context.txn, run.id).items()
-        if ask.value == FITS_LATER and not ask.is_withdrawn
+        if (ask.value == FITS_LATER or (ask.refusal and context.supports("parked_starts")))
+        and not ask.is_withdrawn
     }
     _post_again(context, run, refused)
 

@@ -283,24 +283,39 @@ class CallChecks:
         return differences(call, registry) if is_here else None
 
     async def _serve_calls(self, calls: list[Any]) -> Any:
-        return await self._in_job(self._compare_here, [read_response(Call, each) for each in calls])
+        """Return the result of each comparison, and then the positions of those that have only cautions."""
+        from raftoral.registry.child_types import are_cautions
+
+        found = await self._in_job(
+            self._compare_here, [read_response(Call, each) for each in calls]
+        )
+        cautions = [at for at, each in enumerate(found) if each and are_cautions(each)]
+        return [*(each and [*map(str, each)] for each in found), cautions]
 
     async def _ask_peers(self, calls: Sequence[Call]) -> dict[Call, list[str]]:
         """Compare calls on the nodes that have their targets. While a node is silent, it may have a missing one."""
-        from raftoral.registry.child_calls import Absent
+        from raftoral.registry.child_types import Caution
 
         if not calls:
             return {}
         responses = await self._calls_method.on_all([*map(asdict, calls)])
         is_complete = len(responses) == len(self._routing.nodes())
+        # Release 1.2 does not send the last item.
+        cautions = {
+            node: each[-1] if each[len(calls) :] else () for node, each in responses.items()
+        }
         results: dict[Call, list[str]] = {}
         for at, call in enumerate(calls):
-            known = [each[at] for each in responses.values() if each[at] is not None]
+            known = [
+                [*map(Caution, each[at])] if at in cautions[node] else each[at]
+                for node, each in responses.items()
+                if each[at] is not None
+            ]
             is_draft = catalog.state_of(self._routing.topology, *call.target).state == catalog.DRAFT
             if not known and is_complete and not is_draft and call.verb != "compute":
                 known = [
                     [
-                        Absent(
+                        Caution(
                             "no node has its code, so those runs park; keep that version in the registry"
                         )
                     ]
@@ -312,9 +327,9 @@ class CallChecks:
 def _view(
     target: str, caller: Caller, call: Call, found: list[str], *, is_doubtful: bool
 ) -> CallWarningView:
-    from raftoral.registry.child_calls import Absent
+    from raftoral.registry.child_types import are_cautions
 
-    is_refused = not (is_doubtful or any(isinstance(each, Absent) for each in found))
+    is_refused = not (is_doubtful or are_cautions(found))
     return CallWarningView(target, caller.warning(call, found), caller.label if is_refused else "")
 
 

@@ -11,6 +11,7 @@ from raftoral import (
     Compute,
     ContinueAsNew,
     Flow,
+    InvalidInput,
     Race,
     ReceiveSignal,
     Registry,
@@ -20,6 +21,7 @@ from raftoral import (
     StartWorkflow,
     ThisRun,
     Unavailable,
+    UnknownDefinition,
     Update,
     WorkflowFailed,
     activity,
@@ -93,15 +95,17 @@ def ask_of(target, verb):
         "update": other.update("take", "seat", returns=str),
         "cancel": other.cancel(),
         "result": other.result(Note),
-        "bad signal": other.signal("note", "hello"),
-        "bad update": other.update("take", ["hello"]),
-        "bad name": other.signal("nothing"),
+        "bad signal": other.signal("note", "hello").raises(InvalidInput),
+        "bad update": other.update("take", ["hello"]).raises(InvalidInput),
+        "bad name": other.signal("nothing").raises(InvalidInput),
         "bad returns": other.update("take", "seat", returns=int).compensate(
             other.signal("give", RESULT)
         ),
         "signal with start": RunRef("d").signal("note", Note("hello"), start=desk),
         "update with start": RunRef("d").update("take", "seat", start="desk", input="1s"),
-        "bad start": RunRef("d").signal("note", Note("hello"), start="nothing"),
+        "bad start": RunRef("d")
+        .signal("note", Note("hello"), start="nothing")
+        .raises(UnknownDefinition),
         "hold": other.update("take", "seat").compensate(other.signal("give", RESULT)),
         "lend": Compute(None, record, "book").compensate(other.update("take", RESULT)),
         "undone": Compute(None, record, "book").compensate(record, "-book"),

@@ -165,11 +165,15 @@ class World:
         for _ in range(self.chance.randrange(3)):
             await asyncio.sleep(0)
 
-    async def command(
+    def supports(self, feature: str) -> bool:
+        """Refuse what cannot start, as before the upgrade that parks such children."""
+        return feature != "parked_starts"
+
+    async def from_stored(
         self,
         run_id: RunId,
         name: str,
-        version: int | None,
+        version: int,
         given: object,
         *,
         policy: str,
@@ -196,7 +200,7 @@ class World:
         if run is None:
             raise UnknownRun(run_id)
         error = SimpleNamespace(name=START_REFUSED) if run.unstarted else None
-        return SimpleNamespace(epoch=run.epoch, error=error)
+        return SimpleNamespace(epoch=run.epoch, error=error, version=run.version)
 
     # -------------------------------------------------------------- the owners
     def find(self, run_id: str) -> runs.Run | None:

@@ -27,7 +27,7 @@ async def test_a_parent_acts_on_its_child():
 @pytest.mark.long
 @virtual
 async def test_an_ask_that_cannot_be_delivered_fails_its_step():
-    """The run fails with the name of the cause, and does not park."""
+    """The run fails with the name of the cause, and does not park. The steps declare the refusals of messages."""
     async with cluster("seat") as node:
         await node.start(desk, id="d")
         await node.start(desk, id="over")

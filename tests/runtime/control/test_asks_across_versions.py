@@ -50,7 +50,7 @@ async def test_only_added_defaults_are_omitted():
         for number, fields in enumerate([{"copies": 2}, {"copies": True}, {"other": None}]):
             await node.start(donor, fields, id=f"r{number}")
             if number:
-                assert (await node.reaches(f"r{number}", "failed")).error.name == "InvalidInput"
+                assert "InvalidInput" in (await node.reaches(f"r{number}", "parked")).reason
             else:
                 assert "Migrate the target" in (await node.reaches(f"r{number}", "parked")).reason
                 await node.cancel(f"r{number}")
@@ -65,7 +65,7 @@ def patron(fields: dict, start: str | None = None):
 @pytest.mark.parametrize("encrypted", [False, True])
 @virtual
 async def test_a_sender_parks_until_its_target_is_migrated(tmp_path, encrypted):
-    """A message that fits no version still raises."""
+    """A message that fits no version parks for another reason."""
     create_ring(keys := tmp_path / "keys")
     encryption = str(keys) if encrypted else None
     async with cluster(registry=Registry(workflows=[patron]), encryption=encryption) as node:
@@ -73,7 +73,7 @@ async def test_a_sender_parks_until_its_target_is_migrated(tmp_path, encrypted):
         await node.start("shelf", id="s")
         await node.deploy(NEW)
         await node.start(patron, {"other": 1}, id="wrong")
-        assert (await node.reaches("wrong", "failed")).error.name == "InvalidInput"
+        assert "after a deploy" in (await node.reaches("wrong", "parked")).reason
         for run, start in [("plain", None), ("starts", "shelf"), ("cancel", None)]:
             await node.start(patron, {"copies": 2}, start, id=run)
             await node.reaches(run, "parked")
@@ -112,4 +112,4 @@ async def test_a_live_target_does_not_need_the_version_to_start():
         for target in ("live", "absent"):
             await node.start("clerk", target, id=f"to-{target}")
         assert (await node.reaches("to-live", "completed")).result == 2
-        assert (await node.reaches("to-absent", "failed")).error.name == "UnknownDefinition"
+        assert "UnknownDefinition" in (await node.reaches("to-absent", "parked")).reason

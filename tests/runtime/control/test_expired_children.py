@@ -11,12 +11,14 @@ from raftoral import (
     Compute,
     Registry,
     StartWorkflow,
+    UnknownDefinition,
     UnknownRun,
     UsageError,
     WorkflowFailed,
     activity,
     durable,
 )
+from raftoral.machines.runs import retention
 from tests.runtime.control.ask_flows import delayed_deliveries
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run
@@ -46,13 +48,13 @@ def charge():
 def charge_and_call():
     """Complete a step, then fail with the refused start of a child."""
     yield from Compute("bill", note, "bill")
-    yield from CallWorkflow("c", "late")
+    yield from CallWorkflow("c", "late").raises(UnknownDefinition)
 
 
 @durable
 def outer(name: str):
     """Call a workflow by its name."""
-    return (yield from CallWorkflow("c", name))
+    return (yield from CallWorkflow("c", name).raises(UnknownDefinition))
 
 
 @durable
@@ -78,6 +80,11 @@ async def started(*broken):
     workflows = [charge, charge_and_call, outer, middle, trip]
     async with virtual_node(Registry(workflows=workflows, activities=[note])) as node:
         yield node
+
+
+def without_ancestors(*arguments, due_children=retention.due_children):
+    """Release every child, as a leader does that has asked just before the parent's retry."""
+    return {child: [] for child in due_children(*arguments)}
 
 
 async def expire(node, child):
@@ -152,7 +159,7 @@ def test_a_completed_or_detached_child_is_not_needed(detached, result):
 
 
 @pytest.mark.long
-def test_a_child_that_expires_after_the_retry_fails_its_step():
+def test_a_child_that_expires_after_the_retry_fails_its_step(monkeypatch):
     """The parent's call is delayed until then."""
 
     async def main():
@@ -160,6 +167,7 @@ def test_a_child_that_expires_after_the_retry_fails_its_step():
             await node.start(trip, False, id="r")
             await node.reaches("r", "failed")
             BROKEN.clear()
+            monkeypatch.setattr(retention, "due_children", without_ancestors)
             with delayed_deliveries():
                 await node.retry("r")
                 await expire(node, "r/0/c")

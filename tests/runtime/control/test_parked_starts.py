@@ -19,6 +19,7 @@ from raftoral import (
     RunRef,
     Saga,
     StartWorkflow,
+    UnknownDefinition,
     UsageError,
     WorkflowFailed,
     activity,
@@ -313,3 +314,29 @@ def test_a_canary_counts_the_starts_that_it_refuses(node, caller):
     assert node.compare_versions(name, 2).only_in_canary[0].error == "StartRefused"
     if caller == "parent":
         assert [node.wait(each).result for each in ids] == [14] * len(ids)
+
+
+@durable
+def herald(name: str, is_declared: bool) -> Flow[str]:
+    """Send a signal that starts its target."""
+    step = RunRef(f"{name}-1").signal("go", start=name, input={"miles": 7})
+    try:
+        yield from step.raises(UnknownDefinition) if is_declared else step
+    except WorkflowFailed as error:
+        return error.name
+    return "sent"
+
+
+@pytest.mark.long
+def test_a_message_waits_for_the_workflow_that_it_starts():
+    """Unless its step declares the refusal."""
+    with BlockingNode(Registry.of(herald), listen="127.0.0.1:0", groups=1) as node:
+        assert node.run(herald, "inbox", True) == "UnknownDefinition"
+        for run_id in ("patient", "cancelled"):
+            node.start(herald, "inbox", False, id=run_id)
+            until(lambda run_id=run_id: "no workflow" in node.show(run_id).reason)
+        node.cancel("cancelled")
+        assert node.wait("cancelled").status == "cancelled"
+        node.deploy(fare("inbox", body="signal go()\nawait go"))
+        assert node.wait("patient").result == "sent"
+        assert node.wait("inbox-1").result == 14

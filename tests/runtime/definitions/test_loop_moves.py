@@ -70,7 +70,6 @@ KID = 'yield from StartWorkflow("kid", child, order).on_close("cancel")'
     [
         ({"end": "return"}, "would end it"),
         ({"before": "assert run_version() < 2"}, "parked at once"),
-        ({"fields": (NOTE, "")}, "would lose the stored field `Order.note`"),
         ({"before": KID}, "its child r/0/kid is held"),
     ],
 )

@@ -22,7 +22,7 @@ WORK = 'yield from Compute("{0}", work, "{0}", order)\n'.format
 @pytest.mark.parametrize("encrypted", [False, True])
 @run
 async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encrypted):
-    """The run is named by `show` and in the log, and its history replays on both releases."""
+    """The run parks until the field returns, and its history replays on both releases."""
     create_ring(tmp_path / "keys")
     async with Shop(tmp_path, encryption=str(tmp_path / "keys") if encrypted else None) as shop:
         body = WORK("a") + WORK("b") + WORK("c") + GO
@@ -33,10 +33,10 @@ async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encryp
         await shop.roll_out(old)
         shop.errors.clear()
         await shop.node().retry("r")
-        assert (await shop.view(after=30)).missing_fields == ["Order.note"]
-        assert "run r continues without the stored field Order.note" in caplog.text
+        assert (await shop.view(after=30)).status == "parked"
+        assert "run r is parked" in caplog.text
         await shop.roll_out(old)
-        assert (await shop.view()).missing_fields == ["Order.note"]
+        assert ((await shop.view()).status, shop.names()) == ("parked", ["a", "b", "c"])
         await shop.roll_out(new)
         assert (await shop.view()).missing_fields == []
         assert (await shop.go()).status == "completed"
@@ -49,8 +49,8 @@ async def test_a_retry_after_a_rollback_repeats_no_step(tmp_path, caplog, encryp
 
 @pytest.mark.long
 @run
-async def test_messages_asks_and_children_continue_without_a_field(tmp_path):
-    """Among them is a signal that is still unread at the rollback."""
+async def test_messages_asks_and_children_continue_without_a_removed_field(tmp_path):
+    """Among them is a signal that is still unread at the removal."""
     body = """
     kid = yield from StartWorkflow("kid", child, order)
     yield from RunRef(kid).update("swap", order, returns=Order)
@@ -63,7 +63,7 @@ async def test_messages_asks_and_children_continue_without_a_field(tmp_path):
         await shop.roll_out(old, shop.release(body, NOTE))
         assert "go" in (await shop.order(note="gift")).waiting_for
         await shop.node().signal("r", "more", {"id": 5, "note": "late"})
-        await shop.roll_out(old, shop.release(body + "pass"))
+        await shop.roll_out(shop.release(body, REMOVED))
         assert ((await shop.go()).result, shop.names()) == (6, ["child"])
 
 
@@ -92,7 +92,7 @@ async def test_a_field_that_is_left_out_changes_no_held_call(tmp_path, mark):
 
 @pytest.mark.long
 @run
-async def test_a_run_returns_if_the_last_member_cannot_run_it(tmp_path):
+async def test_a_run_parks_if_no_member_has_its_field(tmp_path):
     """The other members have no code at all."""
     async with Shop(tmp_path) as shop:
         old = shop.release(GO + WORK("a"))
@@ -100,7 +100,8 @@ async def test_a_run_returns_if_the_last_member_cannot_run_it(tmp_path):
         await shop.add(1, 2, registry=Registry())
         await shop.order(note="gift")
         await shop.roll_out(old)
-        await shop.go()
+        assert ((await shop.go()).status, shop.names()) == ("parked", [])
+        await shop.roll_out(shop.release(GO + WORK("a"), NOTE))
         assert (await shop.view()).status == "completed"
 
 
@@ -250,7 +251,7 @@ async def test_a_step_without_a_field_is_compensated_without_it(tmp_path, edit):
     async with Shop(tmp_path) as shop:
         await shop.roll_out(shop.release(body, NOTE))
         await shop.order(note="gift")
-        for release in shop.release(body), shop.release(edit + body, NOTE):
+        for release in shop.release(body, REMOVED), shop.release(edit + body, NOTE):
             await shop.roll_out(release)
             await shop.go()
         await shop.node().cancel("r")
@@ -260,10 +261,10 @@ async def test_a_step_without_a_field_is_compensated_without_it(tmp_path, edit):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("way_out", [NOTE, REMOVED, "cancel"])
+@pytest.mark.parametrize("way_out", [NOTE, REMOVED, "terminate"])
 @run
 async def test_no_generation_loses_a_field_that_was_not_removed(tmp_path, way_out):
-    """The run takes its step, and parks before it continues as new."""
+    """The run parks before its next step. One that holds the default continues."""
     body = f"{GO}{WORK('a')}yield from ContinueAsNew(order)\n"
     async with Shop(tmp_path) as shop:
         old = shop.release(body)
@@ -272,17 +273,20 @@ async def test_no_generation_loses_a_field_that_was_not_removed(tmp_path, way_ou
         await shop.order("plain")
         await shop.roll_out(old)
         assert (await shop.go("plain")).generation == 1
-        assert "would lose the stored field `Order.note`" in (await shop.go()).reason
+        assert "lacks the stored field `Order.note`" in (await shop.go()).reason
         await shop.roll_out(shop.release(body + "pass"))
         await shop.node().resume("r")
         assert (await shop.view()).status == "parked"
-        if way_out == "cancel":
-            await shop.node().cancel("r")
-            assert (await shop.view()).status == "cancelled"
+        if way_out == "terminate":
+            await shop.node().terminate("r")
+            assert (await shop.view()).status == "terminated"
             return
         await shop.roll_out(shop.release(body, way_out))
         assert (await shop.go()).generation == 2
-        assert [each[1] for each in shop.calls] == [None, None, "gift" if way_out == NOTE else None]
+        assert [each[1] for each in shop.calls] == [
+            None,
+            *["gift" if way_out == NOTE else None] * 2,
+        ]
 
 
 @pytest.mark.long

@@ -1,4 +1,7 @@
-"""Starts the children that wait for code (`raftoral.machines.starts.parked_starts`), once a version accepts them."""
+"""Starts the children that wait for code (`raftoral.machines.starts.parked_starts`), once a version accepts them.
+
+After a deploy, it also resumes the runs that are parked for a refused message (`raftoral.owner.asks.park_reason`).
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,16 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import InvalidInput, RaftoralError, UnknownDefinition
 from raftoral.ids import MANAGEMENT
-from raftoral.machines.commands import StartParked
-from raftoral.machines.records import runs, start_requests
+from raftoral.machines.asks import asks
+from raftoral.machines.commands import Resume, StartParked
+from raftoral.machines.records import park_kinds, runs, start_requests
 from raftoral.machines.starts import parked_starts
 from raftoral.replay.history import RunStarted, decode
 from raftoral.system.loggers import OwnLogger
 
 if TYPE_CHECKING:
     from raftoral.ids import GroupId, RunId
+    from raftoral.kv import Reader
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
 
@@ -40,6 +45,7 @@ class ParkedStarts:
         self._led: set[GroupId] = set()
         self._due_at = 0.0
         self._checked_index = 0
+        self._resends_due = 0
         self._task: asyncio.Task[None] | None = None
 
     def on_leadership(self, group: GroupId, is_leader: bool) -> None:
@@ -57,9 +63,14 @@ class ParkedStarts:
         loop, index = asyncio.get_running_loop(), self._routing.applied(MANAGEMENT)
         if loop.time() < self._due_at and index == self._checked_index:
             return
+        if index != self._checked_index:
+            self._resends_due = (
+                2  # A run may park just after the first pass, for a refusal from before the deploy.
+            )
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
-        if any(map(self._waiting, self._led)):
-            self._task = loop.create_task(self._try_all())
+        if self._resends_due or any(map(self._waiting, self._led)):
+            self._task = loop.create_task(self._try_all(resends=self._resends_due > 0))
+            self._resends_due = max(0, self._resends_due - 1)
 
     def close(self) -> None:
         """Cancel the current pass."""
@@ -72,7 +83,7 @@ class ParkedStarts:
             return []
         return [*runs.parked_start_ids(self._routing.state(group))]
 
-    async def _try_all(self) -> None:
+    async def _try_all(self, *, resends: bool) -> None:
         clock = asyncio.get_running_loop().time
         started_at = clock()
         for group in sorted(self._led):
@@ -80,7 +91,21 @@ class ParkedStarts:
             for at in range(0, len(waiting), BATCH_MAX):
                 batch = waiting[at : at + BATCH_MAX]
                 await asyncio.gather(*(self._try(group, run_id) for run_id in batch))
+            if resends:
+                await self._resend_all(group)
         self._due_at = max(self._due_at, clock() + PAUSE_FACTOR * (clock() - started_at))
+
+    async def _resend_all(self, group: GroupId) -> None:
+        try:
+            self._routing.check_here([group])
+            for number, run_id in enumerate([*runs.parked_ids(self._routing.state(group))], 1):
+                if number % BATCH_MAX == 0:
+                    await asyncio.sleep(0)
+                self._routing.check_here([group])
+                if _awaits_deploy(self._routing.state(group), run_id):
+                    await self._routing.propose(group, Resume(run_id).encode())
+        except RaftoralError as error:
+            log.debug("cannot send the refused messages of group %d again: %s", group, error)
 
     async def _try(self, group: GroupId, run_id: RunId) -> None:
         try:
@@ -105,3 +130,14 @@ class ParkedStarts:
         except (InvalidInput, UnknownDefinition) as error:
             start = replace(request, refusal=parked_starts.refusal_of(error))
         return None if start == request else StartParked(run.generation, start.encode())
+
+
+def _awaits_deploy(state: Reader, run_id: RunId) -> bool:
+    """Return whether a run is parked for a message that no deployed version has taken. A resume would lift a pause."""
+    run = runs.find(state, run_id)
+    if run is None or run.paused is not None or run.restored:
+        return False
+    if park_kinds.of_fault(run) is not park_kinds.Kind.TARGET_VERSION:
+        return False
+    refused = (ask for ask in asks.open_asks(state, run_id).values() if ask.refusal)
+    return any(ask.value != asks.FITS_LATER for ask in refused)
