@@ -278,7 +278,9 @@ def test_a_caller_that_needs_an_edit_in_place_waits_for_the_restart(site):
         printed = site.run("deploy", "--dry-run", new, express, mistaken)[1]
         (advice,) = (line for line in printed.splitlines() if "; restart the nodes first" in line)
         assert "`Fast`" in advice
-        assert "restart the nodes to release edits of ship" in printed
+        assert (
+            "restart the nodes to release edits of ship" in site.run("deploy", "--dry-run", new)[1]
+        )
     with site.started(new) as node:
         status, printed = site.run("deploy", "--strict", new, express)
         assert (status, "restart" in printed) == (0, False), printed

@@ -134,7 +134,7 @@ def desk(size: int):
     ("declared", "argument", "result"),
     [
         ("string -> Seat", '"ann"', ["ann", "4"]),
-        ("int -> Seat", "1", "would park run.*book"),
+        ("int -> Seat", "1", "has not ended: it is parked"),
         ("string -> Other", '"ann"', "result.row is missing"),
     ],
 )
@@ -151,12 +151,16 @@ def test_a_contract_describes_a_python_workflow(declared, argument, result):
       send desk("d").close()  await desk("d") as last  return last }}"""
     made = World(Registry(workflows=[desk]), definitions=[rwf_definition(program(text).units[0])])
     made.start("w", {})
+
+    def play():
+        made.run()
+        return made.result()
+
     if isinstance(result, str):
         with pytest.raises(RaftoralError, match=result):
-            made.run()
+            play()
     else:
-        made.run()
-        assert made.result() == result
+        assert play() == result
 
 
 def test_an_imported_workflow_is_checked_only_if_it_gets_a_message():

@@ -192,7 +192,7 @@ class Parcel(BaseModel):
         (Derived, "town", "does not send that property"),
         (Camel, "zip_code", None),
         (ByAlias, "plz", None),
-        (Derived, "country", None),
+        (Derived, "country", "`result[].zip_code` is ignored"),
         (Excluded, "note", None),
         (Open, "region", None),
     ],
@@ -233,7 +233,6 @@ class Open(BaseModel, extra="allow"):
     ("hint", "value", "declared", "expected"),
     [
         (Parcel, Parcel(grams=40), "Parcel", {"grams": 40, "stamps": 2}),
-        (Open, Open(grams=40, stamps=2), "Parcel", {"grams": 40, "stamps": 2}),
         (RootModel[list[int]], RootModel[list[int]]([1]), "list<int>", [1]),
         (Counter[str], Counter("aa"), "map<string, int>", {"a": 2}),
         (defaultdict[str, int], defaultdict(int, a=2), "map<string, int>", {"a": 2}),
@@ -244,6 +243,14 @@ def test_a_result_that_arrives_is_not_refused(hint, value, declared, expected):
     types = "record Parcel { grams: int  stamps: int }"
     parts = program(returning(hint, value), f"() -> {declared}", types=types)
     assert (findings(*parts), outcome(*parts)) == ([], expected)
+
+
+def test_an_extra_field_of_a_result_is_reported_and_arrives():
+    """A comment can allow that finding, and a deployed version keeps running."""
+    types = "record Parcel { grams: int  stamps: int }"
+    parts = program(returning(Open, Open(grams=40, stamps=2)), "() -> Parcel", types=types)
+    assert [each[:7] for each in findings(*parts)] == ["RWF0708"]
+    assert outcome(*parts) == {"grams": 40, "stamps": 2}
 
 
 @pytest.mark.parametrize(

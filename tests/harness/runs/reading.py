@@ -38,8 +38,9 @@ def booking_key(result):
 
 
 def is_unstarted(view):
-    """Return whether a run only records that its start was refused."""
-    return not view.epoch and view.error is not None and view.error.name == "StartRefused"
+    """Return whether the start of a run was refused."""
+    is_record = view.error is not None and view.error.name == "StartRefused"
+    return not view.epoch and (is_record or not view.version)
 
 
 def first_generation(view):

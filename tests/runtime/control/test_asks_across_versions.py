@@ -53,7 +53,7 @@ async def test_only_added_defaults_are_omitted():
                 assert "InvalidInput" in (await node.reaches(f"r{number}", "parked")).reason
             else:
                 assert "Migrate the target" in (await node.reaches(f"r{number}", "parked")).reason
-                await node.cancel(f"r{number}")
+            await node.cancel(f"r{number}")
 
 
 @durable
@@ -74,6 +74,7 @@ async def test_a_sender_parks_until_its_target_is_migrated(tmp_path, encrypted):
         await node.deploy(NEW)
         await node.start(patron, {"other": 1}, id="wrong")
         assert "after a deploy" in (await node.reaches("wrong", "parked")).reason
+        await node.cancel("wrong")
         for run, start in [("plain", None), ("starts", "shelf"), ("cancel", None)]:
             await node.start(patron, {"copies": 2}, start, id=run)
             await node.reaches(run, "parked")
@@ -113,3 +114,4 @@ async def test_a_live_target_does_not_need_the_version_to_start():
             await node.start("clerk", target, id=f"to-{target}")
         assert (await node.reaches("to-live", "completed")).result == 2
         assert "UnknownDefinition" in (await node.reaches("to-absent", "parked")).reason
+        await node.cancel("to-absent")

@@ -107,7 +107,9 @@ def shop(slow_in: str) -> Flow[str]:
     elif slow_in == "handler":
         yield from Update("change", int, lambda _: compute())
     elif slow_in == "child":
-        yield from CallWorkflow("child", "typed", {"slow_in": "validator"})
+        yield from CallWorkflow("child", "typed", {"slow_in": "validator"}).raises(
+            errors.InvalidInput
+        )
     return (yield from Compute("ship", ship, Order(slow_in)).retry(1))
 
 

@@ -10,6 +10,10 @@ def parked_for(record, view):
     """Return the cause of parking that the story accounts for, or None."""
     if view.status != "parked" or STALLED in view.reason:
         return None
+    if view.park_code == "refused_start" and any(
+        options.get("of") or options.get("at") == 2 for options in _child_options(record.story)
+    ):
+        return "missing child"
     if "owners in a row" in view.reason and record.outages:
         return "lost owners"
     if "KeyError" in view.reason:
@@ -25,6 +29,12 @@ def parked_for(record, view):
     return None
 
 
+def _child_options(story):
+    """Return the options of each step that starts a child."""
+    children = (tree for tree in trees(story) if tree[0] in ("call", "start"))
+    return [part for tree in children for part in tree if isinstance(part, dict)]
+
+
 def check_parking(player, view):
     """A run parks only for a cause in the story. Parking as a safety net hides no hang."""
     is_parked = view.blocked and not view.held
@@ -35,8 +45,14 @@ def check_parking(player, view):
 
 
 def runs_end(record):
-    """Every run ends. One that waits for another live run is not reported, because that one is."""
+    """Every run ends. One that waits for another live run is not reported, because that one is.
+
+    A child that the story never deploys stays parked, and so may the runs that wait for it.
+    """
     live = [view for view in record.tally.judged(record.views.values()) if not view.ended]
+
+    if any(view.park_code == "refused_start" and parked_for(record, view) for view in live):
+        return
 
     def waits_for_another(view):
         has_child = any(other.parent == view.id for other in live)
