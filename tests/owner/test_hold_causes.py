@@ -36,7 +36,7 @@ def one(kind: str):
         ("plain", RESET, "its activity is not `idempotent`"),
         ("twice", RESET, "its activity is not `idempotent`"),
         ("plain", REFUSED, "its activity declares nothing.* adds `retry=True`"),
-        ("plain", lambda _: {}["id"], "KeyError looks like a bug"),
+        ("plain", lambda _: {}["id"], "KeyError is unexpected"),
         ("plain", Declined, ""),
         (
             "keyed",

@@ -307,7 +307,7 @@ def test_a_response_that_botocore_cannot_parse_is_lost():
 )
 def test_an_error_event_in_a_stream_is_like_its_status(name, event):
     """The response itself has the status 200."""
-    expected = {event: "lost", "invalid_request_error": "other"}
+    expected = {event: "lost", "invalid_request_error": "bug"}
     assert kinds_by_script(partial(_by_model, name, stream=True), expected) == expected
 
 
@@ -425,11 +425,11 @@ def test_redis_and_valkey(name):
             client.incr("b")
 
     expected = dict.fromkeys(["BUSY", "CLUSTERDOWN", "LOADING", "READONLY", "TRYAGAIN"], "lost")
-    for reply, kind in (expected | {"": "lost", "WRONGTYPE": "other"}).items():
+    for reply, kind in (expected | {"": "lost", "WRONGTYPE": "bug"}).items():
         with listening(partial(handle, reply)) as port:
             assert kind_of(increment, port) == kind, reply
     with listening(partial(handle, "TRYAGAIN")) as port:
-        assert kind_of(partial(increment, port, in_pipeline=True)) == "other"
+        assert kind_of(partial(increment, port, in_pipeline=True)) == "bug"
     with refusing() as port:
         assert kind_of(increment, port) == "lost"
 
@@ -447,11 +447,11 @@ def test_pymongo():
     [
         (b"MAIL", b"421 too many messages", "unsent"),
         (b"RCPT", b"450 try again later", "unsent"),
-        (b"RCPT", b"550 no such user", "other"),
+        (b"RCPT", b"550 no such user", "bug"),
         (b"AUTH", b"454 try again later", "unsent"),
         (b"DATA", b"451 try again later", "unsent"),
         (b"DATA", b"nonsense", "lost"),
-        (b"QUIT", b"421 closing", "other"),
+        (b"QUIT", b"421 closing", "bug"),
     ],
 )
 def test_smtplib(command, reply, kind):
@@ -482,4 +482,4 @@ def test_sqlite(tmp_path):
     with closing(connect()) as first, closing(connect()) as second:
         first.execute("begin immediate")
         assert kind_of(second.execute, "create table orders (id)") == "unsent"
-        assert kind_of(first.execute, "select * from nothing") == "other"
+        assert kind_of(first.execute, "select * from nothing") == "bug"

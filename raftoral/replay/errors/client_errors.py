@@ -254,6 +254,7 @@ def _model_api_resend(error: Any, _frames: Sequence[FrameType]) -> Resend:
 
 # ------------------------------------------------------------------ gRPC
 _GRPC_STATUSES: Final = {
+    **dict.fromkeys(("FAILED_PRECONDITION", "INVALID_ARGUMENT", "OUT_OF_RANGE"), 400),
     "UNAUTHENTICATED": 401,
     "PERMISSION_DENIED": 403,
     "NOT_FOUND": 404,

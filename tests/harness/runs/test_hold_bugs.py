@@ -15,6 +15,12 @@ def story(script, *actions, kind="work", **options):
     return {"runs": runs, "actions": [{"gap": 1, **each} for each in actions]}
 
 
+def failing_saga(**undo):
+    """Return a story whose booking has a compensation with these options, and must be undone."""
+    parts = ["book", "book1", {"undo": undo}], ["fail", "fail2", {}]
+    return {"runs": [{"generations": [["generation", "g", {}, *parts]]}], "actions": []}
+
+
 def queued(limits, *parts):
     """Return a story of one run for each part, in a queue with these limits."""
     runs = [{"generations": [["generation", "g", {}, part]], "queue": "k"} for part in parts]
@@ -35,9 +41,8 @@ STORIES = {
     "raise an undeclared error": story("bug"),
     "trust a refusal without a word": story("late_429", bare=True),
     "take a bug for no work": story("late_bug"),
-    "give a compensation up": story(
-        "ok", {"do": "cancel"}, kind="book", takes=2, undo={"script": ["no"]}
-    ),
+    "give a compensation up": failing_saga(script=["no"]),
+    "list no failed compensation": failing_saga(script=["no"], raises=["Exception"]),
     "retry any activity": story("late_busy", bare=True),
     "take a count for a promise": story("lost", tries=3),
     "let a saga repeat any step": story("lost", {"do": "cancel"}, kind="book"),

@@ -106,13 +106,18 @@ def lasting_work_is_known(record):
 
 
 def listed_steps_are_in_doubt(record):
-    """A step that was held is no longer listed once it has a result, or is known to have had no effect."""
+    """A step that was held is no longer listed once it has a result, or had no effect. A failed compensation is."""
     for step in steps_of(record):
         run, path = step.calls[0].run, step.calls[0].path
         ends = step._replace(histories=step.histories[-1:]).of(h.ActivityEnded)
         is_known = ends and (ends[-1].ok or ends[-1].outcome == "no_effect")
         is_current = step.histories[-1] is record.histories[run][-1]
-        if is_known and is_current and any(each.held for each in step.of(h.AttemptFailed)):
+        if is_known and is_current and not ends[-1].ok and path.startswith("undo/"):
+            is_closed = any(each.name == path for each in record.accepted(run, "resolve"))
+            is_listed = any(each.path == path for each in record.views[run].holds)
+            if record.tally.judges(closed=is_closed) and not is_listed:
+                yield "accounting/a failed compensation is not listed", f"{run} {path}"
+        elif is_known and is_current and any(each.held for each in step.of(h.AttemptFailed)):
             record.tally.judges()
             if any(subject_of(each.path) == path for each in record.views[run].holds):
                 yield "agreement/a step with a known outcome stays listed", f"{run} {path}"
